@@ -11,12 +11,14 @@
 It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
 
     api         signs tokens and sends messages
+    outbox      sends messages as part of a PostgreSQL transaction
     transport   HTTP requests, connection reuse and error conversion
     webhooks    verifies the requests that a node sends to the back end
 """
 
 from relay.backend.api import Backend, Enqueued, Published, Pushed
+from relay.backend.outbox import Outbox
 from relay.backend.webhooks import verify_webhook
 from relay.wire.names import to_segment
 
-__all__ = ["Backend", "Enqueued", "Published", "Pushed", "to_segment", "verify_webhook"]
+__all__ = ["Backend", "Enqueued", "Outbox", "Published", "Pushed", "to_segment", "verify_webhook"]

@@ -181,17 +181,7 @@ class Backend:
             deliver_at: Deliver it no sooner than this time: an aware ``datetime``, or Unix time in milliseconds.
             options: Other fields of the API's ``push``, such as ``idempotency_key``, ``priority`` or ``ordering_key``.
         """
-        check_name(queue)  # Without a queue, the API would send the message to the procedure called ``name``.
-        if delay_s is not None:
-            if deliver_at is not None:
-                raise BadBody("give either delay_s or deliver_at, not both")
-            deliver_at = int((time.time() + delay_s) * 1000)
-        elif isinstance(deliver_at, datetime):
-            if deliver_at.utcoffset() is None:
-                raise BadBody("deliver_at needs a time zone, as in datetime.now(UTC)")
-            deliver_at = int(deliver_at.timestamp() * 1000)
-
-        fields = {"queue": queue, "name": name or queue, "deliver_at": deliver_at or 0}
+        fields = _enqueue_fields(queue, name, delay_s, deliver_at)
         return msgspec.convert(self.request("push", **fields, **_body_field(value), **options), Enqueued)
 
     def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
@@ -207,6 +197,21 @@ class Backend:
 
     def __exit__(self, *exception: object) -> None:
         self.close()
+
+
+def _enqueue_fields(queue: str, name: str, delay_s: float | None, deliver_at: int | datetime | None) -> dict[str, Any]:
+    """Return the API fields that say where and when a job is delivered."""
+    check_name(queue)  # Without a queue, the API would send the message to the procedure called ``name``.
+    if delay_s is not None:
+        if deliver_at is not None:
+            raise BadBody("give either delay_s or deliver_at, not both")
+        deliver_at = int((time.time() + delay_s) * 1000)
+    elif isinstance(deliver_at, datetime):
+        if deliver_at.utcoffset() is None:
+            raise BadBody("deliver_at needs a time zone, as in datetime.now(UTC)")
+        deliver_at = int(deliver_at.timestamp() * 1000)
+
+    return {"queue": queue, "name": name or queue, "deliver_at": deliver_at or 0}
 
 
 def _body_field(value: Any) -> dict[str, Any]:

@@ -97,11 +97,7 @@ class HttpTransport:
 
     def post(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
         """Run an operation and return its reply. Raises a ``RelayError`` for every failure."""
-        try:
-            request = msgspec.json.encode(fields, enc_hook=_encode_text)
-        except (TypeError, ValueError, RecursionError) as error:
-            raise errors.BadBody(f"the message cannot be written as JSON: {error}") from None
-
+        request = _encode_request(fields)
         status, body = self._exchange(self._path + quote(operation, safe=""), request)
         if status != 200:
             raise self._response_error(status, body)
@@ -194,6 +190,13 @@ def _is_closed_by_peer(connection: HTTPConnection) -> bool:
     with selectors.DefaultSelector() as selector:
         selector.register(connection.sock, selectors.EVENT_READ)
         return bool(selector.select(0))
+
+
+def _encode_request(fields: dict[str, Any]) -> bytes:
+    try:
+        return msgspec.json.encode(fields, enc_hook=_encode_text)
+    except (TypeError, ValueError, RecursionError) as error:
+        raise errors.BadBody(f"the message cannot be written as JSON: {error}") from None
 
 
 def _is_text(value: object) -> bool:

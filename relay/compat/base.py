@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
     from twisted.internet.interfaces import IStreamServerEndpoint
 
+    from relay.admin.dispatcher import Caller
+    from relay.bridges.brokers.interfaces import RowParser
     from relay.bridges.registries.base import ServiceCatalog, ServiceDirectory
     from relay.config import Config, Listener
     from relay.config.auth import Auth
@@ -105,6 +107,10 @@ class BuiltinIntegration(Integration):
         self, service: OutsideService, registry: Registry, catalog: ServiceCatalog
     ) -> ServiceDirectory | None:
         """Return the directory for an external service that registers in the other system's format, or None."""
+        return None
+
+    def outbox_parser(self, node: NodeServices, row_format: str, caller: Caller) -> RowParser | None:
+        """Return the parser for a PostgreSQL outbox if ``row_format`` is the other system's, and otherwise None."""
         return None
 
     def check_proxy_backends(self, config: Config, addresses: Sequence[str]) -> Iterable[str]:

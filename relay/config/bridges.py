@@ -61,7 +61,11 @@ class Route(Section, frozen=True, kw_only=True):
     ] = ""
     jetstream: Annotated[bool, Meta(description="NATS: use the stream that has the subject; off: core NATS")] = True
     dead_topic: Annotated[
-        str, Meta(description="dead-letter topic for undeliverable messages; empty: they are counted and dropped")
+        str,
+        Meta(
+            description="dead-letter topic for undeliverable messages; empty: they are counted and dropped, or "
+            "in PostgreSQL moved to `TABLE_failed`"
+        ),
     ] = ""
     batch_max: Annotated[int, Meta(ge=1, le=10_000, description="messages in flight")] = 200
     retry_s_min: Annotated[
@@ -74,10 +78,12 @@ class Source(Route, frozen=True, kw_only=True):
     """Forwards messages from the broker into relay.
 
     Set exactly one of `channel`, `queue` and `user`. Its value is a template for the destination's name. See
-    docs/integrations/brokers.md.
+    docs/integrations/brokers.md. In PostgreSQL, each row names its own destination; see docs/integrations/postgres.md.
     """
 
-    topic: Annotated[Text, Meta(description="topic, subject or queue in the broker, with the broker's wildcards")]
+    topic: Annotated[
+        Text, Meta(description="topic, subject or queue in the broker, with the broker's wildcards; PostgreSQL: table")
+    ]
     channel: Annotated[str, Meta(description="publish on this channel")] = ""
     queue: Annotated[str, Meta(description="enqueue in this queue")] = ""
     user: Annotated[str, Meta(description="push to this user")] = ""
@@ -103,6 +109,13 @@ class Source(Route, frozen=True, kw_only=True):
         default_factory=dict
     )
     own: Annotated[bool, Meta(description="also consume messages written by sinks of the same `group`")] = False
+    format: Annotated[
+        Literal["relay", "centrifugo"], Meta(description="PostgreSQL: the API whose requests the rows hold")
+    ] = "relay"
+    poll_s: Annotated[float, Meta(gt=0, le=1, description="PostgreSQL: how often an empty table is queried")] = 0.1
+    notify_channel: Annotated[
+        str, Meta(description="PostgreSQL: `NOTIFY` channel that announces new rows; empty: only poll")
+    ] = ""
 
 
 class Sink(Route, frozen=True, kw_only=True):
@@ -144,9 +157,15 @@ class Sink(Route, frozen=True, kw_only=True):
 class Bridge(Broker, frozen=True, kw_only=True):
     """A broker with which relay exchanges messages. See `docs/integrations/brokers.md`."""
 
-    kind: Annotated[Literal["kafka", "nats", "rabbitmq", "mqtt"], Meta(description="type of broker")]
+    kind: Annotated[Literal["kafka", "nats", "rabbitmq", "mqtt", "postgres"], Meta(description="type of broker")]
+    servers: Annotated[
+        tuple[Text, ...], Meta(description="`HOST:PORT` of each server, tried in turn; required except for PostgreSQL")
+    ] = ()
     sources: Annotated[tuple[Source, ...], Meta(description="routes from the broker into relay")] = ()
     sinks: Annotated[tuple[Sink, ...], Meta(description="routes from relay to the broker")] = ()
+    dsn: Annotated[Secret, Meta(description="PostgreSQL: connection URL or string, with the login and TLS options")] = (
+        ""
+    )
 
 
 class Bus(Broker, frozen=True, kw_only=True):

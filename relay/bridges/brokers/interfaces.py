@@ -165,6 +165,11 @@ class IBus(IBrokerConnection):
 
 PacketHandler = Callable[[bytes], None]
 
+RowCommand = Callable[[], Awaitable[object]]
+"""Executes one step of a row in a PostgreSQL outbox. It fails with a ``RelayError``."""
+RowParser = Callable[[str, str, str], Sequence[RowCommand]]
+"""Converts a row's method, payload and default idempotency key to commands, or raises a ``RelayError``."""
+
 
 @attrs.frozen
 class BrokerType:
@@ -192,6 +197,7 @@ KINDS: Final = {
     "nats": BrokerType("twisted", extra="", forbidden=" *>"),
     "rabbitmq": BrokerType("pika", "rabbitmq", keeps_topics=True),
     "mqtt": BrokerType("paho", "mqtt-bridge", separator="/", forbidden="+#", exclusive=True, keeps_topics=True),
+    "postgres": BrokerType("psycopg", "postgres"),
     "redis": BrokerType("txredisapi", "redis"),
 }
 

@@ -152,7 +152,8 @@ class ReconnectingService(Service):
             except BrokerError as error:
                 self.error = str(error)
                 if self.running:
-                    self.warn_throttled("connection", f"{', '.join(self.params.broker.servers)}: {error}; trying again")
+                    servers = ", ".join(self.params.broker.servers) or "database"  # A DSN may hold a password.
+                    self.warn_throttled("connection", f"{servers}: {error}; trying again")
             except CancelledError:
                 return
             except Exception:  # noqa: BLE001 - a bug here or in a library only costs this connection

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from fnmatch import fnmatchcase
+from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -32,6 +33,7 @@ from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.admin.schema.channels import MessageShown
+    from relay.bridges.brokers.interfaces import RowCommand
 
 PATH: Final = "/api"
 CHANNELS_MAX: Final = 10_000
@@ -46,6 +48,8 @@ HTTP_STATUS_BY_CODE: Final = {
 
 All other error codes map to 400.
 """
+
+OUTBOX_METHODS: Final = ("publish", "broadcast", "subscribe", "unsubscribe", "disconnect", "refresh", "history_remove")
 
 REASON_MAX: Final = 100
 """The maximum length of a disconnect reason, in characters."""
@@ -138,6 +142,31 @@ class CentrifugoMethods:
             return {"error": codes.error(codes.BAD_REQUEST, f"{method}: {error}")}
         except errors.RelayError as error:
             return {"error": _convert_error(errors.number_of(error), str(error))}
+
+    def parse_outbox_row(self, caller: Caller, method: str, payload: str, key: str) -> list[RowCommand]:
+        """Convert a row of Centrifugo's outbox table to commands. ``key`` is the default idempotency key."""
+        if method not in OUTBOX_METHODS:
+            raise errors.BadBody(f"the method must be one of {', '.join(OUTBOX_METHODS)}, not {method!r}")
+        try:
+            params = _decode_params(payload.encode())
+            if method not in ("publish", "broadcast"):
+                return [partial(self._execute_outbox_method, method, params, caller)]
+
+            params = msgspec.structs.replace(params, idempotency_key=params.idempotency_key or key)
+            targets = params.channels if method == "broadcast" else (params.channel,)
+            requests = [_publish_request(params, channel) for channel in targets]
+        except (ApiError, *DECODE_ERRORS) as error:
+            raise errors.BadBody(f"{method}: {error}") from None
+
+        if not requests:
+            raise errors.BadBody("broadcast: channels is needed")
+        return [partial(self._dispatcher.execute, messages.PUBLISH, request, caller) for request in requests]
+
+    async def _execute_outbox_method(self, method: str, params: ApiParams, caller: Caller) -> None:
+        try:
+            await METHODS[method](self, params, caller)
+        except ApiError as error:
+            raise errors.BadBody(f"{method}: {error}") from None
 
     # --- messages ---------------------------------------------------------------------------------------------------
 

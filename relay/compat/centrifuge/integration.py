@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.compat.base import BuiltinIntegration
@@ -10,6 +11,8 @@ from relay.dialects.spec import DialectSpec
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
+    from relay.admin.dispatcher import Caller
+    from relay.bridges.brokers.interfaces import RowParser
     from relay.config import Config, Listener
     from relay.dialects.base import ListenerSettings
     from relay.http.site import Route
@@ -83,6 +86,15 @@ class CentrifugeIntegration(BuiltinIntegration):
             yield from CentrifugoApi(
                 core.dispatcher, keys, node.config.api.request_bytes_max, core.hub.unix_time
             ).routes()
+
+    def outbox_parser(self, node: NodeServices, row_format: str, caller: Caller) -> RowParser | None:
+        if row_format != "centrifugo":
+            return None
+        from relay.compat.centrifuge.api import CentrifugoMethods
+        from relay.node.core import CoreService
+
+        core = node[CoreService]
+        return partial(CentrifugoMethods(core.dispatcher, core.hub.unix_time).parse_outbox_row, caller)
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
         from relay.compat.centrifuge.importer import convert

@@ -32,6 +32,7 @@ from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
 from relay.node.bridges.broker_metrics import BrokerCollector
+from relay.node.bridges.outbox_rows import create_row_parser
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -49,7 +50,7 @@ class BridgeService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._core = node[CoreService]
-        self._sources: list[Source] = []
+        self._sources: list[ReconnectingService] = []
         self._sinks: list[Sink] = []
         self._outboxes: dict[str, OutboxFeed] = {}
         self._enqueue: Callable[[str, BrokerRecord, str], None] = (
@@ -81,6 +82,10 @@ class BridgeService(NodeService):
         previous_topics = record_topics(Path(config.data), subscribed)
 
         for number, bridge in enumerate(config.bridges):
+            if bridge.kind == "postgres":
+                self._add_postgres_sources(bridge)
+                continue
+
             kind = KINDS[bridge.kind]
             for source in bridge.sources:
                 import_record = RecordImporter(
@@ -95,6 +100,15 @@ class BridgeService(NodeService):
                     )
                 else:
                     self._sources.append(Source(source, params, import_broker_module(bridge.kind), import_record))
+
+    def _add_postgres_sources(self, bridge: bridges.Bridge) -> None:
+        from relay.bridges.brokers.postgres_source import PostgresSource  # psycopg is optional
+
+        payload_chars_max = self._node.config.api.request_bytes_max
+        for source in bridge.sources:
+            params = self._connection_params(bridge, source)
+            parse_row = create_row_parser(self._node, source)
+            self._sources.append(PostgresSource(source, params, str(bridge.dsn), parse_row, payload_chars_max))
 
     def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, exporter: RecordExporter) -> None:
         node = self._node

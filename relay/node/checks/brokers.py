@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable, Collection, Iterator
 from importlib.util import find_spec
 from typing import Final
@@ -13,7 +14,7 @@ from relay.bridges.brokers.interfaces import KINDS, BrokerError
 from relay.bridges.brokers.templates import SINK_VARIABLES, SOURCE_VARIABLES, Template
 from relay.config import Config
 from relay.config.addresses import host_and_port
-from relay.config.bridges import Broker, BrokerTls, Route, Sink, Source
+from relay.config.bridges import Bridge, Broker, BrokerTls, Route, Sink, Source
 from relay.config.webhooks import OCCURRENCES
 from relay.errors import RelayError
 from relay.util.extras import install_hint
@@ -30,8 +31,17 @@ BROKERS_BY_SETTING: Final = {
     "first": ("nats",),
     "queue_type": ("rabbitmq",),
     "headers": ("kafka",),
+    "dsn": ("postgres",),
+    "format": ("postgres",),
+    "poll_s": ("postgres",),
+    "notify_channel": ("postgres",),
 }
 """The settings that only some kinds of broker support."""
+REASON_BY_NON_POSTGRES_SETTING: Final = {
+    **dict.fromkeys(("servers", "username", "password", "tls"), "put it in dsn"),
+    **dict.fromkeys(("channel", "queue", "user", "inbox", "route", "codec", "metadata"), "each row specifies it"),
+    **dict.fromkeys(("sinks", "own"), "relay only reads from an outbox"),
+}
 
 
 def problems(config: Config) -> Iterator[str]:
@@ -45,6 +55,10 @@ def problems(config: Config) -> Iterator[str]:
     path_by_name: dict[str, str] = {}
     for number, bridge in enumerate(config.bridges):
         yield from _check_broker(f"bridges[{number}]", bridge)
+        if bridge.kind == "postgres":
+            yield from _check_dsn(f"bridges[{number}].dsn", bridge)
+        elif not bridge.servers:
+            yield f"bridges[{number}].servers: give at least one HOST:PORT"
         if not bridge.sources and not bridge.sinks:
             yield f"bridges[{number}]: needs at least one source or sink"
 
@@ -88,6 +102,15 @@ def _check_broker(path: str, broker: Broker) -> Iterator[str]:
     yield from _inapplicable_settings(path, broker, broker.kind)
 
 
+def _check_dsn(path: str, bridge: Bridge) -> Iterator[str]:
+    if find_spec("psycopg") is None:
+        return  # _check_broker reports this.
+    from relay.bridges.brokers.postgres import is_valid_dsn
+
+    if not bridge.dsn or not is_valid_dsn(str(bridge.dsn)):
+        yield f"{path}: expected a libpq connection string, such as postgresql://USER:PASSWORD@HOST/DATABASE"
+
+
 def _check_nats_credentials(path: str, file: str) -> Iterator[str]:
     if find_spec("nkeys") is None:
         yield f"{path}: the library for NKeys is not installed; {install_hint('nats')}"
@@ -107,6 +130,8 @@ def _inapplicable_settings(path: str, section: Broker | BrokerTls | Route, kind:
         is_set = value not in (field.default, {})
         if is_set and not is_applicable:
             yield f"{path}.{field.name}: applies only to {' and '.join(BROKERS_BY_SETTING[field.name])}, not to {kind}"
+        if is_set and kind == "postgres" and field.name in REASON_BY_NON_POSTGRES_SETTING:
+            yield f"{path}.{field.name}: does not apply to postgres; {REASON_BY_NON_POSTGRES_SETTING[field.name]}"
 
 
 def _check_route(path: str, route: Route, kind: str) -> Iterator[str]:
@@ -129,7 +154,7 @@ def _check_route(path: str, route: Route, kind: str) -> Iterator[str]:
         checks |= dict.fromkeys(("topic", "key"), lambda text: _expand_example(text, SINK_VARIABLES))
         yield from _check_sink(path, route)
 
-    if sum(bool(getattr(route, setting)) for setting in exclusive_settings) != 1:
+    if kind != "postgres" and sum(bool(getattr(route, setting)) for setting in exclusive_settings) != 1:
         yield f"{path}: give exactly one of {', '.join(exclusive_settings)}"
     for setting, check in checks.items():
         try:
@@ -143,6 +168,10 @@ def _check_route(path: str, route: Route, kind: str) -> Iterator[str]:
 def _check_source(path: str, source: Source, kind: str) -> Iterator[str]:
     if source.dead_topic == source.topic:
         yield f"{path}.dead_topic: must differ from the source's topic"
+    if kind == "postgres":
+        for setting, table in (("topic", source.topic), ("dead_topic", source.dead_topic)):
+            if table and not re.fullmatch(r"\w+(\.\w+)?", table):
+                yield f"{path}.{setting}: expected TABLE or SCHEMA.TABLE, without quotes"
     if kind == "rabbitmq" and source.queue_type != "default" and not source.exchange:
         yield f"{path}.queue_type: applies only with an exchange; without one, declare the queue {source.topic}"
     if kind == "nats" and (" " in source.topic or not source.topic.isprintable()):

@@ -12,6 +12,7 @@ so only the standard library may be imported at the top of this file.
 from __future__ import annotations
 
 import functools
+import glob
 import importlib.util
 import os
 import re
@@ -86,6 +87,11 @@ def _version_at_least(minimum, *command):
     return found and (int(found[1]), int(found[2])) >= minimum and _which(command[0])
 
 
+def _postgres():
+    """Return the path of the PostgreSQL server, which Debian keeps off ``PATH``."""
+    return _which("postgres", "initdb") or max(glob.glob("/usr/lib/postgresql/*/bin/postgres"), default=None)
+
+
 def _libnice():
     return _output(SYSTEM_PYTHON, "-c", "import gi; gi.require_version('Nice', '0.1')") is not None and SYSTEM_PYTHON
 
@@ -151,6 +157,7 @@ REQUIREMENTS = {
     "chromedriver": _program("chromedriver", "chromium-driver", after=("chromium",)),
     # Brokers and service registries.
     "redis-server": _program("redis-server", "redis-server", label="Redis"),
+    "postgres": Requirement("PostgreSQL", _postgres, "postgresql"),
     "mosquitto": _program("mosquitto", "mosquitto", "mosquitto_passwd", label="Mosquitto"),
     "mvn": _program("mvn", "maven", label="Maven, to download Kafka", after=("java",)),
     "etcd": _program("etcd", "etcd-server"),

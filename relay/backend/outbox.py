@@ -1,0 +1,76 @@
+"""The ``Outbox`` class, which sends messages as part of a PostgreSQL transaction."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from typing import Any, Final
+
+from relay.backend.api import _body_field, _enqueue_fields
+from relay.backend.transport import _encode_request
+from relay.errors import ConfigError
+from relay.wire.names import check_name
+
+# The payload is json, because jsonb cannot hold a NUL character and reorders the keys of an object.
+_CREATE_TABLE: Final = """\
+CREATE TABLE {table} (
+    id bigserial PRIMARY KEY,
+    method text NOT NULL,
+    payload json NOT NULL,
+    partition bigint NOT NULL DEFAULT 0,
+    created_at timestamptz NOT NULL DEFAULT now()
+)"""
+
+
+class Outbox:
+    """Writes messages to an outbox table, from which relay sends them if the transaction commits.
+
+    The methods take the same arguments as those of ``Backend``, and a ``partition``: a number within which messages
+    keep their order. They never commit.
+
+    Args:
+        connection: ``django.db.connection``, or a psycopg connection.
+        table: The source's ``topic`` in the node's configuration.
+    """
+
+    def __init__(self, connection: Any, table: str = "relay_outbox") -> None:
+        if not re.fullmatch(r"\w+(\.\w+)?", table):
+            raise ConfigError(f"table: expected TABLE or SCHEMA.TABLE, not {table!r}")
+        self._connection = connection
+        self._table = ".".join(f'"{name}"' for name in table.split("."))
+
+    def create_table(self) -> None:
+        """Create the table, for example in a migration."""
+        with self._connection.cursor() as cursor:
+            cursor.execute(_CREATE_TABLE.format(table=self._table))
+
+    def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> None:
+        """Publish a message to a channel's subscribers."""
+        check_name(channel)
+        self._insert("publish", partition, channel=channel, **_body_field(value), **options)
+
+    def push(self, name: str, value: Any = b"", *, partition: int = 0, **options: Any) -> None:
+        """Send a direct message called ``name``, for example with ``user="ann"``."""
+        check_name(name)
+        self._insert("push", partition, name=name, **_body_field(value), **options)
+
+    def enqueue(
+        self,
+        queue: str,
+        value: Any = b"",
+        *,
+        name: str = "",
+        delay_s: float | None = None,
+        deliver_at: int | datetime | None = None,
+        partition: int = 0,
+        **options: Any,
+    ) -> None:
+        """Add a message to a queue. ``delay_s`` counts from now, not from the commit."""
+        fields = _enqueue_fields(queue, name, delay_s, deliver_at)
+        self._insert("enqueue", partition, **fields, **_body_field(value), **options)
+
+    def _insert(self, method: str, partition: int, /, **fields: Any) -> None:
+        payload = _encode_request(fields).decode()
+        query = f"INSERT INTO {self._table} (method, payload, partition) VALUES (%s, %s, %s)"
+        with self._connection.cursor() as cursor:
+            cursor.execute(query, (method, payload, partition))

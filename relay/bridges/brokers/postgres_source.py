@@ -1,0 +1,188 @@
+"""Executes the requests in an application's outbox table, and deletes each row once relay has accepted it.
+
+One node holds the table's lock, and the others stand by. Partitions run concurrently. Within a partition, a row starts
+only when the previous one has succeeded, because it could otherwise overtake a row that has to be retried. A row that
+is executed again after a crash has the same idempotency key, so histories and queues store its message once.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred, FirstError, gatherResults
+from twisted.internet.task import deferLater
+
+from relay import errors
+from relay.bridges.brokers.interfaces import IDLE_S, ConnectionParams, RowParser
+from relay.bridges.brokers.postgres import OutboxRow, OutboxTable
+from relay.bridges.brokers.reconnect import ReconnectingService, log
+from relay.config.bridges import Source as SourceConfig
+from relay.util.backoff import backoff_s
+
+COMMANDS_PER_ITERATION: Final = 50
+"""The number of commands to execute before yielding to the reactor."""
+REMEMBERED_MAX: Final = 20_000
+"""The limit on rows whose progress is remembered, and on partitions that wait for a retry. It exceeds any batch."""
+
+
+@attrs.define
+class _RowProgress:
+    """How much of a row has been executed. Channels without history rely on this to avoid duplicates after a retry.
+
+    Attributes:
+        error: Why the row, or one of its commands, can never succeed.
+    """
+
+    commands_done: int = 0
+    error: str = ""
+
+
+@attrs.frozen
+class _Retry:
+    failures: int
+    due_at: float
+
+
+class PostgresSource(ReconnectingService):
+    """Delivers the rows of one outbox table."""
+
+    def __init__(
+        self, config: SourceConfig, params: ConnectionParams, dsn: str, parse_row: RowParser, payload_chars_max: int
+    ) -> None:
+        super().__init__(params, f"postgres source {config.name}", config.retry_s_min, config.retry_s_max)
+        self._config = config
+        self._dsn = dsn
+        self._parse_row = parse_row
+        self._payload_chars_max = payload_chars_max
+        self._clock = params.reactor
+        self._progress_by_key: dict[str, _RowProgress] = {}
+        self._retry_by_partition: dict[int, _Retry] = {}
+        self._command_count = 0
+
+    async def serve(self) -> None:
+        """Stand by until this node has the table's lock, and then deliver rows until the connection fails."""
+        async with self.connected(lambda params: OutboxTable(params, self._config, self._dsn)) as table:
+            while not await self.with_timeout(table.try_lock()):
+                self.counts.waiting = 0
+                self.mark_healthy()
+                await deferLater(self._clock, IDLE_S)
+
+            log.info("{label}: this node now reads {table}", label=self.label, table=self._config.topic)
+            wait_s = 0.0
+            while self.running:
+                rows = await self._read(table, wait_s)
+                await self._deliver_batch(table, rows)
+                self.mark_healthy()
+                wait_s = 0.0 if rows else self._config.poll_s
+
+    async def _read(self, table: OutboxTable, wait_s: float) -> list[OutboxRow]:
+        now = self._clock.seconds()
+        waiting = {partition: retry for partition, retry in self._retry_by_partition.items() if retry.due_at > now}
+        # The extra character reveals a payload that is too long.
+        reading = table.read(list(waiting), self._payload_chars_max + 1, wait_s)
+        rows = await self.with_timeout(reading, self.params.broker.timeout_s + wait_s)
+        if not rows:
+            self._retry_by_partition = waiting
+        self.counts.waiting = len(rows) + len(waiting)
+        return rows
+
+    async def _deliver_batch(self, table: OutboxTable, rows: Sequence[OutboxRow]) -> None:
+        rows_by_partition = defaultdict(list)
+        for row in rows:
+            rows_by_partition[row.partition].append(row)
+
+        finished: list[OutboxRow] = []
+        tasks = [
+            Deferred.fromCoroutine(self._deliver_partition(partition_rows, finished))
+            for partition_rows in rows_by_partition.values()
+        ]
+        try:
+            await self.with_timeout(gatherResults(tasks, consumeErrors=True), self.params.broker.timeout_s + IDLE_S)
+        except FirstError as error:
+            error.subFailure.raiseException()
+        finally:
+            # This also runs at shutdown, so that the next reader does not repeat these rows.
+            await self._remove_rows(table, finished)
+
+    async def _deliver_partition(self, rows: Sequence[OutboxRow], finished: list[OutboxRow]) -> None:
+        """Execute rows in order and append them to ``finished``, until one must be retried or the time is up."""
+        deadline = self._clock.seconds() + IDLE_S
+        for row in rows:
+            try:
+                await self._execute_row(row)
+            except errors.RelayError as error:
+                self._schedule_retry(row, error)
+                return
+
+            finished.append(row)
+            self._retry_by_partition.pop(row.partition, None)
+            if self._clock.seconds() > deadline:
+                return
+
+    async def _execute_row(self, row: OutboxRow) -> None:
+        """Execute a row's remaining commands. Raise a temporary ``RelayError``, and record a permanent one."""
+        progress = self._progress_by_key.setdefault(row.key, _RowProgress())
+        if len(row.payload) > self._payload_chars_max:
+            progress.error = f"the payload has more than {self._payload_chars_max} bytes (api.request_bytes_max)"
+            return
+        try:
+            commands = self._parse_row(row.method, row.payload, f"{self._config.name}/{row.key}")
+        except errors.RelayError as error:
+            progress.error = str(error)
+            return
+
+        for command in commands[progress.commands_done :]:
+            self._command_count += 1
+            if self._command_count % COMMANDS_PER_ITERATION == 0:
+                await deferLater(self._clock, 0)
+            try:
+                await command()
+            except errors.NoReceiver:
+                pass  # A push without an inbox is only for the sessions that exist now.
+            except errors.RelayError as error:
+                if error.temporary or error.outcome == "unknown":
+                    raise
+                progress.error = str(error) or error.label
+            except CancelledError:
+                raise
+            except Exception as error:  # noqa: BLE001 - it would recur on every attempt, and block the partition
+                log.failure("{label} cannot execute row {id}", label=self.label, id=row.id)
+                progress.error = f"internal error: {error!r}"
+            progress.commands_done += 1
+
+    def _schedule_retry(self, row: OutboxRow, error: errors.RelayError) -> None:
+        self.warn_throttled("waits", f"partition {row.partition} waits for a retry of row {row.id}: {error}")
+        self.counts.failed += 1
+        previous = self._retry_by_partition.pop(row.partition, None)
+        failures = 0 if previous is None else previous.failures
+        delay_s = backoff_s(self._config.retry_s_min, self._config.retry_s_max, failures)
+        if len(self._retry_by_partition) < REMEMBERED_MAX:
+            self._retry_by_partition[row.partition] = _Retry(failures + 1, self._clock.seconds() + delay_s)
+
+    async def _remove_rows(self, table: OutboxTable, rows: Sequence[OutboxRow]) -> None:
+        """Delete the rows that succeeded, and move the others to the dead-letter table."""
+        delivered_ids = []
+        reason_by_id = {}
+        for row in rows:
+            reason = self._progress_by_key[row.key].error
+            if reason:
+                self.warn_throttled("dead", f"row {row.id} goes to {table.dead_table_name}: {reason}")
+                reason_by_id[row.id] = reason
+            else:
+                delivered_ids.append(row.id)
+
+        # Entries stay behind if the connection fails and another node deletes their rows.
+        while len(self._progress_by_key) > REMEMBERED_MAX:
+            del self._progress_by_key[next(iter(self._progress_by_key))]
+
+        if delivered_ids:
+            await self.with_timeout(table.delete(delivered_ids))
+            self.counts.delivered += len(delivered_ids)
+        if reason_by_id:
+            await self.with_timeout(table.set_aside(reason_by_id))
+            self.counts.dropped["dead"] += len(reason_by_id)
+        for row in rows:
+            self._progress_by_key.pop(row.key, None)

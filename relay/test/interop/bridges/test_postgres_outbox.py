@@ -1,0 +1,219 @@
+"""The transactional outbox, with a real PostgreSQL and real nodes."""
+
+import atexit
+import functools
+import json
+import os
+import signal
+from contextlib import ExitStack
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.backend import Outbox
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.postgres_process import PostgresProcess
+from relay.testing import RelayServer
+
+CENTRIFUGO_TABLE = """
+    CREATE TABLE chat_outbox (id bigserial PRIMARY KEY, method text, payload jsonb, partition integer DEFAULT 0)
+"""
+
+
+def create_node(postgres, *sources, **bridge):
+    return RelayServer(
+        {
+            "bridges": [{"kind": "postgres", "dsn": postgres.dsn, "sources": list(sources), **bridge}],
+            "channels": [{"pattern": "**", "history": {"kind": "durable"}}],
+            "queues": [{"pattern": "small", "messages_max": 1}],
+            "api": {"request_bytes_max": 100_000},
+        }
+    )
+
+
+@functools.cache
+def shared_servers():
+    """Start the database and the node that all tests use."""
+    stack = ExitStack()
+    atexit.register(stack.close)
+    postgres = PostgresProcess()
+    stack.callback(postgres.close)
+    with postgres.start().connect() as connection:
+        Outbox(connection).create_table()
+        connection.execute(CENTRIFUGO_TABLE)
+
+    own = {"name": "app", "topic": "relay_outbox", "batch_max": 5, "retry_s_max": 0.2}
+    centrifugo = {"name": "chat", "topic": "public.chat_outbox", "format": "centrifugo", "notify_channel": "changed"}
+    return postgres, stack.enter_context(create_node(postgres, own, centrifugo))
+
+
+def read_history(node, channel):
+    reply = node.backend.request("channel.history", channel=channel)
+    return [message["body"] for message in reply["messages"]]
+
+
+class OutboxTestCase(SynchronousTestCase):
+    table = "relay_outbox"
+
+    def setUp(self):
+        self.postgres, self.node = shared_servers()
+        self.connection = self.postgres.connect()
+        self.addCleanup(self.connection.close)
+        self.outbox = Outbox(self.connection, self.table)
+
+    def insert(self, method, payload):
+        query = f"INSERT INTO {self.table} (method, payload) VALUES (%s, %s) RETURNING id"
+        return self.connection.execute(query, (method, json.dumps(payload))).fetchone()[0]
+
+    def wait_until_empty(self):
+        query = f"SELECT id FROM {self.table}"
+        wait_until(lambda: not self.connection.execute(query).fetchall(), lambda: self.node.log_tail, timeout_s=20)
+
+    def final_history(self, channel):
+        self.wait_until_empty()
+        return read_history(self.node, channel)
+
+    def assert_set_aside(self, method, payload, expected_reason):
+        row_id = self.insert(method, payload)
+        self.wait_until_empty()
+
+        query = f"SELECT payload, reason FROM {self.table}_failed WHERE id = %s"
+        [(stored_payload, reason)] = self.connection.execute(query, [row_id])
+        self.assertEqual(json.loads(stored_payload), payload)
+        self.assertIn(expected_reason, reason)
+
+
+class DeliveryTests(OutboxTestCase):
+    def test_only_committed_rows_are_sent(self):
+        with self.connection.transaction(force_rollback=True):
+            self.outbox.publish("orders", 1)
+        with self.connection.transaction():
+            self.outbox.publish("orders", 2)
+
+        self.assertEqual(self.final_history("orders"), [2])
+
+    def test_lower_id_that_commits_later_is_sent(self):
+        with self.postgres.connect() as slow, slow.transaction():
+            Outbox(slow).publish("late", 1)
+            self.outbox.publish("late", 2)
+            self.wait_until_empty()
+
+        self.assertEqual(self.final_history("late"), [2, 1])
+
+    def test_reused_id_is_not_a_duplicate(self):
+        for _ in range(2):
+            self.connection.execute("ALTER SEQUENCE relay_outbox_id_seq RESTART WITH 1000000")
+            self.outbox.publish("reused", 1)
+            self.wait_until_empty()
+
+        self.assertEqual(self.final_history("reused"), [1, 1])
+
+    def test_idempotency_key_of_the_application_is_used(self):
+        for _ in range(2):
+            self.outbox.publish("keyed", 1, idempotency_key="order-1")
+
+        self.assertEqual(self.final_history("keyed"), [1])
+
+    def test_push_to_an_offline_user_does_not_block(self):
+        self.outbox.push("note", 1, user="absent")
+        self.outbox.publish("after_push", 1)
+
+        self.assertEqual(self.final_history("after_push"), [1])
+
+    def test_full_queue_delays_only_its_partition(self):
+        self.node.backend.enqueue("small", "fills the queue")
+        with self.connection.transaction():
+            self.outbox.enqueue("small", "waits", partition=1)
+            for number in range(10):
+                self.outbox.publish("delayed", number, partition=1)
+            self.outbox.publish("independent", 1, partition=2)
+
+        wait_until(lambda: read_history(self.node, "independent"))
+        self.assertEqual(read_history(self.node, "delayed"), [])
+
+        self.node.backend.request("queue.purge", queue="small")
+        self.assertEqual(self.final_history("delayed"), list(range(10)))
+
+
+class MalformedRowTests(OutboxTestCase):
+    def test_method_that_sends_no_message(self):
+        self.assert_set_aside("queue.purge", {"queue": "jobs"}, "the method must be one of")
+
+    def test_missing_field(self):
+        self.assert_set_aside("publish", {"body": 1}, "`channel`")
+
+    def test_reason_with_a_nul_character(self):
+        self.assert_set_aside("publish", {"channel": "a", "\0": 1}, "unknown field")
+
+    def test_push_without_a_target(self):
+        self.assert_set_aside("push", {"name": "note"}, "give a user")
+
+    def test_oversized_payload(self):
+        self.assert_set_aside("publish", {"channel": "a", "text": "x" * 100_000}, "api.request_bytes_max")
+
+    def test_broadcast_reaches_its_valid_channels(self):
+        self.assert_set_aside("broadcast", {"channels": ["a..b", "valid"], "body": 1}, "a..b")
+        self.assertEqual(self.final_history("valid"), [1])
+
+
+class CentrifugoTableTests(OutboxTestCase):
+    table = "chat_outbox"
+
+    def test_broadcast(self):
+        self.insert("broadcast", {"channels": ["personal:1", "personal:2"], "data": {"n": 1}, "idempotency_key": "k"})
+        self.connection.execute("NOTIFY changed")
+
+        self.assertEqual(self.final_history("personal.1"), [{"n": 1}])
+        self.assertEqual(self.final_history("personal.2"), [{"n": 1}])
+
+    def test_history_remove_runs_between_publications(self):
+        with self.connection.transaction():
+            self.insert("publish", {"channel": "room:1", "data": 1})
+            self.insert("history_remove", {"channel": "room:1"})
+            self.insert("publish", {"channel": "room:1", "data": 2})
+
+        self.assertEqual(self.final_history("room.1"), [2])
+
+    def test_publication_without_data_is_set_aside(self):
+        self.assert_set_aside("publish", {"channel": "room:2"}, "data is needed")
+
+    def test_disconnect_without_a_user_is_set_aside(self):
+        self.assert_set_aside("disconnect", {}, "user is needed")
+
+
+class FailoverTests(OutboxTestCase):
+    table = "failover"
+
+    def setUp(self):
+        super().setUp()
+        self.outbox.create_table()
+        self.addCleanup(self.connection.execute, "DROP TABLE failover")
+
+    def start_node(self):
+        node = create_node(self.postgres, {"name": "app", "topic": self.table}, timeout_s=1)
+        self.addCleanup(node.close)
+        return node.start()
+
+    def test_row_that_was_sent_but_not_deleted_is_stored_once(self):
+        self.connection.execute("CREATE RULE keep AS ON DELETE TO failover DO INSTEAD NOTHING")
+        self.outbox.publish("once", 1)
+        self.node = self.start_node()
+        wait_until(lambda: "no row of failover was deleted" in self.node.log)
+
+        self.node.stop()
+        self.connection.execute("DROP RULE keep ON failover")
+        self.node.start()
+
+        self.assertEqual(self.final_history("once"), [1])
+
+    def test_standby_takes_over_from_a_frozen_node(self):
+        frozen = self.start_node()
+        wait_until(lambda: "now reads" in frozen.log)
+        self.node = self.start_node()
+        self.outbox.publish("news", 1)
+        self.wait_until_empty()
+
+        os.kill(frozen.pid, signal.SIGSTOP)
+        self.addCleanup(os.kill, frozen.pid, signal.SIGCONT)
+        self.outbox.publish("news", 2)
+
+        self.assertEqual(self.final_history("news"), [2])  # These nodes do not share their histories.

@@ -1,0 +1,74 @@
+"""Runs a PostgreSQL server on a loopback port."""
+
+import os
+import shutil
+import signal
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import psycopg
+
+from relay.bench.ports import free_port
+from relay.test.support.polling import wait_until
+from relay.test.support.requirements import require
+from relay.test.support.servers.server_process import ServerProcess
+
+
+class PostgresProcess(ServerProcess):
+    """A new database cluster whose superuser needs no password."""
+
+    def __init__(self):
+        self._programs = Path(require("postgres")).resolve().parent
+        super().__init__("postgres")
+        self.port = free_port()
+        self.dsn = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
+        self._user = None
+        if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
+            self._user = "nobody"
+            shutil.chown(self.folder, self._user)
+
+    def start(self):
+        """Start the server, with the data of its previous run if there was one, and wait until it responds."""
+        if not (self.folder / "data").exists():
+            options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
+            command = [self._programs / "initdb", *options, "data"]
+            subprocess.run(command, cwd=self.folder, user=self._user, check=True, stdout=subprocess.DEVNULL)
+
+        options = [f"--port={self.port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories="]
+        self.spawn([self._programs / "postgres", "-D", "data", *options], user=self._user)
+        self.wait_until(self._accepts_connections)
+        return self
+
+    def connect(self):
+        """Return a new connection in autocommit mode."""
+        return psycopg.connect(self.dsn, autocommit=True)
+
+    def kill(self):
+        """Kill all of the server's processes."""
+        self.send(signal.SIGSTOP)  # It must not fork while its children are being listed.
+        children = self.child_pids()
+        for pid in children:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        # They stay as zombies while their parent is stopped. A new server cannot start before they have all exited.
+        wait_until(lambda: all(map(_has_exited, children)), "PostgreSQL's processes to exit")
+        super().kill()
+
+    def close(self):
+        self.end(signal.SIGQUIT)  # Unlike SIGKILL, this frees the shared memory.
+        shutil.rmtree(self.folder, ignore_errors=True)
+
+    def _accepts_connections(self):
+        try:
+            self.connect().close()
+        except psycopg.OperationalError:
+            return False
+        return True
+
+
+def _has_exited(pid):
+    try:
+        return "zombie" in Path(f"/proc/{pid}/status").read_text()
+    except FileNotFoundError:
+        return True
