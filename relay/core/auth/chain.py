@@ -181,6 +181,10 @@ class AuthenticatorChain:
                 raise ConfigError(f"auth.order: {name!r} is not an authenticator{hint}")
             self._chain += [authenticator for authenticator in by_name[name] if authenticator not in self._chain]
 
+        issuers = [authenticator for authenticator in self._chain if isinstance(authenticator, JwtAuthenticator)]
+        for index, issuer in enumerate(issuers):
+            issuer.later_issuers = issuers[index + 1 :]
+
     @property
     def methods(self) -> tuple[str, ...]:
         """The authenticators' names, in the order in which they are tried."""

@@ -90,6 +90,8 @@ class JwtAuthenticator:
         self.name = config.name
         self.config = config
         self.key_name = key_name
+        self.later_issuers: Sequence[JwtAuthenticator] = ()
+        """The issuers that follow this one in the chain."""
         self._keys = keys
         self._unix_time = unix_time
         self._algorithms = accepted_algorithms(config)
@@ -133,11 +135,23 @@ class JwtAuthenticator:
         if self.config.jwks_url and self.config.issuer:
             # Another issuer's token must not depend on this issuer's server.
             self._check_issuer(_read_unverified_claims(token))
+        elif self.config.jwks_url and not self._keys.cached(kid, algorithm):
+            # Without an ``issuer`` setting, only the signature shows whose token it is.
+            others = [issuer for issuer in self.later_issuers if issuer.key_name != self.key_name]
+            if any(issuer._is_signed_with_cached_key(token, kid, algorithm) for issuer in others):
+                raise Declined("the token was signed with another issuer's key")
 
         keys = self._keys.find(kid, algorithm)
         if isinstance(keys, Sequence):
             return self._identify_by_claims(self._verify_signature(token, keys), hello, honor_expire_at)
         return self._identify_when_fetched(token, keys, hello, honor_expire_at)
+
+    def _is_signed_with_cached_key(self, token: str, kid: str, algorithm: str) -> bool:
+        try:
+            self._verify_signature(token, self._keys.cached(kid, algorithm))
+        except Declined:
+            return False
+        return True
 
     async def _identify_when_fetched(
         self, token: str, keys: Awaitable[Sequence[VerifyKey]], hello: Hello, honor_expire_at: bool

@@ -74,6 +74,9 @@ class KeySource(Protocol):
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey] | Awaitable[Sequence[VerifyKey]]:
         """Return the candidate keys, possibly none, for a key ID ("" if the token has none) and algorithm."""
 
+    def cached(self, kid: str, algorithm: str) -> Sequence[VerifyKey]:
+        """Return the candidate keys that are available without a request."""
+
     def stop(self) -> None:
         """Cancel any request in flight."""
 
@@ -92,6 +95,8 @@ class FixedKeys:
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey]:
         """Return the keys that match the key ID and algorithm."""
         return matching_keys(self._keys, kid, algorithm)
+
+    cached = find
 
     def stop(self) -> None:
         """Do nothing, since this source makes no requests."""
@@ -227,12 +232,16 @@ class RemoteKeys:
         if not can_fetch:
             return self._find_cached(kid, algorithm)
 
-        keys = matching_keys(self._valid_keys(), kid, algorithm)
+        keys = self.cached(kid, algorithm)
         if not keys:
             return self._fetch_and_find(kid, algorithm)
         if now - self._fetched_at >= self._cache_s:
             self._start_fetch()
         return keys
+
+    def cached(self, kid: str, algorithm: str) -> Sequence[VerifyKey]:
+        """Return the matching keys of the cached set, without starting a request."""
+        return matching_keys(self._valid_keys(), kid, algorithm)
 
     def inherit(self, previous: RemoteKeys) -> None:
         """Take over the cached set of ``previous`` if it is the same set, and refresh it in the background."""
