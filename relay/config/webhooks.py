@@ -7,9 +7,20 @@ from msgspec import Meta
 from relay.config.types import Count, Name, Positive, PositiveSeconds, Secret, Section, Text
 
 OccurrenceName = Literal[
-    "session_started", "session_ended", "user_online", "user_offline", "joined", "left", "occupied", "vacated"
+    "session_started",
+    "session_ended",
+    "user_online",
+    "user_offline",
+    "joined",
+    "left",
+    "occupied",
+    "vacated",
+    "offline_message",
 ]
-OCCURRENCES: Final[tuple[OccurrenceName, ...]] = get_args(OccurrenceName)
+OCCURRENCES: Final[tuple[OccurrenceName, ...]] = tuple(
+    name for name in get_args(OccurrenceName) if name != "offline_message"
+)
+"""The default events. ``offline_message`` is sent only on request, because it contains the users' messages."""
 
 
 class Webhook(Section, frozen=True, kw_only=True):

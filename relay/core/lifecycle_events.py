@@ -5,18 +5,30 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from relay.core.observers import CURRENT_TRACE
 
+OFFLINE_MESSAGE: Final = "offline_message"
+
+
+class InboxMessage(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The message that an ``offline_message`` event reports. ``text`` is its body, if that is short text or JSON."""
+
+    name: str
+    offset: int
+    from_user: str = ""
+    text: str = ""
+    deliver_at: int = 0
+
 
 class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A change to a session, a channel's membership or a user's presence.
+    """A change to a session, a channel's membership, or a user's presence or inbox.
 
     Attributes:
-        event: One of ``relay.config.webhooks.OCCURRENCES``.
+        event: One of ``relay.config.webhooks.OccurrenceName``.
         at: When the event happened, in Unix milliseconds.
         since: When the member joined the channel, in Unix milliseconds.
         member: The member's ID, if it differs from the session ID.
@@ -37,6 +49,7 @@ class LifecycleEvent(msgspec.Struct, frozen=True, omit_defaults=True):
     since: int = 0
     reason: str = ""
     traceparent: str = ""
+    message: InboxMessage | None = None
 
 
 def with_current_trace(event: LifecycleEvent) -> LifecycleEvent:

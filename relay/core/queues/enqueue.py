@@ -13,6 +13,7 @@ The reply is sent once the message is stored. Its ``offset`` is the message's nu
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
@@ -22,12 +23,12 @@ from relay.core.authorization import authorize, authorize_enqueue
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
+from relay.core.queues.inbox_events import is_user_reachable, report_if_offline
 from relay.core.queues.registry import INBOX
 from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
 from relay.wire.binary import encode_frame
-from relay.wire.internode import USER, Target
 from relay.wire.message import Message, Sender
 
 if TYPE_CHECKING:
@@ -118,10 +119,7 @@ class EnqueueHandler:
             self._policies[name] = policy
 
         if policy == "away":
-            if any(receiver.peer is not None for receiver in session.realm.users.get(user, ())):
-                return False
-            remote_nodes = self._hub.remote_nodes
-            return remote_nodes is None or not remote_nodes.find(session.realm.name, Target(USER, user))
+            return not is_user_reachable(self._hub, session.realm.name, user)
         return policy == "always"
 
     def put(self, session: Session, message: Message, name: str) -> None:
@@ -179,7 +177,13 @@ class EnqueueHandler:
         queue = registry.find(realm, name)
         rule = registry.rule(name) if queue is None else queue.rule
         put = self._build_put(realm, name, rule, message, encode_frame(to_store), key, key_s)
+        if hub.on_lifecycle_event is not None and name.startswith(f"{INBOX}."):
+            done = partial(self._finish_inbox_put, name.removeprefix(f"{INBOX}."), to_store, done)
         registry.put(registry.get(realm, name) if queue is None else queue, put, done)
+
+    def _finish_inbox_put(self, user: str, message: Message, done: Callable[[QueuePut], None], put: QueuePut) -> None:
+        report_if_offline(self._hub, user, message, put)
+        done(put)
 
     def _build_put(
         self, realm: str, name: str, rule: QueueRule, message: Message, frame: bytes, key: str, key_s: float

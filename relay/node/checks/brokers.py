@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Callable, Collection, Iterator
 from importlib.util import find_spec
-from typing import Final
+from typing import Final, get_args
 
 import msgspec
 
@@ -15,7 +15,7 @@ from relay.bridges.brokers.templates import SINK_VARIABLES, SOURCE_VARIABLES, Te
 from relay.config import Config
 from relay.config.addresses import host_and_port
 from relay.config.bridges import Bridge, Broker, BrokerTls, Route, Sink, Source
-from relay.config.webhooks import OCCURRENCES
+from relay.config.webhooks import OccurrenceName
 from relay.errors import RelayError
 from relay.util.extras import install_hint
 from relay.wire.names import check_name, check_pattern, refuse_own
@@ -63,7 +63,8 @@ def problems(config: Config) -> Iterator[str]:
             yield f"bridges[{number}]: needs at least one source or sink"
 
         routes: dict[str, Route] = {f"sources[{index}]": route for index, route in enumerate(bridge.sources)}
-        routes |= {f"sinks[{index}]": route for index, route in enumerate(bridge.sinks)}
+        if bridge.kind != "postgres":  # Its sinks have been rejected as a whole.
+            routes |= {f"sinks[{index}]": route for index, route in enumerate(bridge.sinks)}
         for route_path, route in routes.items():
             path = f"bridges[{number}].{route_path}"
             if path_by_name.setdefault(route.name, path) != path:
@@ -186,8 +187,9 @@ def _check_sink(path: str, sink: Sink) -> Iterator[str]:
             _expand_example(template, SINK_VARIABLES)
         except RelayError as error:
             yield f"{path}.headers.{header}: {error}"
-    for event in sink.events.keys() - set(OCCURRENCES):
-        yield f"{path}.events: {event!r} is not one of {', '.join(OCCURRENCES)}"
+    known_events = get_args(OccurrenceName)
+    for event in sink.events.keys() - set(known_events):
+        yield f"{path}.events: {event!r} is not one of {', '.join(known_events)}"
 
 
 def _expand_example(text: str, choices: Collection[str]) -> str:

@@ -151,7 +151,7 @@ class MalformedRowTests(OutboxTestCase):
         self.assert_set_aside("publish", {"channel": "a", "text": "x" * 100_000}, "api.request_bytes_max")
 
     def test_broadcast_reaches_its_valid_channels(self):
-        self.assert_set_aside("broadcast", {"channels": ["a..b", "valid"], "body": 1}, "a..b")
+        self.assert_set_aside("broadcast", {"channels": ["room.*", "valid"], "body": 1}, "room.*")
         self.assertEqual(self.final_history("valid"), [1])
 
 

@@ -417,12 +417,27 @@ class CheckTests(SynchronousTestCase):
             reported = problems(msgspec.convert(yaml.safe_load(sample), Config))
             self.assertEqual([line for line in reported if "cannot be read" not in line], [])
 
+    def test_postgres_errors_name_their_path(self):
+        source = {"name": "a", "topic": "outbox"}
+        postgres = {"kind": "postgres", "dsn": "dbname=shop", "sources": [source]}
+        for changes, expected in (
+            ({"dsn": ""}, "dsn: expected a libpq connection string"),
+            ({"dsn": "mysql://shop"}, "dsn: expected a libpq connection string"),
+            ({"tls": {}}, "tls: does not apply to postgres; put it in dsn"),
+            ({"sinks": [{"name": "b", "queue": "q"}]}, "sinks: does not apply"),
+            ({"sources": [source | {"channel": "c"}]}, "sources[0].channel: does not apply"),
+            ({"sources": [source | {"topic": "a b"}]}, "topic: expected TABLE or SCHEMA.TABLE"),
+        ):
+            [reported] = problems(msgspec.convert({"bridges": [postgres | changes]}, Config))
+            self.assertIn(expected, reported)
+
     def test_errors_name_their_path(self):
         kafka = {"kind": "kafka", "servers": ["127.0.0.1:1"]}
         source = {"name": "a", "topic": "t", "queue": "q"}
         sink = {"name": "a", "queue": "q"}
         for more, expected in (
             ({}, "at least one source or sink"),
+            ({"sinks": [sink], "servers": []}, "servers: give at least one"),
             ({"sources": [source], "sinks": [sink]}, "sinks[0].name: 'a' is the name of bridges[0].sources[0] too"),
             ({"sources": [source | {"user": "u"}]}, "exactly one of channel, queue, user"),
             ({"sources": [source | {"queue": "{kye}"}]}, "queue: {kye} is not one of {topic}, {key}"),
