@@ -585,6 +585,7 @@ def caller_for(name: str, config: ApiKey | ApiCertificate, source: bytes) -> Cal
         realm=config.realm,
         permissions=PERMISSIONS[config.role],
         name_permissions=name_permissions,
+        may_log_out=isinstance(config, ApiKey) and config.may_log_out,
         source=source,
     )
 

@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from relay import errors
 from relay.admin.schema.base import Operation, Permission, Reply, Request
 from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.sessions import RevokeToken
 from relay.config.auth import EVERYTHING as EVERY_PATTERN
 from relay.core.observers import call_in_trace
 from relay.core.permissions import Permissions
@@ -50,6 +51,7 @@ class Caller:
         realm: The realm in which the caller acts, or "" for all realms.
         permissions: The kinds of operation that the caller may run: read, publish, operate or admin.
         name_permissions: The channels, procedures and queues that the caller may use.
+        may_log_out: Whether the caller may revoke the tokens of the users to whom it may push.
         source: Identifies the configuration entry that authenticated an HTTP caller.
         token: The client token with which the caller authenticated, if any.
         expires_at: The Unix time at which the caller's token or login expires, or None for never.
@@ -63,6 +65,7 @@ class Caller:
     realm: str = ""
     permissions: frozenset[Permission] = ALL_PERMISSIONS
     name_permissions: Permissions = EVERY_NAME
+    may_log_out: bool = False
     source: bytes = b""
     token: str = attrs.field(default="", repr=False)
     expires_at: float | None = None
@@ -233,10 +236,20 @@ def _log_unexpected_failure(failure: Failure) -> None:
 def _check_permissions(operation: Operation[Any, Any], request: Request, caller: Caller) -> None:
     """Raise ``Denied`` unless the caller has the permissions that the operation and the request require."""
     if operation.permission not in caller.permissions:
+        if isinstance(request, RevokeToken) and request.user:
+            _check_may_log_out(request.user, caller)
+            return
         raise errors.Denied(f"{operation.name} needs {_permission_hint(operation.permission)}")
     extra_permission = request.extra_permission()
     if extra_permission is not None and extra_permission not in caller.permissions:
         raise errors.Denied(f"{operation.name} with this request needs {_permission_hint(extra_permission)}")
+
+
+def _check_may_log_out(user: str, caller: Caller) -> None:
+    if not caller.may_log_out:
+        raise errors.Denied(f"token.revoke needs {_permission_hint('operate')}, or set may_log_out on this key")
+    if not caller.name_permissions.allows_user("push", user):
+        raise caller.name_permissions.denied("push", f"the key may not log out {user}")
 
 
 def _permission_hint(permission: Permission) -> str:

@@ -14,11 +14,13 @@ It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
     outbox      sends messages as part of a PostgreSQL transaction
     transport   HTTP requests, connection reuse and error conversion
     webhooks    verifies the requests that a node sends to the back end
+    worker      runs job handlers in threads
 """
 
 from relay.backend.api import Backend, Enqueued, Published, Pushed
 from relay.backend.outbox import Outbox
 from relay.backend.webhooks import verify_webhook
+from relay.backend.worker import Job, Worker
 from relay.wire.names import to_segment
 
-__all__ = ["Backend", "Enqueued", "Outbox", "Published", "Pushed", "to_segment", "verify_webhook"]
+__all__ = ["Backend", "Enqueued", "Job", "Outbox", "Published", "Pushed", "Worker", "to_segment", "verify_webhook"]

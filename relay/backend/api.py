@@ -128,7 +128,8 @@ class Backend:
             }
 
         now = time.time()
-        standard_claims = {"sub": user, "iat": int(now), "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
+        # iat keeps its fraction, so that log_out can tell apart the tokens of one second.
+        standard_claims = {"sub": user, "iat": now, "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
         try:
             return jwt.encode(standard_claims | self._claims | claims, self._secret, self._algorithm)
         except (jwt.PyJWTError, NotImplementedError, ValueError) as error:
@@ -183,6 +184,14 @@ class Backend:
         """
         fields = _enqueue_fields(queue, name, delay_s, deliver_at)
         return msgspec.convert(self.request("push", **fields, **_body_field(value), **options), Enqueued)
+
+    def log_out(self, user: str) -> int:
+        """Revoke all tokens signed for ``user`` so far, close the user's sessions, and return their number.
+
+        The API key needs ``may_log_out`` or the role ``operate``. A token that is signed afterwards works at once.
+        """
+        reply = self.request("token.revoke", user=user, issuer_time_us=time.time_ns() // 1000)
+        return int(reply["sessions"])
 
     def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
         """Run any operation in ``docs/reference/http-api.md``, such as ``broadcast``, and return its reply."""

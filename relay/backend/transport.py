@@ -87,7 +87,9 @@ class HttpTransport:
             raise errors.ConfigError(f"timeout_s: expected a positive number of seconds, not {timeout_s}")
 
         self._url = url
-        self._path = parts.path.rstrip("/").removesuffix("/api/v1") + "/api/v1/"
+        base_path = parts.path.rstrip("/").removesuffix("/api/v1")
+        self._path = f"{base_path}/api/v1/"
+        self._websocket_url = f"{parts.scheme.replace('http', 'ws')}://{parts.netloc}{base_path}/ws"
         self._tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
         self._timeout_s = timeout_s
         self._headers = {"Content-Type": "application/json"}

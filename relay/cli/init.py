@@ -57,9 +57,10 @@ auth:                               # every client needs a token: relay token cr
 
 api:
   keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
-    - name: backend                 # may only publish, push, enqueue and call
+    - name: backend                 # may only publish, push, enqueue, call and log users out
       role: publish
       hash: {backend_hash}
+      may_log_out: true
     - name: operator                # may do everything, also in the console
       role: admin
       hash: {operator_hash}

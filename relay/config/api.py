@@ -41,6 +41,9 @@ class ApiKey(Section, frozen=True, kw_only=True):
             "needs; empty: the key works only in the HTTP and gRPC APIs"
         ),
     ] = ()
+    may_log_out: Annotated[
+        bool, Meta(description="whatever its role, the key may run `token.revoke` for the users in `names`")
+    ] = False
 
 
 class ApiCertificate(Section, frozen=True, kw_only=True):

@@ -136,7 +136,7 @@ class SessionOperations:
             revocation = Revocation(realm=realm, token=request.token, until=self._token_expiry(request, tokens))
         else:
             sessions = self._sessions.tokens.of_user(realm, request.user)
-            revocation = Revocation(realm=realm, user=request.user, issued_before=int(self._hub.unix_time()))
+            revocation = Revocation.of_user(realm, request.user, self._user_cutoff(request))
 
         try:
             # In a cluster, a forwarded revocation arrives through replication, once a majority has stored it.
@@ -152,12 +152,22 @@ class SessionOperations:
             )
         return changed
 
+    def _user_cutoff(self, request: RevokeToken) -> float:
+        """Return the earliest ``Identity.issued_at`` that stays valid. That attribute includes the leeway."""
+        now = self._hub.unix_time()
+        leeway_s = self._longest_leeway_s()
+        # A wrong time must not lock the user out for long.
+        issuer_time = min(request.issuer_time_us / 1_000_000, now + leeway_s)
+        return max(int(now), issuer_time + leeway_s)
+
+    def _longest_leeway_s(self) -> float:
+        return max((issuer.leeway_s for issuer in self._hub.config.auth.jwt), default=0)
+
     def _token_expiry(self, request: RevokeToken, tokens: list[Identity]) -> int:
         """Return the Unix time by which the revoked token will have expired, or 0 if that is unknown."""
         expiry_times = [math.ceil(token.valid_until) for token in tokens if token.valid_until is not None]
         if request.expires_at:
-            leeway_s = max((issuer.leeway_s for issuer in self._hub.config.auth.jwt), default=0)
-            return max(request.expires_at + math.ceil(leeway_s), *expiry_times, 0)
+            return max(request.expires_at + math.ceil(self._longest_leeway_s()), *expiry_times, 0)
         return max(expiry_times, default=0) if len(expiry_times) == len(tokens) else 0
 
     # --- helpers -------------------------------------------------------------------------------------------------

@@ -232,6 +232,15 @@ class RevokeToken(Request, frozen=True, kw_only=True):
             le=WHOLE_MAX,
         ),
     ] = 0
+    issuer_time_us: Annotated[
+        int,
+        field(
+            4,
+            "with `user`: the issuer's Unix time in µs; 0: tokens of the last `leeway_s` stay valid",
+            ge=0,
+            le=WHOLE_MAX,
+        ),
+    ] = 0
 
     def redacted(self) -> RevokeToken:
         """Mask a whole token that was given in place of its ID."""

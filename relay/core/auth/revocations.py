@@ -47,6 +47,18 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     user: str = ""
     issued_before: int = 0
     until: int = 0
+    fraction_s: float | None = None
+    """The fractional part of ``issued_before``, which earlier versions read as an integer."""
+
+    @classmethod
+    def of_user(cls, realm: str, user: str, cutoff: float) -> Revocation:
+        """Return the revocation of the user's tokens that were issued before the Unix time ``cutoff``."""
+        return cls(realm=realm, user=user, issued_before=int(cutoff), fraction_s=cutoff % 1 or None)
+
+    @property
+    def cutoff(self) -> float:
+        """The exact time before which the user's tokens are revoked."""
+        return self.issued_before + (self.fraction_s or 0)
 
     @property
     def row_name(self) -> str:
@@ -84,7 +96,7 @@ class Revocations:
         self._is_time_trusted = time_trusted
         self._cleanup_postponed = not time_trusted()
         self._token_expiries: dict[tuple[str, str], int] = {}
-        self._user_cutoffs: dict[tuple[str, str], int] = {}
+        self._user_cutoffs: dict[tuple[str, str], float] = {}
         self._read()
 
     def __len__(self) -> int:
@@ -93,8 +105,8 @@ class Revocations:
     def __iter__(self) -> Iterator[Revocation]:
         for (realm, token), until in self._token_expiries.items():
             yield Revocation(realm=realm, token=token, until=until)
-        for (realm, user), issued_before in self._user_cutoffs.items():
-            yield Revocation(realm=realm, user=user, issued_before=issued_before)
+        for (realm, user), cutoff in self._user_cutoffs.items():
+            yield Revocation.of_user(realm, user, cutoff)
 
     @property
     def awaits_time(self) -> bool:
@@ -142,7 +154,7 @@ class Revocations:
         if revocation.token:
             until = self._token_expiries.get((revocation.realm, revocation.token))
             return until is not None and _later_expiry(until, revocation.until) == until
-        return self._user_cutoffs.get((revocation.realm, revocation.user), 0) >= revocation.issued_before
+        return self._user_cutoffs.get((revocation.realm, revocation.user), 0) >= revocation.cutoff
 
     async def add(self, revocation: Revocation, count_max: int) -> None:
         """Apply a revocation and write it to disk.
@@ -154,7 +166,8 @@ class Revocations:
         # A worker that never learns the cluster's time has only its own clock with which to make space.
         if len(self) >= count_max and not self.awaits_time:
             self._remove_expired()
-        if len(self) >= count_max:
+        replaces_entry = (revocation.realm, revocation.user) in self._user_cutoffs
+        if len(self) >= count_max and not replaces_entry:
             raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
 
         self._apply(revocation)
@@ -172,7 +185,7 @@ class Revocations:
             self._token_expiries[key] = _later_expiry(self._token_expiries.get(key, revocation.until), revocation.until)
         else:
             key = (revocation.realm, revocation.user)
-            self._user_cutoffs[key] = max(self._user_cutoffs.get(key, 0), revocation.issued_before)
+            self._user_cutoffs[key] = max(self._user_cutoffs.get(key, 0), revocation.cutoff)
 
     def _remove_expired(self) -> None:
         now = self._unix_time()

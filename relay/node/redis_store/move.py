@@ -267,6 +267,6 @@ def _raise_first_error(records: Sequence[Any]) -> None:
             raise record.error
 
 
-def _extent(revocation: Revocation) -> tuple[int, bool, int]:
+def _extent(revocation: Revocation) -> tuple[float, bool, int]:
     """Return a value that is greater for the stricter of two revocations of the same token or user."""
-    return revocation.issued_before, not revocation.until, revocation.until
+    return revocation.cutoff, not revocation.until, revocation.until

@@ -10,6 +10,7 @@ QUICK_DIRECTORIES = ("unit", "sim", "integration", "project")
 EXTENDED_MODULES = frozenset(
     (
         "test_admin_listener",
+        "test_backend_application",
         "test_bench",
         "test_bench_compare",
         "test_bench_raft",

@@ -11,6 +11,7 @@ from relay.test.tools.reference import cli, errors, http_api, javascript, metric
 COMMAND: Final = "bin/docs --generate"
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "python-client.md": python_api.client_page,
+    "backend.md": python_api.backend_page,
     "plugin-api.md": python_api.plugin_page,
     "javascript-client.md": javascript.page,
     "cli.md": cli.page,

@@ -13,6 +13,7 @@ import pkgutil
 from collections.abc import Iterator
 from typing import Any, Final
 
+import relay.backend
 import relay.client
 from relay.test.tools.reference.markdown import docstring, fenced, join, table
 
@@ -40,6 +41,12 @@ CLIENT_SECTIONS: Final = {
         "relay.client.tracing:Tracing",
     ),
 }
+BACKEND: Final = """\
+# Back-end library
+
+The classes and functions of `relay.backend`, for synchronous applications, and the test server of `relay.testing`. See
+the guides to [back ends](../guides/backend.md), [Django](../guides/django.md) and [testing](../guides/testing.md).
+"""
 PLUGIN: Final = """\
 # Plugin API
 
@@ -88,6 +95,11 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 def client_page() -> str:
     others = tuple(f"relay.client:{each}" for each in relay.client.__all__ if each not in ("Client", "connect"))
     return _page(CLIENT, {**CLIENT_SECTIONS, "Objects and options": others})
+
+
+def backend_page() -> str:
+    exports = tuple(f"relay.backend:{name}" for name in relay.backend.__all__)
+    return _page(BACKEND, {"Classes and functions": exports, "Testing": ("relay.testing:RelayServer",)})
 
 
 def plugin_page() -> str:

@@ -247,6 +247,21 @@ class RevocationTests(OperationsCase):
             self.guest("ann", token="own")
             self.revocations = self.open_revocations()
 
+    def test_exact_cutoff_survives_a_restart(self):
+        self.core.pass_time(5.75)
+        cutoff = self.core.hub.unix_time() - 0.25
+        self.ask(operations.REVOKE_TOKEN, RevokeToken(user="ann", issuer_time_us=int(cutoff * 1_000_000)))
+
+        [revocation] = self.open_revocations()
+        self.assertAlmostEqual(revocation.cutoff, cutoff, places=3)
+
+    def test_issuer_time_in_the_future_does_not_lock_the_user_out(self):
+        tomorrow = self.core.hub.unix_time() + 86_400
+        self.ask(operations.REVOKE_TOKEN, RevokeToken(user="ann", issuer_time_us=int(tomorrow * 1_000_000)))
+
+        [revocation] = self.revocations
+        self.assertEqual(revocation.cutoff, self.core.hub.unix_time())
+
     def test_revoking_user_spares_later_tokens(self):
         thief = self.guest("ann", token="t1")
         old = self.identify(msgspec.defstruct("H", [("user", str, "ann"), ("realm", str, ""), ("token", str, "t0")])())
