@@ -1,0 +1,132 @@
+"""Compares how fast relay and Centrifugo drain the same PostgreSQL outbox table into channels with a history.
+
+    python bench/outbox.py [--rows 20000] [--rounds 3] [--partitions 1 8] [--batch ROWS] [--redis]
+
+Each round commits all rows at once and waits until the table is empty. The servers take turns, are woken by NOTIFY, and
+use their default batch sizes unless ``--batch`` is given. Histories are in memory, or in Redis.
+"""
+
+import argparse
+import json
+import statistics
+import time
+from contextlib import ExitStack, closing
+
+import peers
+
+from relay.bench.ports import free_port
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.postgres_process import PostgresProcess
+from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.testing import RelayServer
+
+HISTORY_MESSAGES = 100
+CREATE_TABLE = "CREATE TABLE {table} (id bigserial PRIMARY KEY, method text, payload jsonb, partition integer)"
+INSERT_ROWS = """
+    INSERT INTO {table} (method, payload, partition)
+    SELECT 'publish',
+        jsonb_build_object('channel', 'room' || mod(n, 64), 'data', jsonb_build_object('text', repeat('x', 100))),
+        mod(n, %s)
+    FROM generate_series(1, %s) AS n
+"""
+
+
+def start_relay(stack, dsn, redis, batch):
+    source = {"name": "app", "topic": "relay", "format": "centrifugo", "notify_channel": "relay"}
+    if batch:
+        source["batch_max"] = batch
+    history = {"kind": "redis" if redis else "memory", "messages_max": HISTORY_MESSAGES}
+    settings = {
+        "bridges": [{"kind": "postgres", "dsn": dsn, "sources": [source]}],
+        "channels": [{"pattern": "**", "history": history}],
+    }
+    if redis:
+        settings["redis"] = {"address": redis.address}
+    return stack.enter_context(RelayServer(settings))
+
+
+def start_centrifugo(stack, dsn, redis, batch, partitions):
+    consumer = {
+        "dsn": dsn,
+        "outbox_table_name": "centrifugo",
+        "num_partitions": partitions,
+        "partition_notification_channel": "centrifugo",
+    }
+    if batch:
+        consumer["partition_select_limit"] = batch
+    port = free_port()
+    config = {
+        "http_server": {"address": "127.0.0.1", "port": port},
+        "usage_stats": {"disabled": True},
+        "log": {"level": "error"},
+        "channel": {"without_namespace": {"history_size": HISTORY_MESSAGES, "history_ttl": "1h"}},
+        "consumers": [{"name": "app", "enabled": True, "type": "postgresql", "postgresql": consumer}],
+    }
+    if redis:
+        config["engine"] = {"type": "redis", "redis": {"address": f"127.0.0.1:{redis.port}"}}
+
+    server = stack.enter_context(closing(ServerProcess("centrifugo")))
+    (server.folder / "config.json").write_text(json.dumps(config))
+    program = peers.go_program("github.com/centrifugal/centrifugo/v6", peers.CENTRIFUGO)
+    server.launch([program, "-c", "config.json"], lambda: is_listening(port))
+    return server
+
+
+def measure_rate(connection, table, rows, partitions):
+    """Fill a table, and return the rows per second at which it is emptied."""
+    with connection.transaction():
+        connection.execute(f"TRUNCATE {table}")
+        connection.execute(INSERT_ROWS.format(table=table), (partitions, rows))
+        connection.execute(f"ANALYZE {table}")
+        for partition in range(partitions):
+            connection.execute("SELECT pg_notify(%s, %s)", (table, str(partition)))
+
+    started_at = time.perf_counter()
+    query = f"SELECT max(id) FROM {table}"
+    wait_until(lambda: connection.execute(query).fetchone() == (None,), f"{table} to empty its table")
+    return rows / (time.perf_counter() - started_at)
+
+
+def compare(options, postgres, partitions):
+    rates = {"relay": [], "centrifugo": []}
+    with ExitStack() as stack:
+        connection = stack.enter_context(postgres.connect())
+        for table in rates:
+            connection.execute(CREATE_TABLE.format(table=table))
+            stack.callback(connection.execute, f"DROP TABLE {table}")
+        redis = stack.enter_context(closing(RedisProcess())).start() if options.redis else None
+        relay = start_relay(stack, postgres.dsn, redis, options.batch)
+        centrifugo = start_centrifugo(stack, postgres.dsn, redis, options.batch, partitions)
+
+        for _ in range(options.rounds):
+            for table, table_rates in rates.items():
+                table_rates.append(measure_rate(connection, table, options.rows, partitions))
+        # Both servers also remove the rows that they reject.
+        assert "relay_failed" not in relay.log, relay.log
+        assert '"level":"error"' not in centrifugo.log, centrifugo.log
+
+    relay_rate, centrifugo_rate = map(statistics.median, rates.values())
+    print(
+        f"{partitions} partitions: relay {relay_rate:,.0f} rows/s, Centrifugo {centrifugo_rate:,.0f} rows/s, "
+        f"ratio {relay_rate / centrifugo_rate:.2f}",
+        flush=True,
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rows", type=int, default=20_000)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--partitions", type=int, nargs="+", default=[1, 8])
+    parser.add_argument("--batch", type=int)
+    parser.add_argument("--redis", action="store_true")
+    options = parser.parse_args()
+    with closing(PostgresProcess()) as postgres:
+        postgres.start()
+        for partitions in options.partitions:
+            compare(options, postgres, partitions)
+
+
+if __name__ == "__main__":
+    main()
