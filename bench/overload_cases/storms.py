@@ -30,7 +30,7 @@ def start_redis_nodes(testbed: Testbed) -> list[Relay]:
     testbed.spawn(argv, on_cores=set(), cwd=testbed.directory, stdout=subprocess.DEVNULL)
     poll(lambda: is_open(f"tcp://{LOCAL}:{port}"), TIMEOUT_S)
 
-    sections = {"redis": {"url": f"redis://{LOCAL}:{port}"}}
+    sections = {"redis": {"address": f"tcp:{LOCAL}:{port}"}}
     if (testbed.source / "relay/node/redis_store").exists():
         sections |= {"store": {"kind": "redis"}, "channels": DURABLE_ROOMS}
     else:
