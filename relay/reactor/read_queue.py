@@ -28,8 +28,9 @@ class Priority(IntEnum):
 
 
 #: Each class is served until the queue as a whole has used this much processor time. Bulk reads get the most, because
-#: short iterations would spend most of their time on sending.
-SERVE_UNTIL_S = {Priority.INTERACTIVE: 0.015, Priority.BULK: 0.03, Priority.SETUP: 0.015}
+#: short iterations would spend most of their time on sending. Handshakes get the least, because each causes several
+#: times as much work in later iterations.
+SERVE_UNTIL_S = {Priority.INTERACTIVE: 0.015, Priority.BULK: 0.03, Priority.SETUP: 0.006}
 
 #: Once its time is over, a class still gets this much, so that it cannot starve.
 SHARE_S_MIN = 0.003

@@ -11,7 +11,7 @@ log = Logger(namespace="relay.core.moves")
 
 TARGET_S: Final = 1.0
 """How long a migration may take under load. Those that take much longer miss their deadlines and start again."""
-CONCURRENT_MIN: Final = 64
+CONCURRENT_MIN: Final = 128
 SMOOTHING: Final = 0.05
 """The weight of one migration in the average duration."""
 

@@ -23,12 +23,12 @@ def send_resume(client, node):
 
 class MigrationLimitTests(SynchronousTestCase):
     def setUp(self):
-        self.limit = MigrationLimit(configured_max=lambda: 100)
+        self.limit = MigrationLimit(configured_max=lambda: 200)
         for _ in range(200):
             self.limit.record(TARGET_S / 10, is_saturated=True)
 
     def test_quick_migrations_raise_the_limit_to_the_setting(self):
-        self.assertEqual(self.limit.concurrent_max, 100)
+        self.assertEqual(self.limit.concurrent_max, 200)
 
     def test_slow_migrations_lower_the_limit(self):
         for _ in range(200):
