@@ -44,6 +44,7 @@ from relay.errors import (
     Unauthenticated,
 )
 from relay.node.key_files import KnownKeys, read_identity
+from relay.util import platforms
 from relay.wire.names import is_pattern
 
 OUTPUT_BYTES_MAX: Final = 8_388_608
@@ -83,9 +84,8 @@ def run_command(command: Command, options: Options, endless: bool = False, loop:
 async def _run_with_signals(command: Command, options: Options, endless: bool) -> int:
     task = asyncio.current_task()
     assert task is not None
-    loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(signal_number, task.cancel)
+        platforms.add_signal_handler(signal_number, task.cancel)
 
     try:
         return await _connect_and_run(command, options)
@@ -523,11 +523,12 @@ async def run_shell(command: tuple[str, ...], request: Event) -> tuple[int, Answ
         "RELAY_FROM_SESSION": request.sender_session,
         "RELAY_FROM_METADATA": json.dumps(request.metadata),
     }
-    argv = ("/bin/sh", "-c", command[0]) if len(command) == 1 else command
+    start: Callable[..., Awaitable[asyncio.subprocess.Process]]
+    start = asyncio.create_subprocess_shell if len(command) == 1 else asyncio.create_subprocess_exec
 
     try:
-        process = await asyncio.create_subprocess_exec(
-            *argv,
+        process = await start(
+            *command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
@@ -535,7 +536,7 @@ async def run_shell(command: tuple[str, ...], request: Event) -> tuple[int, Answ
             start_new_session=True,
         )
     except OSError as error:
-        text = f"{argv[0]}: {error.strerror}"
+        text = f"{command[0]}: {error.strerror}"
         return COMMAND_NOT_STARTED, ApplicationError(text, app_code=COMMAND_FAILED, outcome="not_done")
 
     try:
@@ -544,10 +545,10 @@ async def run_shell(command: tuple[str, ...], request: Event) -> tuple[int, Answ
         )
         status = await process.wait()
     except FrameTooLarge as error:
-        return -signal.SIGKILL, error
+        return platforms.KILLED_STATUS, error
     finally:
         if process.returncode is None:
-            os.killpg(process.pid, signal.SIGKILL)
+            platforms.kill_process_tree(process.pid)
             await process.wait()
 
     if status != 0:

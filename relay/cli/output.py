@@ -11,20 +11,17 @@ shown.
 
 from __future__ import annotations
 
-import array
 import asyncio
-import fcntl
 import json
 import os
-import select
 import stat
 import sys
-import termios
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Final
 
 from relay.errors import RelayError
+from relay.util import platforms
 from relay.util.backoff import Backoff
 
 PIECE_BYTES: Final = 512
@@ -95,8 +92,6 @@ class Output:
         self._fd = sys.stdout.fileno()
         self._is_pipe = stat.S_ISFIFO(os.fstat(self._fd).st_mode)
         self._encoding = sys.stdout.encoding
-        self._poll = select.poll()
-        self._poll.register(self._fd, select.POLLOUT)
         self._lock = asyncio.Lock()
 
     async def write(self, line: str) -> None:
@@ -110,30 +105,20 @@ class Output:
         async with self._lock:
             try:
                 while data:
-                    await self._wait_until(self._is_writable)
+                    await self._wait_until(platforms.is_writable)
                     written = os.write(self._fd, data[:PIECE_BYTES])
                     data = data[written:]
                 if self._is_pipe:
-                    await self._wait_until(self._was_read)
+                    await self._wait_until(platforms.is_pipe_drained)
             except OSError as error:
                 raise cannot_write(error) from None
 
-    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+    async def _wait_until(self, condition: Callable[[int], bool]) -> None:
         backoff = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         for attempt in range(sys.maxsize):
-            if condition():
+            if condition(self._fd):
                 return
             await asyncio.sleep(0 if attempt < IMMEDIATE_POLLS else backoff.next_s())
-
-    def _is_writable(self) -> bool:
-        return bool(self._poll.poll(0))  # Also true if the reader has gone; the write then fails.
-
-    def _was_read(self) -> bool:
-        unread_bytes = array.array("i", [0])
-        fcntl.ioctl(self._fd, termios.FIONREAD, unread_bytes)
-        if unread_bytes[0] and any(state & select.POLLERR for _, state in self._poll.poll(0)):
-            raise BrokenPipeError
-        return not unread_bytes[0]
 
 
 def format_utc(at_ms: int) -> str:

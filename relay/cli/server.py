@@ -11,6 +11,8 @@ from typing import Final
 
 import click
 
+from relay.util import platforms
+
 DEFAULT_CONFIG: Final = "relay.yaml"
 
 
@@ -38,6 +40,9 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     Ctrl-C or SIGTERM stops it gracefully, and SIGHUP reloads the configuration. To run it as a daemon, or to switch to
     another user after opening the ports, use "twistd relay".
     """
+    if not platforms.IS_POSIX:
+        raise click.ClickException(platforms.NO_SERVER_ON_WINDOWS)
+
     # Imported lazily, so that --help stays fast.
     from relay.node.process.garbage_collection import postpone_collections
 

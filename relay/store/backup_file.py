@@ -35,6 +35,7 @@ from relay.interfaces.backup_records import (
     SessionRecord,
 )
 from relay.store.filesystem import OsFileSystem
+from relay.util import platforms
 
 MAGIC: Final = b"RLYBAK\r\n"
 VERSION: Final = 1
@@ -200,7 +201,7 @@ def open_for_replacement(path: str) -> Iterator[BinaryIO]:
         with open(temporary_path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            platforms.sync_file(file.fileno())
         os.replace(temporary_path, path)
     finally:
         with suppress(FileNotFoundError):

@@ -19,6 +19,8 @@ import fcntl
 import os
 from typing import Protocol
 
+from relay.util import platforms
+
 ZERO_CHUNK_BYTES = 1 << 20  # size of each write in zero_fill
 ZERO_SYNC_BYTES = 4 << 20  # zero_fill syncs this often, which bounds the delay for other writers on the disk
 
@@ -115,23 +117,23 @@ class OsFile:
 
     def zero_fill(self, length: int) -> None:
         """Reserve ``length`` bytes, so that a full disk is noticed early, then write zeros and sync in steps."""
-        os.posix_fallocate(self._fd, 0, length)
+        platforms.reserve_space(self._fd, length)
         zeros = bytes(min(ZERO_CHUNK_BYTES, length))
         unsynced = 0
         for offset in range(0, length, ZERO_CHUNK_BYTES):
             self.write(offset, zeros[: length - offset])
             unsynced += ZERO_CHUNK_BYTES
             if unsynced >= ZERO_SYNC_BYTES:
-                os.fdatasync(self._fd)
+                platforms.sync_file_data(self._fd)
                 unsynced = 0
 
     def sync_data(self) -> None:
-        """Call fdatasync(2)."""
-        os.fdatasync(self._fd)
+        """Make the contents durable."""
+        platforms.sync_file_data(self._fd)
 
     def sync(self) -> None:
-        """Call fsync(2)."""
-        os.fsync(self._fd)
+        """Make the contents and the metadata durable."""
+        platforms.sync_file(self._fd)
 
     def close(self) -> None:
         """Close the descriptor."""
@@ -193,6 +195,6 @@ class OsFileSystem:
         """Call fsync(2) on the directory."""
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            platforms.sync_file(fd)
         finally:
             os.close(fd)

@@ -11,6 +11,7 @@ FILE: Final = "keys.db"
 SCHEMA: Final = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;
+PRAGMA fullfsync = ON;
 CREATE TABLE IF NOT EXISTS snapshot (position INTEGER PRIMARY KEY, data BLOB NOT NULL);
 CREATE TABLE IF NOT EXISTS commands (position INTEGER PRIMARY KEY, data BLOB NOT NULL);
 """

@@ -33,6 +33,7 @@ from relay.nat.files.partial_file import (
     open_regular_file,
     translate_disk_errors,
 )
+from relay.util import platforms
 from relay.util.atomic_write import sync_directory
 from relay.wire import files
 from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, ChunkPart, Offer, OfferAccepted, StoredFileInfo
@@ -47,7 +48,6 @@ SENDER_TRANSFERS_MAX: Final = 8
 IDLE_S: Final = 30.0
 """A transfer that has been idle this long may be evicted by a new one."""
 DIRECT_WINDOW_BYTES: Final = 4_194_304
-_STAT_BLOCK_BYTES: Final = 512
 
 
 class Incoming(NamedTuple):
@@ -267,6 +267,7 @@ class Receiver:
         def finish() -> None:
             part.verify_and_sync(transfer.offer.root)
             part.remove_hash_table()
+            part.close()  # Windows cannot rename an open file.
             _rename_without_overwrite(part.path, final)
 
         try:
@@ -288,7 +289,7 @@ def _open_partial_file(path: Path, final: Path, offer: Offer) -> PartialFile | N
         if offer.size and os.path.lexists(path) and _matches_offer(path, offer):
             _rename_without_overwrite(path, final)  # The previous transfer was interrupted just before the rename.
             return None
-        allocated_bytes = path.lstat().st_blocks * _STAT_BLOCK_BYTES if os.path.lexists(path) else 0
+        allocated_bytes = platforms.allocated_bytes(path.lstat()) if os.path.lexists(path) else 0
     check_free_space(path.parent, offer.size - allocated_bytes)
     return PartialFile(path, offer.size)
 

@@ -22,6 +22,7 @@ from relay.client.events import Event
 from relay.client.files.transfer import PATIENCE_S, ChunkSender, FileTransfer, Progress, read_answer
 from relay.errors import RelayError
 from relay.nat.files.partial_file import compute_root_hash, hash_chunks
+from relay.util import platforms
 from relay.wire.files import (
     PEER,
     PIECE_BYTES,
@@ -80,7 +81,7 @@ async def send(
         RelayError: If the transfer fails or is declined.
     """
     check_file_name(name or path.name)
-    descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
+    descriptor = os.open(path, os.O_RDONLY | platforms.O_NONBLOCK | platforms.O_BINARY)
     try:
         source = await asyncio.to_thread(FileSource, descriptor, name or path.name)
 
@@ -125,7 +126,7 @@ class FileSource:
         self.offer = Offer(name, status.st_size, compute_root_hash(self.hashes))
 
     async def read(self, offset: int, size: int) -> bytes:
-        return os.pread(self._descriptor, size, offset)
+        return platforms.read_at(self._descriptor, size, offset)
 
 
 def _chunk_sender(path: str, piece_bytes: int, call: Callable[[bytes], Awaitable[Event]]) -> ChunkSender:

@@ -18,6 +18,7 @@ from twisted.internet.defer import Deferred, DeferredQueue
 from relay import errors
 from relay.compat.majula.protocol.streams import StreamEndpoint, Streams, Stub
 from relay.config.majula import MajulaFiles
+from relay.util import platforms
 from relay.wire.files import check_file_name
 
 READ_BYTES: Final = 131_072
@@ -215,5 +216,5 @@ def _commit_file(file: BinaryIO, part: Path, path: Path) -> None:
     This uses a hard link rather than a rename, so that it fails if the name already exists.
     """
     file.flush()
-    os.fsync(file.fileno())
+    platforms.sync_file(file.fileno())
     os.link(part, path)

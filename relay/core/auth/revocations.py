@@ -14,7 +14,6 @@ start-up. A cluster node postpones that until it knows the cluster's time, becau
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -28,6 +27,7 @@ from twisted.logger import Logger
 from relay.core.identity import Identity
 from relay.errors import ConfigError, LimitExceeded, RelayError, Unauthenticated, Unavailable
 from relay.interfaces.cluster import ISharedTables
+from relay.util import platforms
 from relay.util.atomic_write import atomic_write, sync_directory
 
 FILE: Final = "revoked.jsonl"
@@ -256,6 +256,6 @@ def _append(file: Path, lines: bytes) -> None:
     with file.open("ab") as out:
         out.write(b"\n" + lines + b"\n")
         out.flush()
-        os.fsync(out.fileno())
+        platforms.sync_file(out.fileno())
     if is_new:
         sync_directory(file.parent)

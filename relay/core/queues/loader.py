@@ -5,8 +5,7 @@ the next messages from the store and offers them to the window, until the end of
 
 A message in the window that is delayed or waiting for a retry gets its own timer. The window may also skip a delayed
 message, leaving it in the store. All skipped messages of a queue share one timer, set for the earliest of them.
-Skipped
-messages that can now be delivered are read before any new ones.
+Skipped messages that can now be delivered are read before any new ones.
 
 Each queue has at most one store read in progress. A message may be stored during that read without being added to the
 window. In that case ``QueueWindow.missed`` is set, so that the end of the read is not mistaken for the end of the

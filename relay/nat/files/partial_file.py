@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.errors import BadBody, LimitExceeded, Refused, RelayError
+from relay.util import platforms
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, chunk_bytes, chunks_of
 
 PARTIAL_CHUNKS_MAX: Final = 64
@@ -52,7 +53,7 @@ def check_free_space(directory: Path, size: int) -> None:
 
 def open_regular_file(path: Path, flags: int) -> int:
     """Open a regular file without following a symbolic link, and return its descriptor. Raises ``OSError``."""
-    descriptor = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
+    descriptor = platforms.open_without_following(path, flags | platforms.O_NONBLOCK)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
         raise OSError(errno.EINVAL, "it is not a regular file")
@@ -70,7 +71,7 @@ def compute_root_hash(hashes: bytes | bytearray) -> str:
 
 
 def _hash_chunk(descriptor: int, size: int, chunk: int) -> bytes:
-    return hashlib.sha256(os.pread(descriptor, chunk_bytes(size, chunk), chunk * CHUNK_BYTES)).digest()
+    return hashlib.sha256(platforms.read_at(descriptor, chunk_bytes(size, chunk), chunk * CHUNK_BYTES)).digest()
 
 
 class PartialFile:
@@ -159,12 +160,12 @@ class PartialFile:
         self.verified_bytes = min(self.size, first_missing * CHUNK_BYTES)
         if self.verified_bytes < offset < self.verified_bytes + CHUNK_BYTES:
             with translate_disk_errors():
-                self.append(os.pread(self._descriptor, offset - self.verified_bytes, self.verified_bytes))
+                self.append(platforms.read_at(self._descriptor, offset - self.verified_bytes, self.verified_bytes))
 
     def sync(self) -> None:
         """Flush the received data to disk."""
         with translate_disk_errors():
-            os.fsync(self._descriptor)
+            platforms.sync_file(self._descriptor)
 
     def verify_and_sync(self, root: str = "") -> str:
         """Sync the complete file and return its root hash, which is computed from the hashes of all chunks.
@@ -208,7 +209,7 @@ class PartialFile:
             raise OSError(errno.EMLINK, "the partial file has another hard link")
 
         count = chunks_of(self.size)
-        stored_hashes = os.pread(self._descriptor, count * HASH_BYTES, self.size)
+        stored_hashes = platforms.read_at(self._descriptor, count * HASH_BYTES, self.size)
         hashes = bytearray(count * HASH_BYTES)
         for chunk in range(len(stored_hashes) // HASH_BYTES):
             digest = stored_hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES]
@@ -220,6 +221,6 @@ class PartialFile:
     def _write_at(self, data: bytes | memoryview, offset: int) -> None:
         with translate_disk_errors():
             while data:
-                written = os.pwrite(self._descriptor, data, offset)
+                written = platforms.write_at(self._descriptor, data, offset)
                 data = data[written:]
                 offset += written

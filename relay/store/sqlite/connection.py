@@ -64,6 +64,7 @@ def connect(
     try:
         connection.execute(f"PRAGMA cache_size = -{max(1, cache_bytes // 1024)}")
         connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA fullfsync = ON")  # only macOS needs it; see ``relay.util.platforms``
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         connection.execute("PRAGMA trusted_schema = OFF")
         connection.execute("PRAGMA cell_size_check = ON")

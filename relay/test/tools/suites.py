@@ -34,6 +34,7 @@ EXTENDED_MODULES = frozenset(
         "test_majula_node",
         "test_migration_nodes",
         "test_packaging",
+        "test_platforms",
         "test_production",
         "test_queue_node",
         "test_raft_processes",

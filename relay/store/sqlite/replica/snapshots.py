@@ -28,6 +28,7 @@ from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.tools.backup import copy_database
 from relay.store.sqlite.tools.check import CACHE_BYTES
 from relay.store.sqlite.tools.replace import remove_database
+from relay.util import platforms
 
 FULL_COPY: Final = 1
 MARKER: Final = 2
@@ -64,7 +65,7 @@ def remove_leftovers(path: str) -> None:
 def sync_log(path: str) -> None:
     """Make the commits to the database at ``path`` durable. SQLite syncs the main file itself, at checkpoints."""
     with suppress(FileNotFoundError), open(path + "-wal", "rb") as log:
-        os.fsync(log.fileno())
+        platforms.sync_file(log.fileno())
     OsFileSystem().sync_directory(os.path.dirname(path))
 
 
@@ -134,7 +135,7 @@ class IncomingCopy:
             raise InternalError("the snapshot contains no data")
 
         self._file.flush()
-        os.fsync(self._file.fileno())
+        platforms.sync_file(self._file.fileno())
         self._file.close()
         os.rename(self._temporary_path, received_path(self._path, index))
         OsFileSystem().sync_directory(os.path.dirname(self._path))
