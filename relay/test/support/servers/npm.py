@@ -16,6 +16,7 @@ AUTOBAHN: Final = {"autobahn": "22.11.1", "autobahn-browser": "22.11.1"}
 CENTRIFUGE: Final = {"centrifuge": "5.8.0", "eventsource": "4.0.0"}
 CENT: Final = {"cent.js": "6.1.0"}
 MQTT: Final = {"mqtt": "5.14.1"}
+NEXT: Final = {"next": "16.5.3"}
 REACT: Final = {"react": "19.3.1", "react-dom": "19.3.1", "@types/react": "19.3.4", "@types/react-dom": "19.3.0"}
 TYPESCRIPT: Final = {"typescript": "5.9.3"}
 VITE: Final = {"vite": "8.4.6"}
@@ -47,7 +48,7 @@ def install(project: Path, versions: dict[str, str]) -> None:
     The project's own ``package.json`` is not read, and no lock file is written. Programs such as ``tsc`` and ``vite``
     are in ``node_modules/.bin``, so ``npm run`` finds them.
     """
-    shared = packages(versions)
+    shared = packages(versions).resolve()
     modules = project / "node_modules"
     modules.mkdir()
     with tempfile.TemporaryDirectory(dir=project) as name:
