@@ -352,9 +352,10 @@ class _RawDataMixin:
 
     def _build_command(self, *words: Word, **options: object) -> bytes:
         try:
-            return hiredis.pack_command(words)
+            command: bytes = hiredis.pack_command(words)  # type: ignore[arg-type]  # its stub allows only one word
         except UnicodeEncodeError as error:
             raise InvalidData(f"an argument is not valid Unicode: {error.reason}") from None
+        return command
 
     def tryConvertData(self, data: object) -> object:  # noqa: N802 - txredisapi's
         return data
