@@ -149,6 +149,8 @@ local run, broadcast = lineage(ARGV[3]), {}
 
 -- Each channel is loaded, trimmed and saved once, however many publications the batch has for it.
 local states = {}
+-- The keys' expiry is renewed only once in each step, so it is longer by one step.
+local expiry_step = math.max(1, math.min(idle, 60000))
 local function open(name, now, slot)
   local state = load(name)
   if state and now - state.u > idle then state = find(name, now, idle, slot) end
@@ -157,6 +159,7 @@ local function open(name, now, slot)
     redis.call('DEL', name, name .. '\\0s')
     state = {e = new_epoch, l = 0, b = 0, count = 0, name = name, stream = name .. '\\0s'}
   end
+  state.needs_expiry = state.count == 0 or math.floor(now / expiry_step) ~= math.floor(state.u / expiry_step)
   states[name] = state
   return state
 end
@@ -166,14 +169,15 @@ local function set_limits(state, now, cm, bm, am)
   redis.call('HSET', state.name, 'e', state.e, 'cm', text(cm), 'bm', text(bm), 'am', text(am))
   redis.call('PERSIST', state.name)
   redis.call('PERSIST', state.stream)
+  state.needs_expiry = true
 end
 local function save(state)
   trim(state, state.u)
   expire_last_value(state, state.u)
   redis.call('HSET', state.name, 'l', text(state.l), 'b', text(state.b), 'u', text(state.u))
-  if state.am > 0 then
-    redis.call('PEXPIRE', state.name, text(state.am + idle))
-    redis.call('PEXPIRE', state.stream, text(state.am + idle))
+  if state.am > 0 and state.needs_expiry then
+    redis.call('PEXPIRE', state.name, text(state.am + idle + expiry_step))
+    redis.call('PEXPIRE', state.stream, text(state.am + idle + expiry_step))
   end
 end
 
