@@ -70,7 +70,9 @@ function emit(values) {
 }
 
 emit({ mark: "open" });
-for await (const _ of createInterface({ input: process.stdin })) {
+// Each line on standard input requests one round.
+const requests = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+while (!(await requests.next()).done) {
   emit({ mark: "begin" });
   const startedAt = performance.now();
   const cpuBefore = process.cpuUsage();
