@@ -41,7 +41,8 @@ def frozen(
 ) -> Iterator[Figure]:
     """Subscribers stop reading while each room gets 700 messages a second. Ten others keep reading."""
     node = testbed.start_server(memory_cap_mib=cap_mib)
-    stalled = Crowd([node], count, rooms=rooms, subscribe="room.%r", internet=True)
+    # With larger windows, the kernel would hold the backlog instead of the node, and run out of memory for TCP.
+    stalled = Crowd([node], count, rooms=rooms, subscribe="room.%r", internet=True, window=4096)
     healthy = Crowd([node], 10, rooms=rooms, subscribe="room.%r", internet=True)
     publisher = Crowd([node], rooms=rooms, publish="room.%r", size=BODY_BYTES, ack=True)
     stalled.command("pause", 600)
