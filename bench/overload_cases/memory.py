@@ -60,7 +60,7 @@ def frozen(
             publisher.command("burst", 35 * rooms)
             time.sleep(0.05)
             publisher.wait_until_published()
-        poll(is_finished, timeout_s=60)
+        poll(is_finished, timeout_s=180)
         time.sleep(3)
 
     budget_mib = cap_mib / 4

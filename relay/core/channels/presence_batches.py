@@ -24,9 +24,11 @@ if TYPE_CHECKING:
 WATCHERS_MIN: Final = 50
 """A channel with fewer watchers in this process gets its events immediately."""
 DELAY_S_MIN: Final = 0.1
-DELAY_S_MAX: Final = 1.0
+DELAY_S_MAX: Final = 3.0
 WRITES_PER_S: Final = 5000
 """The delay grows with the number of waiting watchers, so that all channels together cause about this many writes."""
+REST_FACTOR: Final = 4
+"""The delay is also at least this multiple of the last round's duration, so a busy node sends fewer, larger batches."""
 BACKLOG_EVENTS_MAX: Final = 10_000
 """Beyond this backlog, each new event makes one watcher catch up, which slows down whatever causes the events."""
 
@@ -144,15 +146,17 @@ class PresenceBatcher:
                 backlog.catch_up(session)
                 backlog.migrating[session] = None
 
-    def _schedule_round(self) -> None:
+    def _schedule_round(self, last_round_s: float = 0.0) -> None:
         if self._is_round_pending or not self._backlogs:
             return
         self._is_round_pending = True
         watcher_count = sum(len(backlog.positions) for backlog in self._backlogs.values())
-        delay_s = min(max(DELAY_S_MIN, watcher_count / WRITES_PER_S), DELAY_S_MAX)
+        delay_s = max(DELAY_S_MIN, watcher_count / WRITES_PER_S, last_round_s * REST_FACTOR)
+        delay_s = min(delay_s, DELAY_S_MAX)
         self._hub.wheel.call_later(delay_s, lambda: self._hub.scheduler.run(self._send_round()))
 
     def _send_round(self) -> Iterator[None]:
+        started_s = self._hub.clock.seconds()
         try:
             for channel, backlog in list(self._backlogs.items()):
                 if not backlog.events:
@@ -165,4 +169,4 @@ class PresenceBatcher:
                 backlog.trim()
         finally:
             self._is_round_pending = False
-            self._schedule_round()
+            self._schedule_round(self._hub.clock.seconds() - started_s)
