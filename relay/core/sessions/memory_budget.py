@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
     from relay.core.sessions.connection import Connection
 
-POLL_S: Final = 0.05
+POLL_S: Final = 0.0
+"""The resident memory is read at every tick of the timer wheel."""
 GROWTH_SHARE: Final = 1 / 16
 """The buffers are measured whenever the process has grown by this fraction of the budget."""
 INTERVAL_S: Final = 10.0
@@ -72,6 +73,7 @@ class MemoryBudget:
         self._admission = admission
         self._hub = admission.hub
         self._resident_bytes = resident_bytes
+        self._last_resident_bytes = resident_bytes()
         self._lowest_resident_bytes = 0  # since the last measurement began
         self._due_s = 0.0
         self._job: Generator[None, None, None] | None = None
@@ -84,6 +86,8 @@ class MemoryBudget:
         hub = self._hub
         hub.wheel.call_later(POLL_S, self._poll)
         resident = self._resident_bytes()
+        growth = resident - self._last_resident_bytes
+        self._last_resident_bytes = resident
         if resident <= hub.buffer_bytes_max:
             hub.metrics.buffer_bytes = 0
             self._lowest_resident_bytes = resident
@@ -91,14 +95,20 @@ class MemoryBudget:
 
         self._lowest_resident_bytes = min(self._lowest_resident_bytes, resident)
         has_grown = resident - self._lowest_resident_bytes >= hub.buffer_bytes_max * GROWTH_SHARE
-        if self._job is not None and getgeneratorstate(self._job) != GEN_CLOSED:
-            if has_grown:
-                # Memory is growing faster than the job proceeds. A stall is better than running out of memory.
-                for _ in self._job:
-                    pass
-        elif has_grown or hub.clock.seconds() >= self._due_s:
-            self._lowest_resident_bytes = resident
-            self._job = self._enforce()
+        is_running = self._job is not None and getgeneratorstate(self._job) != GEN_CLOSED
+        is_due = not is_running and hub.clock.seconds() >= self._due_s
+        if not has_grown and not is_due:
+            return
+
+        if self._job is not None:
+            self._job.close()  # Its measurements are out of date.
+        self._lowest_resident_bytes = resident
+        self._job = self._enforce()
+        if is_running or growth >= hub.buffer_bytes_max * GROWTH_SHARE:
+            # Memory is growing faster than a job in slices proceeds. A stall is better than running out of memory.
+            for _ in self._job:
+                pass
+        else:
             hub.scheduler.run(self._job)
 
     def _enforce(self) -> Generator[None, None, None]:
@@ -173,7 +183,7 @@ class MemoryBudget:
         self._hub.overload.record(OverloadAction.DISCONNECTED)
         peer.outbox.discard_backlog()
         connection.close(kinds.SLOW_CONSUMER, OUT_OF_MEMORY)
-        if self._hub.metrics.buffer_bytes > self._hub.buffer_bytes_max and peer.memory_bytes() > size / 2:
+        if peer.memory_bytes() > size / 2:
             peer.abort()  # Most of the memory is in the transport, and cannot wait for the client.
         self._due_s = 0.0  # The next measurement shows whether closing has freed enough.
         if session is not None:

@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, StoredSessions
 from relay.core.overload import OverloadAction
-from relay.core.sessions.memory_budget import INTERVAL_S, OUT_OF_MEMORY, POLL_S, MemoryBudget
+from relay.core.sessions.memory_budget import INTERVAL_S, OUT_OF_MEMORY, MemoryBudget
 from relay.core.sessions.spill import HOLDERS_MAX, SpilledMessage
 from relay.errors import Full
 from relay.test.support.fixtures.core import Core
@@ -31,7 +31,7 @@ class BudgetTestCase(SynchronousTestCase):
 
     def grow_process(self):
         self.resident_bytes += BUDGET_BYTES
-        self.core.pass_time(5 * POLL_S)
+        self.core.pass_time(0.25)
 
     def actions(self):
         return {action: count for action, count in self.core.hub.overload.counts.items() if count}
