@@ -285,9 +285,9 @@ async def only_a_cluster_changes_leaders_and_members(fleet):
         return
 
     assert_equal((await fleet.a.api("cluster.transfer", node=3))["leader"], "3")
-    await asyncio.gather(fleet.add_node(learner=number), fleet.a.api("cluster.add", node=number))
-    assert str(number) in (await fleet.b.api("cluster.promote", node=number))["voters"]
-    assert_equal((await fleet.a.api("cluster.remove", node=number))["voters"], ["1", "2", "3"])
+    await asyncio.gather(fleet.add_node(learner=number), fleet.a.api("cluster.add", node=number, retry=True))
+    assert str(number) in (await fleet.b.api("cluster.promote", node=number, retry=True))["voters"]
+    assert_equal((await fleet.a.api("cluster.remove", node=number, retry=True))["voters"], ["1", "2", "3"])
 
 
 @behaviour("admin api", "freeze")

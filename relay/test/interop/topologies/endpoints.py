@@ -18,6 +18,7 @@ from relay.test.support.polling import until
 from relay.test.support.scenarios.workers import Values
 
 HOST = "127.0.0.1"
+RETRY_S = 0.5
 SECRET = "only-for-this-test-" + "x" * 32
 """Serves as the signing secret, the API key and the secret of the links."""
 
@@ -90,9 +91,15 @@ class Endpoint:
             page = await client.history(channel)
         return [event.value for event in page.events]
 
-    async def api(self, operation, *, bearer=SECRET, expected_status=200, **request):
+    async def api(self, operation, *, bearer=SECRET, expected_status=200, retry=False, **request):
+        """Run an admin operation. With ``retry``, repeat it after temporary errors, until the step times out."""
         headers = {"Authorization": f"Bearer {bearer}", "Content-Type": "application/json"}
-        status, _, body = await http_request(self.port, f"/api/v1/{operation}", json.dumps(request).encode(), headers)
+        data = json.dumps(request).encode()
+        while True:
+            status, _, body = await http_request(self.port, f"/api/v1/{operation}", data, headers)
+            if not (retry and json.loads(body).get("temporary")):
+                break
+            await asyncio.sleep(RETRY_S)
         assert status == expected_status, (operation, status, body)
         return json.loads(body)
 
