@@ -120,6 +120,8 @@ class WorkerProcess:
         if self._draining:
             return
         self._draining = True
+        # The listeners close only their own copies. These would keep the ports, and queue connections, until the exit.
+        self._reactor.callLater(self._config.timing.unready_s, self._worker.sockets.replace, {})
         self.services.drain().addBoth(lambda _: self._stop())
 
     def _primary_lost(self) -> None:

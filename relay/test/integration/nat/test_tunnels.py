@@ -37,6 +37,7 @@ from relay.test.support.fixtures.tunnel import (
     token,
 )
 from relay.test.support.polling import until
+from relay.test.support.requirements import require
 from relay.test.support.scenarios.tunnels import DATA, listed
 from relay.wire.tunnels import frames
 
@@ -201,6 +202,14 @@ class Away(Scene):
 
     @asyncio_test
     async def test_restart_of_the_node(self) -> None:
+        await self.assert_restart_keeps_streams(workers=1)
+
+    @asyncio_test
+    async def test_restart_of_a_node_with_workers(self) -> None:
+        require("procfs")
+        await self.assert_restart_keeps_streams(workers=3)
+
+    async def assert_restart_keeps_streams(self, workers: int) -> None:
         """The new node takes over the name and port while a stream finishes on the old one.
 
         It also expects the PROXY protocol, and forgets disconnected clients quickly.
@@ -210,6 +219,7 @@ class Away(Scene):
         new.web = old.web
         tunnels = {**old.config["tunnels"], "proxy_protocol": True, "streams_per_address_max": 1, "clients_max": 1}
         new.config = {**old.config, "data": new.config["data"], "tunnels": tunnels}
+        old.config["workers"] = workers
         for node in (old, new):
             self.addCleanup(node.close)
         await asyncio.to_thread(old.start)
