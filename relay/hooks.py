@@ -163,6 +163,21 @@ class ScopedHook(PluginHook):
         return None
 
 
+class _SelectiveHook(PluginHook):
+    """A message hook of a built-in plugin that tells the fast path which routes it must leave to Python."""
+
+    __slots__ = ("_selects_route",)
+
+    def __init__(
+        self, label: str, function: Callable[..., Any], timer: CallTimer, selects_route: Callable[[int, str], bool]
+    ) -> None:
+        super().__init__(label, function, timer)
+        self._selects_route = selects_route
+
+    def selects(self, kind: int, name: str) -> bool:
+        return self._selects_route(kind, name)
+
+
 class Hooks:
     """The combined hooks of a node's plugins. Also starts and stops the plugins.
 
@@ -281,7 +296,10 @@ class Hooks:
             label = f"{plugin.name}.{hook}"
             is_awaited = hook in AWAITED
             patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
-            if patterns is None:
+            selects_route = getattr(plugin, "_selects_route", None)
+            if selects_route is not None:
+                steps.append(_SelectiveHook(label, function, self._timer, selects_route))
+            elif patterns is None:
                 steps.append(PluginHook(label, function, self._timer, is_awaited))
             else:
                 steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns))

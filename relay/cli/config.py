@@ -17,6 +17,7 @@ import yaml
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
+from relay.config.imports.defaults import default_notes
 from relay.config.loader import load as config_load
 from relay.config.loader.protocol_plugins import load_plugin
 from relay.errors import ConfigError
@@ -109,7 +110,7 @@ def import_(server: str, file: str) -> None:
         msgspec.convert(converted, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
-    comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
+    comments = "".join(f"# {' '.join(note.split())}\n" for note in (*notes, *default_notes(converted)))
     click.echo(comments + dump_yaml(msgspec.to_builtins(converted)), nl=False)
 
 

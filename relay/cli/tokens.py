@@ -6,23 +6,23 @@ import json
 import os
 import time
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import click
 
 from relay.cli.admin import group
 from relay.cli.aliases import alias
 from relay.cli.param_types import FiniteRange
-from relay.config.auth import Permit
 from relay.config.loader import load as config_load
 from relay.config.types import SECONDS_MAX
 from relay.core.auth.token_issuer import find_issuer as issuer_of
 from relay.core.auth.token_issuer import make_token
+from relay.core.permissions import Action
 from relay.errors import BadName, ConfigError
 from relay.wire.names import check_pattern
 
 CONFIG: Final = "relay.yaml"
-ACTIONS: Final = Permit.__struct_fields__
+ACTIONS: Final = get_args(Action)
 DAY_S: Final = 86_400.0
 
 _issuer = click.option(

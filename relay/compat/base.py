@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from relay.node.service import NodeService, NodeServices
     from relay.protocols.listener_context import ListenerContext
     from relay.util.reactor_interface import IReactor
+    from relay.wire._http_hooks import HookFormat
 
     GrpcHandler = Callable[[Request, bytes], Coroutine[object, object, bytes]]
 
@@ -102,6 +103,10 @@ class BuiltinIntegration(Integration):
     def authenticators(self, config: Auth, unix_time: Callable[[], float]) -> Iterable[ConfiguredAuthenticator]:
         """Yield the authenticators to try before those in ``auth.order``. May raise ``ConfigError``."""
         return ()
+
+    def hook_formats(self) -> Mapping[str, HookFormat]:
+        """Return the other system's formats for ``auth.http`` and ``http_hooks``, by name."""
+        return {}
 
     def service_directory(
         self, service: OutsideService, registry: Registry, catalog: ServiceCatalog

@@ -4,11 +4,12 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field
 
+from relay.config._http_hooks import EndpointSettings
 from relay.config._markers import INPUT_PATH, NEEDS_RESTART
+from relay.config._permit_sections import DeniedChannels, SubscriberPermit
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
 DuplicateDevice = Literal["replace", "refuse"]
-_HttpToken = Annotated[str, Meta(pattern=r"^[A-Za-z0-9!#$%&'+.^_`|~-]+\Z")]
 
 
 class Permit(Section, frozen=True, kw_only=True):
@@ -43,10 +44,26 @@ class Permit(Section, frozen=True, kw_only=True):
     enqueue: Annotated[
         tuple[Name, ...] | UnsetType, Meta(description="queues to add messages to; if it is not set, `push` decides")
     ] = UNSET
+    history: Annotated[
+        tuple[Name, ...] | UnsetType,
+        Meta(description="channels whose history may be read; if it is not set, `subscribe` decides"),
+    ] = UNSET
+    user_channels: Annotated[
+        tuple[Name, ...] | UnsetType,
+        Meta(
+            description="channels among which one that ends in `#ann,bob` can be subscribed to by exactly those users"
+        ),
+    ] = UNSET
+    as_subscriber: Annotated[
+        SubscriberPermit | UnsetType, Meta(description="permissions that apply only while subscribed to the channel")
+    ] = UNSET
+    deny: Annotated[DeniedChannels | UnsetType, Meta(description="exceptions from `publish` and `subscribe`")] = UNSET
 
     def __repr__(self) -> str:
         # Sessions identify their API key by a digest of this text, which must be the same in every version.
-        return super().__repr__().replace(", enqueue=UNSET)", ")")
+        values = {name: getattr(self, name) for name in self.__struct_fields__}
+        fields = ", ".join(f"{name}={value!r}" for name, value in values.items() if value is not UNSET)
+        return f"Permit({fields})"
 
 
 EVERYTHING = Permit(
@@ -161,7 +178,7 @@ class WampUser(Section, frozen=True, kw_only=True):
 class Jwt(Section, frozen=True, kw_only=True):
     """Authentication with JSON Web Tokens from one issuer.
 
-    Set exactly one of `secret`, `public_key_file` and `jwks_url`.
+    Set exactly one of `secret`, `public_key`, `public_key_file` and `jwks_url`.
     """
 
     name: Annotated[Name, Meta(description="name in logs and metrics, and for `auth.order`")] = "jwt"
@@ -186,6 +203,10 @@ class Jwt(Section, frozen=True, kw_only=True):
         Meta(min_length=1, description="accepted algorithms; a token's header cannot add others"),
     ]
     secret: Annotated[Secret | None, Meta(description="shared secret for HS256, at least 32 bytes")] = None
+    allow_short_secret: Annotated[
+        bool, Meta(description="accept a shorter `secret`, although anyone who has a token can try to guess it")
+    ] = False
+    public_key: Annotated[str, Meta(description="the issuer's public key or certificate as PEM text")] = ""
     public_key_file: Annotated[
         str, Meta(description="PEM file with the issuer's public key or certificate"), INPUT_PATH
     ] = ""
@@ -230,10 +251,23 @@ class Jwt(Section, frozen=True, kw_only=True):
         ),
     ] = ""
     permissions: Annotated[Permit, Meta(description="permissions for tokens that name none")] = EVERYTHING
+    guest_permissions: Annotated[
+        Permit | None, Meta(description="replaces `permissions` for tokens without a user; null: they are rejected")
+    ] = None
+    subscriptions: Annotated[
+        tuple[Name, ...], Meta(description="channels that each user's session joins; they may contain `{user}`")
+    ] = ()
+    granted_channels_claims: Annotated[
+        tuple[Text, ...],
+        Meta(
+            description="claims whose items or keys are channels that the session may subscribe to, written as `chat:1`"
+        ),
+    ] = ()
+    meta_claim: Annotated[str, Meta(description="claim that HTTP hooks receive as `meta`; empty: none")] = ""
     token_bytes_max: Annotated[Positive, Meta(description="largest token")] = 8192
 
 
-class CallOut(Section, frozen=True, kw_only=True):
+class CallOut(EndpointSettings, frozen=True, kw_only=True):
     """An auth webhook: a URL that decides who may log in.
 
     relay posts the client's handshake request (hello) to the URL as JSON. The webhook responds with 401 or 403 to
@@ -242,16 +276,13 @@ class CallOut(Section, frozen=True, kw_only=True):
     """
 
     name: Annotated[Name, Meta(description="name in logs and metrics, and for `auth.order`")] = "http"
-    url: Annotated[Text, Meta(description="`http://` or `https://` URL")]
-    secret: Annotated[Secret | None, Meta(description="bearer token that relay sends with each request")] = None
-    timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for the response")] = 5.0
-    pending_max: Annotated[Positive, Meta(description="concurrent requests")] = 256
-    response_bytes_max: Annotated[Positive, Meta(description="largest response")] = 65_536
     permissions: Annotated[Permit, Meta(description="permissions to use if the response has none")] = EVERYTHING
-    headers: Annotated[
-        tuple[_HttpToken, ...], Meta(description="headers of the client's request to forward; `Cookie`: all cookies")
+    guest_permissions: Annotated[
+        Permit | None, Meta(description="replaces `permissions` if the response has an empty user")
+    ] = None
+    subscriptions: Annotated[
+        tuple[Name, ...], Meta(description="channels that each user's session joins; they may contain `{user}`")
     ] = ()
-    cookies: Annotated[tuple[_HttpToken, ...], Meta(description="cookies of the client's request to forward")] = ()
 
 
 class JanusTokens(Section, frozen=True, kw_only=True):

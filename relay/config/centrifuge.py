@@ -4,6 +4,7 @@ from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta
 
+from relay.config._centrifuge_namespace import CentrifugeNamespace
 from relay.config.types import Count, Name, Positive, Section
 
 Transport = Literal["websocket", "http_stream", "sse", "uni_websocket", "uni_http_stream", "uni_sse"]
@@ -16,6 +17,13 @@ class Centrifuge(Section, frozen=True, kw_only=True):
     transports: Annotated[
         tuple[Transport, ...], Meta(description="transports that clients may use; empty: only the server API is served")
     ] = TRANSPORTS
+    namespaces: Annotated[
+        tuple[CentrifugeNamespace, ...],
+        Meta(description="the namespaces that exist for clients and the server API; empty: all"),
+    ] = ()
+    client_refresh: Annotated[
+        bool, Meta(description="tell clients when to refresh their token; turn it off if a refresh hook extends it")
+    ] = True
     commands_max: Annotated[Positive, Meta(description="commands that a client may send in one frame")] = 4000
     history_max: Annotated[
         Count, Meta(description="publications in a `history` response; 0: deny `history`, but still allow recovery")

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
+from relay.config._http_hooks import HttpHook
 from relay.config._markers import LIVE, NEEDS_RESTART, OUTPUT_PATH
 from relay.config.api import Api
 from relay.config.auth import Auth
@@ -179,6 +180,9 @@ class Config(Section, frozen=True, kw_only=True):
     stored_sessions: Annotated[StoredSessions, LIVE] = StoredSessions()
     webhooks: Annotated[
         tuple[Webhook, ...], Meta(description="URLs that relay notifies of sessions, users and members"), LIVE
+    ] = ()
+    http_hooks: Annotated[
+        tuple[HttpHook, ...], Meta(description="URLs that approve subscriptions and publications, and answer calls")
     ] = ()
     handlers: Handlers = Handlers()
     direct: Annotated[Direct, LIVE] = Direct()

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 from msgspec import UNSET
 
-from relay.core.permissions import Action, Permissions, Rule, covers
+from relay.core.permissions import OWN_NAME, Action, Permissions, Rule, covers, intersect, own_pattern
 from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import BindOptions, read
@@ -95,9 +95,16 @@ def session_may(session: Session, action: Action, kind: TargetKind, name: str) -
     if is_allowed(session.identity.permissions, action, kind, name):
         return True
 
-    grants = session.grants
-    if grants is None or kind != "channel" or action not in CHANNEL_ACTIONS:
+    if kind != "channel":
         return False
+    if name in session.subscriptions and _subscriber_may(session, action, name):
+        return True
+
+    grants = session.grants
+    if grants is None or action not in CHANNEL_ACTIONS:
+        return False
+    if action == "presence" and session.identity.permissions.permit.as_subscriber is not UNSET:
+        return False  # ``as_subscriber`` replaces the presence that a token implies
     if name in grants and is_allowed(grants[name].permissions, action, kind, name):
         return True
     if not session.subscribed_patterns:
@@ -123,6 +130,13 @@ def authorize_enqueue(session: Session, queue: str) -> None:
     authorize(session, "enqueue" if has_own_list else "push", "queue", queue)
 
 
+def authorize_history(session: Session, channel: str) -> None:
+    """Raise ``Denied``, naming the list of patterns that decided, unless ``session`` may read a channel's history."""
+    if not session_may(session, "history", "channel", channel):
+        has_own_list = session.identity.permissions.permit.history is not UNSET
+        authorize(session, "history" if has_own_list else "subscribe", "channel", channel)
+
+
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
     """Like ``authorize``, but also consult the external authorizer.
 
@@ -145,6 +159,59 @@ async def consult_authorizer(session: Session, action: Action, kind: TargetKind,
 
 def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
     return Denied(f"no permission `{action}` for {kind} {name}; allowed: {rule}")
+
+
+# --- subscriptions ----------------------------------------------------------------------------------------------------
+
+
+def is_granted_by_login(session: Session, channel: str) -> bool:
+    """Return whether the session's credential names ``channel`` as one that it may subscribe to."""
+    return channel in session.identity.granted_channels
+
+
+def is_user_channel(permissions: Permissions, channel: str) -> bool:
+    """Return whether the name of ``channel`` lists the users who may subscribe to it."""
+    return "#" in channel and any(covers(pattern, channel) for pattern in permissions.permit.user_channels or ())
+
+
+def has_subscribe_hook(session: Session, name: str) -> bool:
+    """Return whether a subscription to ``name`` includes a channel about which an HTTP hook decides."""
+    _, kind, channel = subscription_request(name)
+    if kind != "channel" or channel.startswith("$"):
+        return False
+    hooks = (hook for hook in session.hub.config.http_hooks if hook.event == "subscribe")
+    return any(intersect(pattern, channel) for hook in hooks for pattern in hook.names)
+
+
+def may_list_members(session: Session, permissions: Permissions, name: str) -> bool:
+    """Return whether a subscription that is made with ``permissions`` may see the channel's members."""
+    if session.identity.permissions.permit.as_subscriber is not UNSET:
+        permissions = session.identity.permissions
+    return is_allowed(permissions, "presence", "channel", name) or _subscriber_may(session, "presence", name)
+
+
+def may_watch_members(session: Session, permissions: Permissions, name: str) -> bool:
+    """Return whether a subscription that is made with ``permissions`` may receive join and leave events."""
+    return may_list_members(session, permissions, name) or _subscriber_may(session, "join_leave", name)
+
+
+def may_recover(session: Session, channel: str) -> bool:
+    """Return whether a session that may subscribe to ``channel`` may also have its history replayed."""
+    permissions = session.identity.permissions
+    if permissions.permit.history is UNSET or is_allowed(permissions, "history", "channel", channel):
+        return True
+    return _subscriber_may(session, "history", channel) or _subscriber_may(session, "recover", channel)
+
+
+def _subscriber_may(session: Session, action: str, channel: str) -> bool:
+    """Return whether ``as_subscriber`` lists ``channel`` for ``action``, and ``deny`` does not."""
+    permit = session.identity.permissions.permit
+
+    def lists_channel(section: object) -> bool:
+        patterns = [pattern for pattern in getattr(section, action, ()) if session.user or OWN_NAME not in pattern]
+        return any(covers(own_pattern(pattern, session.user), channel) for pattern in patterns)
+
+    return lists_channel(permit.as_subscriber) and not lists_channel(permit.deny)
 
 
 # --- messages addressed to a user or session --------------------------------------------------------------------------

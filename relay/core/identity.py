@@ -25,7 +25,7 @@ class Identity:
         issued_at: A token's issue time in Unix seconds, 0 if the token has none, or None for other credentials.
         role: The HTTP API role granted by the token's issuer, or "" for no access.
         authrole: The WAMP role. If it is "", the role is "user" for a session with a user and "anonymous" otherwise.
-        extra: Additional data returned to a WAMP client.
+        extra: Additional data returned to a WAMP or Centrifuge client.
         source: Names the configuration entry that authenticated the client, or "" if there is no such entry. See
             ``relay.core.auth.sources``.
         own_permissions: Whether the permissions came with the credential, rather than from the configuration.
@@ -34,6 +34,9 @@ class Identity:
         valid_until: The Unix time after which the token is certainly rejected, or None if that is unknown. It can
             differ from ``expires_at``, which applies only to this session.
         channel: The ``channel`` claim of a subscription token. Such a token is never accepted as a login.
+        granted_channels: Channels that the session may subscribe to, whatever its permissions and the HTTP hooks say.
+        info: The presence info for subscriptions that have none of their own.
+        meta: The application's data about the session. It is sent to HTTP hooks, and never to clients.
     """
 
     user: str
@@ -54,6 +57,9 @@ class Identity:
     subject: str | None = None
     valid_until: float | None = None
     channel: str = ""
+    granted_channels: tuple[str, ...] = ()
+    info: Any = None
+    meta: Any = None
 
     @property
     def owner(self) -> str:

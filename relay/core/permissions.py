@@ -29,11 +29,11 @@ from __future__ import annotations
 import functools
 from typing import Final, Literal, get_args
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET
 
 from relay.config.auth import Permit
 from relay.errors import Denied
-from relay.wire.names import NAME_BYTES_MAX, to_segment
+from relay.wire.names import NAME_BYTES_MAX, is_pattern, to_segment
 
 Action = Literal[
     "publish",
@@ -49,10 +49,13 @@ Action = Literal[
     "direct",
     "expose",
     "enqueue",
+    "history",
 ]
 _ALL_ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
-ACTIONS: Final[tuple[Action, ...]] = tuple(action for action in _ALL_ACTIONS if action != "enqueue")
-"""The actions for which every ``Permit`` has a list. Without a list for ``enqueue``, the one for ``push`` applies."""
+_FALLBACKS: Final[dict[Action, Action]] = {"enqueue": "push", "history": "subscribe"}
+"""The actions whose list is optional, each with the action whose list applies without it."""
+ACTIONS: Final[tuple[Action, ...]] = tuple(action for action in _ALL_ACTIONS if action not in _FALLBACKS)
+"""The actions for which every ``Permit`` has a list."""
 
 # Results cached per action. A session rarely uses more names than this; if it does, the cache is cleared.
 VERDICTS_MAX: Final = 512
@@ -62,7 +65,7 @@ SHOWN_MAX: Final = 10
 SHARED_MAX: Final = 1024
 OWN_NAME: Final = "{user}"
 OWN_ROOM: Final = "{room}"
-IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call", "enqueue")
+IN_ROOMS: Final = ("publish", "subscribe", "presence", "push", "call", "enqueue", "history")
 """The actions whose patterns may contain ``{room}``.
 
 The other actions have effects that would continue after the session has left the room.
@@ -210,6 +213,43 @@ class Rule:
         return any(_covers(pattern, segments, literal=True) for pattern in self._user_patterns)
 
 
+class _RuleWithExceptions(Rule):
+    """A rule that ``deny`` or ``user_channels`` modifies. A pattern that reaches into either is not allowed."""
+
+    __slots__ = ("_denied", "_escaped_user", "_user_channels")
+
+    def __init__(
+        self, patterns: tuple[str, ...], user: str, denied: tuple[str, ...], user_channels: tuple[str, ...]
+    ) -> None:
+        super().__init__(patterns, user)
+        self.all = False
+        self.none = self.none and not user_channels
+        self._denied = tuple(own_pattern(pattern, user) for pattern in denied)
+        self._user_channels = user_channels
+        self._escaped_user = user_segment(user) if user else None
+
+    def allows(self, name: str) -> bool:
+        if any(intersect(pattern, name) for pattern in self._denied):
+            return False
+        if any(intersect(pattern, name) for pattern in self._user_channels):
+            if is_pattern(name):
+                return False
+            if "#" in name:
+                # A protocol that separates segments with colons has split a user name such as ``org:7``.
+                listed_users = name.rpartition("#")[2].replace(".", ":").split(",")
+                return self._escaped_user in listed_users
+        return super().allows(name)
+
+    def narrow(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(filter(self.allows, super().narrow(wanted)))
+
+    def __str__(self) -> str:
+        exceptions = list(self._denied[:SHOWN_MAX])
+        if self._user_channels:
+            exceptions.append("other users' channels")
+        return f"{super().__str__()}, except {', '.join(exceptions)}"
+
+
 def matches_user(patterns: tuple[str, ...], user: str) -> bool:
     """Return whether ``user`` matches a configured list of user patterns, such as the users of a quota."""
     return Rule(patterns, "").allows_user(user)
@@ -228,7 +268,13 @@ class Permissions:
         shared_rules, personal_actions = _compile(permit)
         self.rules = shared_rules
         if personal_actions:
-            self.rules = shared_rules | {action: Rule(self.patterns(action), user) for action in personal_actions}
+            self.rules = shared_rules | {action: self._build_rule(action) for action in personal_actions}
+
+    def _build_rule(self, action: Action) -> Rule:
+        denied, user_channels = _exceptions_of(self.permit, action)
+        if denied or user_channels:
+            return _RuleWithExceptions(self.patterns(action), self.user, denied, user_channels)
+        return Rule(self.patterns(action), self.user)
 
     def allows(self, action: Action, name: str) -> bool:
         """Return whether ``action`` is allowed on ``name``, which may be a pattern for subscribe and register."""
@@ -269,9 +315,22 @@ class Permissions:
         return self
 
 
+def _deciding_action(permit: Permit, action: Action) -> Action:
+    return _FALLBACKS[action] if getattr(permit, action) is UNSET else action
+
+
 def _patterns_of(permit: Permit, action: Action) -> tuple[str, ...]:
-    patterns: tuple[str, ...] | UnsetType = getattr(permit, action)
-    return permit.push if patterns is UNSET else patterns
+    patterns: tuple[str, ...] = getattr(permit, _deciding_action(permit, action))
+    return patterns
+
+
+def _exceptions_of(permit: Permit, action: Action) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the patterns of ``deny`` and of ``user_channels`` that apply to ``action``."""
+    action = _deciding_action(permit, action)
+    denied = getattr(permit.deny, action, ())
+    if action == "subscribe" and permit.user_channels:
+        return denied, permit.user_channels
+    return denied, ()
 
 
 def _expand_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
@@ -299,12 +358,13 @@ def _compile(permit: Permit) -> tuple[dict[str, Rule], tuple[Action, ...]]:
     """Compile the rules that all sessions with ``permit`` can share.
 
     Returns:
-        The shared rules by action, and the remaining actions, whose patterns contain ``{user}`` or ``{room}``.
+        The shared rules by action, and the remaining actions, which have placeholders or exceptions.
     """
     shared_rules: dict[str, Rule] = {}
     for action in _ALL_ACTIONS:
         patterns = _patterns_of(permit, action)
-        if not any(OWN_NAME in pattern or OWN_ROOM in pattern for pattern in patterns):
+        has_placeholder = any(OWN_NAME in pattern or OWN_ROOM in pattern for pattern in patterns)
+        if not has_placeholder and not any(_exceptions_of(permit, action)):
             shared_rules[action] = _shared_rule(patterns)
     return shared_rules, tuple(action for action in _ALL_ACTIONS if action not in shared_rules)
 
@@ -316,6 +376,8 @@ def _shared_permissions(permit: Permit) -> Permissions:
 
 @functools.lru_cache(maxsize=SHARED_MAX)
 def _depends_on_user(permit: Permit) -> bool:
+    if permit.user_channels or permit.deny:
+        return True
     return any(OWN_NAME in pattern for action in _ALL_ACTIONS for pattern in _patterns_of(permit, action))
 
 

@@ -301,7 +301,7 @@ class Router:
             self.subscribe_with_token(session, message, options.token)
         else:
             prefix = message.get(kinds.BEYOND, "")
-            self.channels.subscribe(session, message.name, options, message.seq, prefix=prefix)
+            self.channels.subscribe(session, message.name, options, message.seq, prefix=prefix, fields=message.fields)
 
     def with_error_replies(self, handle: FrameHandler) -> FrameHandler:
         """Wrap ``handle`` for use outside ``route``, so that errors become replies and ``after_message`` still runs."""

@@ -62,6 +62,10 @@ def service_classes(config: Config, worker: WorkerIdentity | None = None) -> Ite
     yield from _networking_services(config, worker)
     if config.cluster is None and config.store.kind != "redis":
         yield LocalKeyValueService
+    if config.http_hooks:
+        from relay.node.http_hooks import HttpHookService
+
+        yield HttpHookService
     yield HandlerService
     yield DirectPathService
     yield ProxyService

@@ -23,6 +23,7 @@ from relay.errors import Unauthenticated
 from relay.interfaces import IPeer
 from relay.node.checks.warnings import anonymous_name_warnings
 from relay.node.core import CoreService
+from relay.node.hook_formats import hook_format
 from relay.node.service import NodeService, NodeServices
 from relay.wire.handshake import Hello
 
@@ -149,6 +150,7 @@ class AuthService(NodeService):
             config.listeners,
             self._passwords,
             factories=[integration.authenticators for integration in BUILTIN_INTEGRATIONS],
+            hook_format=hook_format,
         )
 
 

@@ -292,7 +292,7 @@ class ListenersService(NodeService, MultiService):
 
 def _header_filter(config: Config) -> HeaderFilter:
     """Return a filter for the headers and cookies that any of the application's endpoints receives."""
-    endpoints = config.auth.http
+    endpoints = (*config.auth.http, *config.http_hooks)
     return HeaderFilter(
         headers=[name for endpoint in endpoints for name in endpoint.headers],
         cookies=[name for endpoint in endpoints for name in endpoint.cookies],

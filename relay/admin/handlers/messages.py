@@ -37,6 +37,7 @@ from relay.admin.schema.messages import (
     Step,
     Stepped,
 )
+from relay.core.channels.channels import without_storing
 from relay.core.sessions.internal_session import SEQ
 from relay.util.coroutines import run_eagerly
 from relay.wire import kinds
@@ -107,6 +108,8 @@ class MessageOperations:
         frame = Message(
             kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _message_fields(request, _PUBLISH_FIELDS)
         )
+        if request.skip_history:
+            frame = without_storing(self._hub.channel_rule(request.channel), frame)
         reply = self._requester.request(caller, self._router.channels.publish, frame)
         return _publish_result(reply) if isinstance(reply, Message) else convert_reply(_publish_result, reply)
 

@@ -43,6 +43,7 @@ class Publish(Content, frozen=True, kw_only=True):
         ""
     )
     retained: Annotated[bool, field(23, "retain it as the channel's last value, which new subscribers can get")] = False
+    skip_history: Annotated[bool, field(24, "deliver it without adding it to the channel's history")] = False
 
 
 class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.source_file import ForeignConfig, Json
+from relay.config.imports.source_file import ForeignConfig, Json, hmac_issuer
 from relay.errors import ConfigError
 
 PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
-SECRET_BYTES_MIN: Final = 32
 KIND_MAX: Final = 63
 NO_ANONYMOUS_ACCESS: Final = {"anonymous": {"enabled": False}}
 USER_KIND, GROUP_KIND = 1, 2
@@ -187,14 +186,14 @@ def _listener_access(method: str, secret: str, permit: Json) -> tuple[Json, Json
 
 def _convert_auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
     old.drop("auth")
-    if method == "jwt" and len(secret.encode()) >= SECRET_BYTES_MIN:
-        return {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permit}]} | NO_ANONYMOUS_ACCESS
+    if method == "jwt" and secret:
+        return {"jwt": [hmac_issuer(secret, old.notes) | {"permissions": permit}]} | NO_ANONYMOUS_ACCESS
     if method == "pass" or (method == "static" and secret):
         clients = "any client" if method == "pass" else "any client that knows the password"
         old.notes.append(f"auth.method: as before, {clients} may log in as any user")
     elif method != "redis":
         remedy = {
-            "jwt": f"a secret of `auth.jwt` has at least {SECRET_BYTES_MIN} bytes",
+            "jwt": "add the secret to this file and import it again",
             "remote": "`auth.http` posts JSON to an auth webhook",
         }.get(method, "`auth.static` has a password for each user")
         old.notes.append(

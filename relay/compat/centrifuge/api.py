@@ -24,7 +24,9 @@ from relay.admin.schema import channels, messages, node, sessions
 from relay.admin.schema.base import PAGE_MAX, Codec, Failed
 from relay.compat.centrifuge.protocol import codes
 from relay.compat.centrifuge.protocol.channels import channel_of, name_of
-from relay.compat.centrifuge.protocol.client_info import client_info_of
+from relay.compat.centrifuge.protocol.client_info import client_info_of, publisher_info
+from relay.compat.centrifuge.protocol.namespaces import find_namespace
+from relay.config._centrifuge_namespace import CentrifugeNamespace
 from relay.core.channels.history_requests import STALE
 from relay.dialects.payloads import is_json, text_or_raw
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
@@ -82,6 +84,7 @@ class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
     pattern: str = ""
     reverse: bool = False
     since: StreamPosition | None = None
+    skip_history: bool = False
     tags: dict[str, str] = {}
     user: str = ""
     whitelist: tuple[str, ...] = ()
@@ -112,6 +115,7 @@ _ALIASES: Final = {"clientwhitelist": "whitelist", "session": "client"}
 The gocent library calls the whitelist ``clientwhitelist``. Centrifugo can select a connection by ``session`` as well as
 by ``client``.
 """
+GetNamespaces = Callable[[], tuple[CentrifugeNamespace, ...]]
 Method = Callable[["CentrifugoMethods", ApiParams, Caller], Awaitable[Json]]
 
 
@@ -126,7 +130,10 @@ class ApiError(Exception):
 class CentrifugoMethods:
     """Translates each Centrifugo API method into admin operations."""
 
-    def __init__(self, dispatcher: AdminDispatcher, wall: Callable[[], float]) -> None:
+    def __init__(
+        self, dispatcher: AdminDispatcher, wall: Callable[[], float], namespaces: GetNamespaces = tuple
+    ) -> None:
+        self._namespaces = namespaces
         self._dispatcher = dispatcher
         self._wall = wall
 
@@ -135,7 +142,10 @@ class CentrifugoMethods:
         if method not in METHODS:
             return {"error": codes.error(codes.METHOD_NOT_FOUND, f"there is no method {method!r}")}
         try:
-            return {"result": await METHODS[method](self, _decode_params(data or b"{}"), caller)}
+            params = _decode_params(data or b"{}")
+            if params.channel and not self._is_known(params.channel):
+                raise ApiError(codes.UNKNOWN_CHANNEL)
+            return {"result": await METHODS[method](self, params, caller)}
         except ApiError as fault:
             return {"error": codes.error(fault.code, str(fault))}
         except DECODE_ERRORS as error:
@@ -168,6 +178,9 @@ class CentrifugoMethods:
         except ApiError as error:
             raise errors.BadBody(f"{method}: {error}") from None
 
+    def _is_known(self, channel: str) -> bool:
+        return find_namespace(self._namespaces(), channel) is not None
+
     # --- messages ---------------------------------------------------------------------------------------------------
 
     async def _publish(self, params: ApiParams, caller: Caller) -> Json:
@@ -176,9 +189,16 @@ class CentrifugoMethods:
 
     async def _broadcast(self, params: ApiParams, caller: Caller) -> Json:
         """Publish to several channels and return the outcome for each."""
-        steps = tuple(messages.Step(publish=_publish_request(params, channel)) for channel in params.channels)
+        known = {index: channel for index, channel in enumerate(params.channels) if self._is_known(channel)}
+        responses: list[Json] = [{"error": codes.error(codes.UNKNOWN_CHANNEL)}] * len(params.channels)
+        if responses and not known:
+            return {"responses": responses}
+
+        steps = tuple(messages.Step(publish=_publish_request(params, channel)) for channel in known.values())
         batch = await self._dispatcher.execute(messages.BATCH, messages.Batch(steps=steps), caller)
-        return {"responses": [_step_result(step) for step in batch.replies]}
+        for index, step in zip(known, batch.replies, strict=True):
+            responses[index] = _step_result(step)
+        return {"responses": responses}
 
     async def _rpc(self, params: ApiParams, caller: Caller) -> Json:
         data = b"" if params.params is UNSET else bytes(params.params)
@@ -361,9 +381,14 @@ class CentrifugoApi:
     """Serves the API over HTTP. ``wall`` returns the Unix time in seconds."""
 
     def __init__(
-        self, dispatcher: AdminDispatcher, keys: ApiKeyAuthenticator, request_bytes_max: int, wall: Callable[[], float]
+        self,
+        dispatcher: AdminDispatcher,
+        keys: ApiKeyAuthenticator,
+        request_bytes_max: int,
+        wall: Callable[[], float],
+        namespaces: GetNamespaces = tuple,
     ) -> None:
-        self._methods = CentrifugoMethods(dispatcher, wall)
+        self._methods = CentrifugoMethods(dispatcher, wall, namespaces)
         self._keys = keys
         self._limits = RouteLimits(request_bytes_max, 60.0, None)
 
@@ -485,6 +510,7 @@ def _publish_request(params: ApiParams, channel: str) -> messages.Publish:
         data=data,
         codec=codec,
         tags=params.tags,
+        skip_history=params.skip_history,
         idempotency_key=params.idempotency_key,
     )
 
@@ -511,7 +537,7 @@ def _body_value(message: MessageShown | messages.Called) -> Any:
 def _message_json(message: MessageShown) -> Json:
     output: Json = {"data": _body_value(message), "offset": message.offset}
     if message.session:
-        output["info"] = client_info_of(message.user, message.session)
+        output["info"] = client_info_of(message.user, message.session, publisher_info(message.metadata))
     if message.tags:
         output["tags"] = message.tags
     return output

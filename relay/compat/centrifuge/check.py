@@ -1,10 +1,11 @@
-"""Warns about settings that do not have the expected effect on Centrifuge clients."""
+"""Finds settings that are invalid or do not have the expected effect on Centrifuge clients."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
-from relay.config import Config
+from relay.config import Config, Listener
 from relay.core.authorization import explicit_patterns
 from relay.core.hub import PRIVATE
 from relay.core.permissions import Permissions
@@ -26,3 +27,12 @@ def private_channel_warnings(config: Config) -> Iterator[str]:
                 "subscription token for a channel that starts with $. Issue such tokens, or rename the channels. See "
                 "docs/guides/permissions.md"
             )
+
+
+def check_namespaces(listener: Listener, path: str) -> Iterator[str]:
+    """Report each ``channel_regex`` that is not a valid regular expression."""
+    for index, namespace in enumerate(listener.centrifuge.namespaces):
+        try:
+            re.compile(namespace.channel_regex, re.ASCII)
+        except (re.error, ValueError) as error:
+            yield f"{path}.centrifuge.namespaces[{index}].channel_regex: {error}"

@@ -9,14 +9,16 @@ from relay.compat.base import BuiltinIntegration
 from relay.dialects.spec import DialectSpec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
     from relay.admin.dispatcher import Caller
     from relay.bridges.brokers.interfaces import RowParser
     from relay.config import Config, Listener
+    from relay.config._centrifuge_namespace import CentrifugeNamespace
     from relay.dialects.base import ListenerSettings
     from relay.http.site import Route
     from relay.node.service import NodeServices
+    from relay.wire._http_hooks import HookFormat
     from relay.wire.contracts import BoundedDialect
 
 
@@ -73,6 +75,16 @@ class CentrifugeIntegration(BuiltinIntegration):
 
         return private_channel_warnings(config)
 
+    def check_listener(self, listener: Listener, path: str) -> Iterable[str]:
+        from relay.compat.centrifuge.check import check_namespaces
+
+        return check_namespaces(listener, path)
+
+    def hook_formats(self) -> Mapping[str, HookFormat]:
+        from relay.compat.centrifuge.protocol.proxy import ProxyFormat
+
+        return {"centrifugo": ProxyFormat(uses_base64=False), "centrifugo-base64": ProxyFormat(uses_base64=True)}
+
     def http_routes(self, node: NodeServices, listener: Listener) -> Iterable[Route]:
         from relay.compat.centrifuge import http_transports
         from relay.compat.centrifuge.api import CentrifugoApi
@@ -80,11 +92,18 @@ class CentrifugeIntegration(BuiltinIntegration):
         from relay.node.core import CoreService
 
         core = node[CoreService]
+
+        def current_namespaces() -> tuple[CentrifugeNamespace, ...]:
+            # A reload can change the listener's settings, or remove it while a request is in flight.
+            context = core.listener_contexts.get(listener.label)
+            current = listener if context is None else context.listener
+            return current.centrifuge.namespaces
+
         yield from http_transports.routes(core.hub)
         if listener.http.api:
             keys = node[AdminService].api.keys
             yield from CentrifugoApi(
-                core.dispatcher, keys, node.config.api.request_bytes_max, core.hub.unix_time
+                core.dispatcher, keys, node.config.api.request_bytes_max, core.hub.unix_time, current_namespaces
             ).routes()
 
     def outbox_parser(self, node: NodeServices, row_format: str, caller: Caller) -> RowParser | None:

@@ -17,6 +17,7 @@ import attrs
 from relay.config.imports.mosquitto_acl import UNRESTRICTED, Acl, Permissions, intersect_permissions
 from relay.config.imports.source_file import CLOSED, Json, listen_address
 from relay.config.loader.parsers import FILE_BYTES_MAX, read_text
+from relay.config.mqtt import Mqtt
 from relay.config.types import SECONDS_MAX
 from relay.core.auth.grant import check_user
 from relay.core.auth.passwords import parse
@@ -61,15 +62,19 @@ class _Directive:
     location: str
     value: str
 
+    # Mosquitto reads only the start of these values, so a comment may follow them.
+
     def flag(self) -> bool:
-        if self.value not in ("true", "false", "1", "0"):
+        match = re.match(r"(true|false|1|0)(\s|$)", self.value)
+        if match is None:
             raise ConfigError(f"{self.location}: expected true or false")
-        return self.value in ("true", "1")
+        return match[1] in ("true", "1")
 
     def number(self) -> int:
-        if not re.fullmatch("[0-9]{1,18}", self.value):
+        match = re.match(r"[-+]?[0-9]{1,18}(?![0-9])", self.value)
+        if match is None:
             raise ConfigError(f"{self.location}: expected a number")
-        return int(self.value)
+        return int(match[0])
 
 
 _Directives = dict[str, _Directive]
@@ -116,6 +121,10 @@ class _Importer:
         if not listeners:
             raise ConfigError("\n".join(self.notes))
 
+        self.notes.append("persistence: relay always stores sessions and retained messages; see `stored_sessions`")
+        if any("session_s_max" not in listener.get("mqtt", {}) for listener in listeners):
+            self.notes.append(f"mqtt.session_s_max: unused sessions expire after {Mqtt().session_s_max:.0f} seconds")
+
         auth = {"anonymous": {"enabled": False}, "local_sys_topics": False, "static": list(self._users())}
         return {"listeners": listeners, "channels": [], "limits": self._limits, "auth": auth}
 
@@ -124,7 +133,7 @@ class _Importer:
 
         If several listeners set the directive, the smallest value is used.
         """
-        if name in pending and pending[name].value != "-1" and pending[name].number() >= lowest:
+        if name in pending and pending[name].number() >= lowest:
             value = pending.pop(name).number()
             self._limits[setting] = min(value, self._limits.get(setting, value))
 
@@ -155,7 +164,7 @@ class _Importer:
         if "port" in default or "bind_address" in default:
             port = default.pop("port", None)
             host = default.pop("bind_address", None)
-            default["listener"] = _Directive(path, f"{port.value if port else 1883} {host.value if host else ''}")
+            default["listener"] = _Directive(path, f"{port.number() if port else 1883} {host.value if host else ''}")
         elif len(sections) == 1:
             default["listener"] = _Directive(path, "1883 127.0.0.1")
             if not any(_SECURITY_DIRECTIVES.fullmatch(name) for name in (*shared, *default)):
@@ -195,7 +204,9 @@ class _Importer:
         directive = pending.pop("listener")
         number, _, host = directive.value.replace("\t", " ").partition(" ")
         port = _Directive(directive.location, number).number()
-        host = host.strip()
+        host = host.strip().partition(" ")[0]
+        if host.startswith("#"):
+            host = ""
         address = f"unix:{host}" if port == 0 and host else listen_address(host, port, self.notes)
         listener: Json = {"name": f"mqtt-{port}", "address": address, "protocols": ["mqtt"]}
         if _pop_if_equal(pending, "protocol", "websockets"):
@@ -240,7 +251,7 @@ class _Importer:
         for name, directive in pending.items():
             if _UNRELATED_TO_ACCESS.fullmatch(name.split()[0]):
                 self.notes.append(f"{directive.location}: {name} is not converted")
-            elif not _NO_RESTRICTION.fullmatch(f"{name.split()[0]} {directive.value}"):
+            elif not _NO_RESTRICTION.fullmatch(f"{name.split()[0]} {directive.value.partition(' ')[0]}"):
                 unsupported.append(f"{name} ({directive.location}) cannot be converted and may restrict access")
         return unsupported
 
@@ -294,7 +305,7 @@ def _pop_if_equal(pending: _Directives, name: str, value: str) -> bool:
 
     Otherwise return False.
     """
-    if name not in pending or pending[name].value != value:
+    if name not in pending or pending[name].value.split()[:1] != [value]:
         return False
     del pending[name]
     return True
@@ -321,7 +332,7 @@ def _convert_mqtt(pending: _Directives) -> Json:
             settings[setting] = pending.pop(name).number()
     directive = pending.pop("persistent_client_expiration", None)
     if directive is not None:
-        period = re.fullmatch("([0-9]{1,9})([hdwmy])", directive.value)
+        period = re.match(r"([0-9]{1,9})([hdwmy])(\s|$)", directive.value)
         if period is None:
             raise ConfigError(f"{directive.location}: expected a period such as 14d")
         settings["session_s_max"] = min(int(period[1]) * PERIODS_S[period[2]], SECONDS_MAX)

@@ -1,8 +1,8 @@
 """Converts a Mosquitto ACL file to relay's permissions.
 
 Mosquitto tries a client's own ``topic`` rules first and the ``pattern`` rules afterwards. Within each of these two
-groups, it tries ``deny`` rules first. relay has no deny rules. A rule is therefore dropped and reported if it overlaps
-a ``deny`` rule that Mosquitto would try before it.
+groups, it tries ``deny`` rules first. relay's ``deny`` overrides every permission. If a ``deny`` rule cannot be
+converted to that, each later rule that overlaps it is dropped and reported instead.
 """
 
 from __future__ import annotations
@@ -12,15 +12,20 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from relay.config.auth import Permit
+from relay.config.imports.source_file import Json
 from relay.core.authorization import is_allowed
 from relay.core.permissions import OWN_NAME, OWN_ROOM, permissions_for
 from relay.errors import BadName, ConfigError
 from relay.wire.names import check_pattern, to_name
 
 Permissions = dict[str, list[str]]
-"""Maps each action, such as ``publish``, to the channel patterns on which it is allowed."""
+"""Maps each action, such as ``publish``, to the channel patterns on which it is allowed.
 
-ACTIONS: Final = {"read": ("subscribe",), "write": ("publish",), "readwrite": ("publish", "subscribe"), "deny": ()}
+The key ``DENY`` holds the exceptions from all actions.
+"""
+
+DENY: Final = "deny"
+ACTIONS: Final = {"read": ("subscribe",), "write": ("publish",), "readwrite": ("publish", "subscribe")}
 STATISTICS: Final = ["$SYS", "$SYS.**"]
 UNRESTRICTED: Final[Permissions] = {"publish": ["**"], "subscribe": ["**", *STATISTICS]}
 
@@ -46,7 +51,7 @@ class Acl:
         self._patterns: list[Rule] = []
         user = None
         for location, line in lines:
-            match = re.fullmatch(r"user +(.+)|(topic|pattern) +(?:(read|write|readwrite|deny) +(.+)|(\S+))", line)
+            match = re.fullmatch(r"user +(.+)|(topic|pattern) \s*(?:(read|write|readwrite|deny) +(.+)|(\S+))", line)
             if match is None:
                 raise ConfigError(
                     f"{location}: expected `user NAME`, or `topic` or `pattern` with an access and a topic"
@@ -64,20 +69,35 @@ class Acl:
 
         ``id_is_user`` is Mosquitto's ``use_username_as_clientid``.
         """
-        granted: Permissions = {"publish": [], "subscribe": []}
-        denied: list[Rule] = []
+        granted: Permissions = {"publish": [], "subscribe": [], DENY: []}
+        unconverted_denials: list[Rule] = []
+        earlier_grants: list[Rule] = []
         for group in (self._by_user.get(user, []), list(self._expand_patterns(user, id_is_user))):
-            denied += [rule for rule in group if rule.access == "deny"]
-            for rule in group:
-                if rule.access == "deny":
-                    continue
-                conflict = next((denial for denial in denied if _overlap(denial.topic, rule.topic)), None)
-                if conflict is not None:
-                    self._drop(rule, f"relay cannot except the topics denied at {conflict.place}; list the others")
-                    continue
-                for action in ACTIONS[rule.access]:
-                    granted[action] += self._patterns_for(rule, action)
+            grants = [rule for rule in group if rule.access != DENY]
+            for denial in (rule for rule in group if rule.access == DENY):
+                is_overridden = any(_overlap(denial.topic, rule.topic) for rule in earlier_grants)
+                patterns = [] if is_overridden else self._patterns_for(denial, DENY)
+                granted[DENY] += patterns
+                if not patterns:
+                    unconverted_denials.append(denial)
+
+            for rule in grants:
+                self._grant(granted, rule, unconverted_denials)
+            earlier_grants += grants
+
+        if granted[DENY]:
+            self._notes.append(
+                "deny: a wildcard subscription gets nothing from a rule in which it reaches a denied topic"
+            )
         return granted
+
+    def _grant(self, granted: Permissions, rule: Rule, unconverted_denials: list[Rule]) -> None:
+        for denial in unconverted_denials:
+            if _overlap(denial.topic, rule.topic):
+                self._drop(rule, f"relay cannot except the topics denied at {denial.place}; list the others")
+                return
+        for action in ACTIONS[rule.access]:
+            granted[action] += self._patterns_for(rule, action)
 
     def _expand_patterns(self, user: str | None, id_is_user: bool) -> Iterator[Rule]:
         """Yield the ``pattern`` rules with the user's name filled in."""
@@ -88,9 +108,10 @@ class Acl:
             if "%u" in topic and user is None:
                 continue
             if "%c" in topic:
-                if rule.access != "deny":
+                if rule.access != DENY:
                     self._drop(rule, "permissions cannot depend on the client id; use %u if it equals the user name")
                     continue
+                self._notes.append(f"{rule.place}: these topics are denied for every client id")
                 topic = re.sub(r"[^/]*%c.*", "#", topic)  # a client id can be anything, and can contain slashes
             yield rule._replace(topic=topic.replace("%u", user or ""))
 
@@ -121,15 +142,19 @@ class Acl:
         self._notes.append(f"{rule.place}: this rule is not granted: {reason}")
 
 
-def intersect_permissions(permissions: list[Permissions]) -> Permissions:
+def intersect_permissions(permissions: list[Permissions]) -> Json:
     """Return the intersection of ``permissions``: for each action, the patterns that all of them allow."""
-    shared: Permissions = {}
+    shared: Json = {}
     for action in UNRESTRICTED:
         lists = [granted[action] for granted in permissions]
         candidates = dict.fromkeys(pattern for granted in lists for pattern in granted)
         shared[action] = [
             candidate for candidate in candidates if all(_allows(granted, candidate) for granted in lists)
         ]
+
+    denied = list(dict.fromkeys(pattern for granted in permissions for pattern in granted.get(DENY, ())))
+    if denied:
+        shared[DENY] = {"publish": denied, "subscribe": denied}
     return shared
 
 

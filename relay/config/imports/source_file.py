@@ -13,6 +13,7 @@ import msgspec
 
 from relay.config.endpoints import endpoint_for
 from relay.config.loader.parsers import read_file
+from relay.core.auth.jwt_keys import SECRET_BYTES_MIN
 from relay.errors import ConfigError
 
 T = TypeVar("T")
@@ -20,8 +21,11 @@ Json = dict[str, Any]
 """A parsed configuration, whose values may have any type."""
 CLOSED: Final[Json] = {"deny": ["0.0.0.0/0", "::/0"]}
 """Listener settings that deny all clients. They are used if a listener's access rules cannot be converted."""
-UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
-_TIME: Final = r"(\d+(?:\.\d+)?)(ms|s|m|h)"
+UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 0.001, "s": 1, "m": 60, "h": 3600}
+_NUMBER: Final = r"\d+(?:\.\d*)?|\.\d+"
+_TIME: Final = f"({_NUMBER})({'|'.join(UNITS_S)})"
+PLACEHOLDER: Final = re.compile(r"\$\{(\w+)\}")
+_SHORT_BOOLEANS: Final = {"t": True, "f": False}
 
 
 class ForeignConfig:
@@ -40,6 +44,8 @@ class ForeignConfig:
         value = self._unconverted.pop(key, None)
         if value is None:
             return default
+        if isinstance(default, bool):
+            value = _SHORT_BOOLEANS.get(str(value).lower(), value)
         try:
             converted: T = msgspec.convert(
                 str(value) if isinstance(default, str) else value, type(default), strict=False
@@ -50,7 +56,10 @@ class ForeignConfig:
 
     def seconds(self, key: str, default: str) -> float:
         """Consume a Go duration such as ``1m30s``, and return it in seconds. Raises ``ConfigError``."""
-        text = self.take(key, default)
+        text = self.take(key, default).removeprefix("+")
+        if text != "0" and re.fullmatch(_NUMBER, text):
+            self.notes.append(f"{key}: a number without a unit is read as nanoseconds, as in Go")
+            text += "ns"
         if not re.fullmatch(f"0|({_TIME})+", text):
             raise ConfigError(f"{key}: expected a time such as 10s")
         return float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))
@@ -77,6 +86,12 @@ class ForeignConfig:
         if dropped and why:
             self.notes.append(f"{key}: {why}")
 
+    def drop_disabled_sections(self) -> None:
+        """Discard each section that has ``enabled: false``."""
+        for key, value in list(self._unconverted.items()):
+            if key.endswith(".enabled") and value is False:
+                self.drop(key.removesuffix(".enabled"))
+
     def remaining(self) -> list[str]:
         """Return the keys of the unconverted settings whose value is neither false nor zero."""
         return [key for key, value in self._unconverted.items() if value]
@@ -93,6 +108,24 @@ def convert_file(path: str, imported: Callable[[ForeignConfig], Json]) -> tuple[
         return imported(old), old.remarks()
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
+
+
+def secret_setting(text: str, notes: list[str]) -> str | Json:
+    """Return the setting for a secret. A placeholder such as ``${NAME}`` becomes a reference to that variable."""
+    placeholder = PLACEHOLDER.fullmatch(text)
+    if placeholder is None:
+        return text
+    notes.append(f"{text}: relay reads this secret from the environment")
+    return {"env": placeholder[1]}
+
+
+def hmac_issuer(secret: str, notes: list[str]) -> Json:
+    """Return the settings of ``auth.jwt`` for a shared secret. If it is weak, add a message to ``notes``."""
+    issuer: Json = {"algorithms": ["HS256"], "secret": secret_setting(secret, notes)}
+    if not PLACEHOLDER.fullmatch(secret) and len(secret.encode()) < SECRET_BYTES_MIN:
+        issuer["allow_short_secret"] = True
+        notes.append(f"auth.jwt: the secret can be guessed; change to one of at least {SECRET_BYTES_MIN} bytes")
+    return issuer
 
 
 def listen_address(host: str, port: int, notes: list[str]) -> str:

@@ -61,6 +61,8 @@ def read_file(
         raise ConfigError(f"{path}: a name that ends in {', '.join(_PARSERS)} is expected")
     if parse is _read_xml:
         parse = functools.partial(_read_xml, settings=settings)
+    elif parse is _read_json and settings is None:
+        parse = functools.partial(_read_json, parse=_parse_foreign_json)
     return _parse_text(read_text(path, FILE_BYTES_MAX, path), parse, path, tabs)
 
 
@@ -145,6 +147,11 @@ def parse_json(text: str) -> Tree:
         return members
 
     return json.loads(text, object_pairs_hook=unique)
+
+
+def _parse_foreign_json(text: str) -> Tree:
+    """Parse another program's JSON. As in Go, the last of two equal keys counts."""
+    return json.loads(text)
 
 
 class _Loader(yaml.SafeLoader):
@@ -246,9 +253,9 @@ def _no_line(path: Path) -> int | None:
     return None
 
 
-def _read_json(text: str) -> tuple[Tree, Line]:
+def _read_json(text: str, parse: Callable[[str], Tree] = parse_json) -> tuple[Tree, Line]:
     try:
-        tree = parse_json(text) if text.strip() else None
+        tree = parse(text) if text.strip() else None
     except json.JSONDecodeError as error:
         raise ConfigError(f":{error.lineno}: {error.msg}") from None
     return tree, _no_line

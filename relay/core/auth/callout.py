@@ -11,29 +11,30 @@ Any other status, a timeout, or an oversized or malformed response results in ``
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any
+from uuid import uuid4
 
 import attrs
 import msgspec
 from twisted.internet.interfaces import IReactorTime
-from twisted.logger import Logger
 from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
 from relay.config.auth import CallOut
-from relay.core.auth.grant import Grant, TokenCheck, check_permit, identity_of, secret_text
+from relay.core.auth.grant import (
+    Declined,
+    Grant,
+    TokenCheck,
+    check_issuer_patterns,
+    default_permit,
+    identity_of,
+)
+from relay.core.http_hooks.endpoint import HttpEndpoint
 from relay.core.identity import Identity
-from relay.errors import AuthUnavailable, BadBody, BadName, ConfigError, Unauthenticated
+from relay.errors import AuthUnavailable, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
-from relay.util.header_filter import UNFORWARDABLE, HeaderFilter
-from relay.util.http_fetch import FetchFailed, fetch
-from relay.util.log_throttle import LogThrottle
+from relay.wire._http_hooks import REJECTION_STATUSES, HookFormat, HookRequest, rejection_reason
 from relay.wire.handshake import Hello
-
-REASON_CHARACTERS_MAX: Final = 200
-REJECTION_STATUSES: Final = (401, 403)
-
-log = Logger()
 
 
 class CallOutRequest(msgspec.Struct, frozen=True):
@@ -54,41 +55,42 @@ class CallOutRequest(msgspec.Struct, frozen=True):
     certificate: str
 
 
-class _Refusal(msgspec.Struct):
-    message: str = ""
-
-
 @implementer(IAuthenticator)
 class CallOutAuthenticator:
     """Authenticates clients through one webhook configured in ``auth.http``."""
 
     def __init__(self, config: CallOut, *, agent: IAgent, clock: IReactorTime, unix_time: Callable[[], float]) -> None:
         setting = f"auth.http {config.name!r}"
-        check_permit(config.permissions, setting)
-        if not config.url.startswith(("http://", "https://")) or not config.url.isascii():
-            raise ConfigError(f"{setting}: expected an http:// or https:// URL")
-        for name in config.headers:
-            if name.lower() in UNFORWARDABLE:
-                raise ConfigError(f"{setting}: the header {name} cannot be forwarded; remove it from `headers`")
-
-        self._header_filter = HeaderFilter(config.headers, config.cookies)
+        check_issuer_patterns(config, setting)
         self.name = config.name
         self._config = config
-        self._agent = agent
-        self._clock = clock
         self._unix_time = unix_time
-        self._headers = {b"Content-Type": b"application/json", b"Accept": b"application/json"}
-        if config.secret is not None:
-            self._headers[b"Authorization"] = b"Bearer " + secret_text(config.secret, setting).encode()
-        self._log_throttle = LogThrottle(clock)
-        self.pending = 0
-        self.failures = 0
+        self._endpoint = HttpEndpoint(config, setting, agent, clock)
 
-    def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity]:
-        """Send ``hello`` to the webhook. This authenticator handles every hello."""
+    @property
+    def pending(self) -> int:
+        """The number of requests in flight."""
+        return self._endpoint.pending
+
+    @property
+    def failures(self) -> int:
+        """The number of requests that got no usable response."""
+        return self._endpoint.failures
+
+    def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
+        """Send ``hello`` to the webhook."""
         if self.pending >= self._config.pending_max:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
+        header_source = None if isinstance(hello, TokenCheck) else peer
+        return self._request_identity(self._encode_request(hello, peer), header_source)
 
+    async def _request_identity(self, body: bytes, peer: IPeer | None) -> Identity:
+        try:
+            return await self._endpoint.post(body, peer, self._decode_response)
+        except Unavailable:
+            raise AuthUnavailable() from None
+
+    def _encode_request(self, hello: Hello, peer: IPeer) -> bytes:
         request = CallOutRequest(
             version=hello.version,
             realm=hello.realm,
@@ -104,60 +106,68 @@ class CallOutAuthenticator:
             listener=peer.listener,
             certificate=peer.certificate,
         )
-        forwarded = () if isinstance(hello, TokenCheck) else getattr(peer, "http_headers", ())
-        return self._request_identity(request, dict(self._header_filter.select(forwarded)))
+        return msgspec.json.encode(request)
 
-    async def _request_identity(self, request: CallOutRequest, forwarded: dict[bytes, bytes]) -> Identity:
-        self.pending += 1
-        try:
-            response = await fetch(
-                self._agent,
-                self._clock,
-                b"POST",
-                self._config.url,
-                headers=forwarded | self._headers,
-                body=msgspec.json.encode(request),
-                timeout_s=self._config.timeout_s,
-                bytes_max=self._config.response_bytes_max,
-            )
-        except FetchFailed as error:
-            raise self._record_failure(str(error)) from None
-        finally:
-            self.pending -= 1
-
-        if response.status in REJECTION_STATUSES:
-            raise Unauthenticated(_rejection_reason(response.body))
-        if response.status != 200 or response.problem:
-            raise self._record_failure(response.problem or f"status {response.status}")
-
-        try:
-            return self._build_identity(msgspec.json.decode(response.body, type=Grant))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, BadBody, BadName) as error:
-            raise self._record_failure(f"the response is invalid: {error}") from None
+    def _decode_response(self, status: int, body: bytes) -> Identity:
+        if status in REJECTION_STATUSES:
+            raise Unauthenticated(rejection_reason(body))
+        if status != 200:
+            raise ValueError(f"status {status}")
+        return self._build_identity(msgspec.json.decode(body, type=Grant))
 
     def _build_identity(self, grant: Grant) -> Identity:
-        expires_at = None if grant.expires_in_s is None else self._unix_time() + grant.expires_in_s
-        identity = identity_of(grant, method=self.name, permit=self._config.permissions, expires_at=expires_at)
+        identity = identity_of(
+            grant,
+            method=self.name,
+            permit=default_permit(self._config, grant.user),
+            expires_at=None if grant.expires_in_s is None else self._unix_time() + grant.expires_in_s,
+            user_subscriptions=self._config.subscriptions,
+        )
         return attrs.evolve(identity, expires_in=True)
 
-    def _record_failure(self, reason: str) -> AuthUnavailable:
-        self.failures += 1
-        suppressed = self._log_throttle.check("unavailable")
-        if suppressed is not None:
-            log.warn(
-                "{url} returned no usable response: {why} ({others} more since the last report)",
-                url=self._config.url,
-                why=reason,
-                others=suppressed,
-            )
-        return AuthUnavailable()
 
+class ForeignCallOutAuthenticator(CallOutAuthenticator):
+    """An auth webhook in another server's format. It decides from the forwarded headers and the client's data."""
 
-def _rejection_reason(body: bytes) -> str:
-    """Extract a short, printable reason for the client from the body of a rejection."""
-    try:
-        text = msgspec.json.decode(body, type=_Refusal).message
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        text = body.decode("utf-8", "replace")
-    text = "".join(character for character in text if character.isprintable())
-    return text[:REASON_CHARACTERS_MAX]
+    def __init__(
+        self,
+        config: CallOut,
+        hook_format: HookFormat,
+        *,
+        agent: IAgent,
+        clock: IReactorTime,
+        unix_time: Callable[[], float],
+    ) -> None:
+        super().__init__(config, agent=agent, clock=clock, unix_time=unix_time)
+        self._format = hook_format
+
+    def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
+        """Send ``hello`` to the webhook, unless it has a token or password, for which the format has no place."""
+        if hello.token or hello.password:
+            return None
+        return super().authenticate(hello, peer)
+
+    def _encode_request(self, hello: Hello, peer: IPeer) -> bytes:
+        request = HookRequest(
+            event="login",
+            name=hello.client,
+            user="",
+            realm=hello.realm,
+            session=str(uuid4()),  # There is no session yet, but the application may expect a unique ID.
+            address=peer.address,
+            transport=peer.transport,
+            dialect=peer.dialect,
+            body=msgspec.UNSET if hello.info is None else msgspec.Raw(msgspec.json.encode(hello.info)),
+        )
+        return self._format.encode_request(request)
+
+    def _decode_response(self, status: int, body: bytes) -> Identity:
+        response = self._format.decode_response("login", status, body, self._unix_time())
+        if response.user is None:
+            raise Declined("the application did not recognize the client")
+
+        grant = Grant(
+            response.user, subscriptions=response.subscriptions, expires_in_s=response.expires_in_s, meta=response.meta
+        )
+        data = None if response.body is msgspec.UNSET else msgspec.json.decode(response.body)
+        return attrs.evolve(self._build_identity(grant), info=response.info, extra=data)

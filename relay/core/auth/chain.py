@@ -32,7 +32,7 @@ from relay.config._credentials import CREDENTIAL_KINDS
 from relay.config.auth import Anonymous, Auth
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.anonymous import AnonymousAuthenticator
-from relay.core.auth.callout import CallOutAuthenticator
+from relay.core.auth.callout import CallOutAuthenticator, ForeignCallOutAuthenticator
 from relay.core.auth.dynamic import NAME as PROCEDURE
 from relay.core.auth.dynamic import ProcedureAuthenticator, ProcedureCaller
 from relay.core.auth.grant import Declined
@@ -49,6 +49,7 @@ from relay.interfaces import IAuthenticator, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.log_throttle import LogThrottle
 from relay.util.reactor_interface import IReactor
+from relay.wire._http_hooks import HookFormat
 from relay.wire.handshake import Hello
 
 KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
@@ -115,6 +116,7 @@ class AuthenticatorChain:
         passwords: The pool that checks passwords. Pass the previous chain's pool when the configuration is reloaded, so
             that verified passwords do not have to be hashed again.
         factories: Create further authenticators from ``config`` and ``unix_time``. They precede ``config.order``.
+        hook_format: Looks up the format of an auth webhook that does not use relay's own.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -134,6 +136,7 @@ class AuthenticatorChain:
         listeners: Sequence[Listener] = (),
         passwords: PasswordCheckPool | None = None,
         factories: Iterable[Callable[[Auth, Callable[[], float]], Iterable[ConfiguredAuthenticator]]] = (),
+        hook_format: Callable[[str], HookFormat] | None = None,
     ) -> None:
         self._pending_max = config.pending_max
         self._check_not_revoked = check
@@ -151,7 +154,7 @@ class AuthenticatorChain:
             self._chain += create_authenticators(config, unix_time)
 
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
-        by_name = _build_authenticators(config, reactor, agent, passwords, unix_time)
+        by_name = _build_authenticators(config, reactor, agent, passwords, unix_time, hook_format)
         is_anonymous_default = allows_anonymous(config, sole_source)
         anonymous = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=is_anonymous_default),
@@ -382,6 +385,7 @@ def _build_authenticators(
     agent: IAgent | None,
     passwords: PasswordCheckPool,
     unix_time: Callable[[], float],
+    hook_format: Callable[[str], HookFormat] | None,
 ) -> dict[str, list[IAuthenticator]]:
     """Build the authenticators for the configured credentials.
 
@@ -401,9 +405,14 @@ def _build_authenticators(
     for webhook in config.http:
         if agent is None:
             raise ConfigError(f"auth.http {webhook.name!r} needs an HTTP client")
-        _add_named_authenticator(
-            by_name, "http", CallOutAuthenticator(webhook, agent=agent, clock=reactor, unix_time=unix_time)
-        )
+        if webhook.format == "relay":
+            callout = CallOutAuthenticator(webhook, agent=agent, clock=reactor, unix_time=unix_time)
+        else:
+            assert hook_format is not None
+            callout = ForeignCallOutAuthenticator(
+                webhook, hook_format(webhook.format), agent=agent, clock=reactor, unix_time=unix_time
+            )
+        _add_named_authenticator(by_name, "http", callout)
     return by_name
 
 

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
 
-from relay.config.auth import Permit
+from relay.config.auth import CallOut, Jwt, Permit
 from relay.config.types import Secret
 from relay.core.identity import Identity
-from relay.core.permissions import ACTIONS, SHARED_MAX, permissions_for
+from relay.core.permissions import SHARED_MAX, own_pattern, permissions_for
 from relay.errors import BadBody, BadName, ConfigError, RelayError, Unauthenticated
 from relay.wire.handshake import Hello
 from relay.wire.names import check_pattern
@@ -64,6 +64,7 @@ class Grant(msgspec.Struct, frozen=True):
     subscriptions: tuple[str, ...] = ()
     expires_in_s: Annotated[float, Meta(gt=0)] | None = None
     token_id: str = ""
+    meta: Any = None
 
 
 def check_user(text: str, label: str = "user") -> None:
@@ -91,6 +92,7 @@ def identity_of(
     issued_at: float | None = None,
     valid_until: float | None = None,
     channel: str = "",
+    user_subscriptions: tuple[str, ...] = (),
 ) -> Identity:
     """Validate ``grant`` and convert it to an identity.
 
@@ -101,6 +103,7 @@ def identity_of(
         valid_until: The Unix time after which the token is certainly rejected, or None if that is unknown. It can
             differ from ``expires_at``, which applies only to this session.
         channel: The channel of a subscription token.
+        user_subscriptions: Further channels to join if the grant has a user. They may contain ``{user}``.
 
     Raises:
         BadName, BadBody: If the grant is invalid.
@@ -111,14 +114,17 @@ def identity_of(
             check_user(text, label)
     if grant.permissions is not None:
         permit = _shared_permit(grant.permissions)
-    _check_patterns(grant.subscriptions, SUBSCRIPTIONS_MAX)
+    subscriptions = grant.subscriptions
+    if user and user_subscriptions:
+        subscriptions += tuple(own_pattern(pattern, user) for pattern in user_subscriptions)
+    _check_patterns(subscriptions, SUBSCRIPTIONS_MAX)
 
     return Identity(
         user=user,
         realm=grant.realm,
         permissions=permissions_for(permit, user),
         method=method,
-        subscriptions=grant.subscriptions,
+        subscriptions=subscriptions,
         expires_at=expires_at,
         token_id=grant.token_id,
         device=grant.device,
@@ -126,16 +132,25 @@ def identity_of(
         own_permissions=grant.permissions is not None,
         valid_until=valid_until,
         channel=channel,
+        meta=grant.meta,
     )
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)
 def _shared_permit(permit: Permit) -> Permit:
     """Validate and intern ``permit``. Most users of an issuer have equal permissions, which take about 1 KB."""
-    for action in ACTIONS:
-        _check_patterns(getattr(permit, action), PATTERNS_MAX)
-    _check_patterns(permit.enqueue or (), PATTERNS_MAX)
+    for _, patterns in _pattern_lists(permit):
+        _check_patterns(patterns, PATTERNS_MAX)
     return permit
+
+
+def _pattern_lists(section: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield the dotted name and the patterns of each list in a ``Permit`` and its subsections."""
+    for name, value in msgspec.structs.asdict(section).items():
+        if isinstance(value, msgspec.Struct):
+            yield from _pattern_lists(value, f"{name}.")
+        elif value is not msgspec.UNSET:
+            yield prefix + name, value
 
 
 def _check_patterns(patterns: tuple[str, ...], count_max: int) -> None:
@@ -167,9 +182,22 @@ def secret_text(secret: Secret | None, label: str) -> str:
 
 def check_permit(permit: Permit, label: str) -> None:
     """Raise ``ConfigError`` if any permission pattern is malformed."""
-    for action in ACTIONS:
-        check_configured_patterns(getattr(permit, action), f"{label}.{action}")
-    check_configured_patterns(permit.enqueue or (), f"{label}.enqueue")
+    for name, patterns in _pattern_lists(permit):
+        check_configured_patterns(patterns, f"{label}.{name}")
+
+
+def check_issuer_patterns(issuer: Jwt | CallOut, label: str) -> None:
+    """Raise ``ConfigError`` if a token issuer or auth webhook has a malformed pattern."""
+    check_permit(issuer.permissions, label)
+    check_permit(issuer.guest_permissions or Permit(), f"{label}.guest_permissions")
+    check_configured_patterns(issuer.subscriptions, f"{label}.subscriptions")
+
+
+def default_permit(issuer: Jwt | CallOut, user: str | int) -> Permit:
+    """Return the configured permissions for ``user``, who is a guest if the name is empty."""
+    if user == "" and issuer.guest_permissions is not None:
+        return issuer.guest_permissions
+    return issuer.permissions
 
 
 def check_configured_patterns(patterns: Iterable[str], label: str) -> None:

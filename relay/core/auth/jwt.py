@@ -37,8 +37,9 @@ from relay.core.auth.grant import (
     Declined,
     Grant,
     as_unauthenticated,
-    check_permit,
+    check_issuer_patterns,
     convert_value,
+    default_permit,
     identity_of,
     secret_text,
 )
@@ -57,6 +58,7 @@ from relay.core.identity import Identity
 from relay.errors import BadBody, BadName, ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
+from relay.wire.names import to_name
 
 # How many keys to try for a token without a key ID. This covers the largest allowed key set.
 TRIED_MAX: Final = KEYS_MAX
@@ -86,7 +88,7 @@ class JwtAuthenticator:
     """
 
     def __init__(self, config: Jwt, keys: KeySource, unix_time: Callable[[], float], key_name: str = "") -> None:
-        check_permit(config.permissions, f"auth.jwt {config.name!r}")
+        check_issuer_patterns(config, f"auth.jwt {config.name!r}")
         self.name = config.name
         self.config = config
         self.key_name = key_name
@@ -279,7 +281,9 @@ class JwtAuthenticator:
         config = self.config
         user = claims.get(config.user_claim)
         if user is None or user == "":
-            raise BadBody(f"{config.user_claim} is missing")
+            if config.guest_permissions is None:
+                raise BadBody(f"{config.user_claim} is missing; to accept guests, set guest_permissions of auth.jwt")
+            user = ""
 
         permissions = claims.get(config.permissions_claim)
         if permissions is not None and not isinstance(permissions, dict):
@@ -295,6 +299,7 @@ class JwtAuthenticator:
             permissions=None if permissions is None else convert_value(permissions, Permit, config.permissions_claim),
             subscriptions=_read_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
             token_id=_read_claim(claims, "jti", str, ""),
+            meta=claims.get(config.meta_claim) if config.meta_claim else None,
         )
 
         expires = _read_time_claim(claims, "exp")
@@ -305,14 +310,25 @@ class JwtAuthenticator:
         identity = identity_of(
             grant,
             method=self.name,
-            permit=config.permissions,
+            permit=default_permit(config, grant.user),
+            user_subscriptions=config.subscriptions,
             expires_at=expires_at,
             issued_at=issued_at,
             valid_until=valid_until,
             channel=_read_claim(claims, "channel", str, ""),
         )
+        if config.granted_channels_claims:
+            identity = attrs.evolve(identity, granted_channels=_read_channels(claims, config.granted_channels_claims))
         role = claims.get(config.role_claim) if config.role_claim else None
         return attrs.evolve(identity, role=role) if isinstance(role, str) else identity
+
+
+def _read_channels(claims: Claims, claim_names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the channels that the given claims list, as relay's names. Raises ``BadBody``."""
+    channels: list[str] = []
+    for claim_name in claim_names:
+        channels += _read_claim(claims, claim_name, list[str] | dict[str, Any] | None, None) or ()
+    return tuple(to_name(channel, ":") for channel in channels)
 
 
 def _read_unverified_claims(token: str) -> Claims:
@@ -367,8 +383,13 @@ def jwt_authenticator(
 ) -> JwtAuthenticator:
     """Create the authenticator for one ``auth.jwt`` entry, reading its key file if any. Raises ``ConfigError``."""
     setting = f"auth.jwt {config.name!r}"
-    if sum((config.secret is not None, bool(config.public_key_file), bool(config.jwks_url))) != 1:
-        raise ConfigError(f"{setting}: exactly one of secret, public_key_file and jwks_url is needed")
+    if (
+        sum((config.secret is not None, bool(config.public_key), bool(config.public_key_file), bool(config.jwks_url)))
+        != 1
+    ):
+        raise ConfigError(
+            f"{setting}: exactly one of secret, public_key_file and jwks_url is needed, or else public_key"
+        )
 
     needs_secret = "HS256" in config.algorithms
     keys: KeySource
@@ -376,11 +397,11 @@ def jwt_authenticator(
         if set(config.algorithms) != {"HS256"}:
             raise ConfigError(f"{setting}: a secret is for HS256 only")
         material = secret_text(config.secret, setting).encode()
-        keys = FixedKeys([secret_key(material.decode(), setting)])
+        keys = FixedKeys([secret_key(material.decode(), setting, config.allow_short_secret)])
     elif needs_secret:
         raise ConfigError(f"{setting}: HS256 needs a secret; a public key must not be used as one")
-    elif config.public_key_file:
-        key, material = _load_key_file(config, setting)
+    elif config.public_key or config.public_key_file:
+        key, material = _load_public_key(config, setting)
         keys = FixedKeys([key])
     else:
         if agent is None:
@@ -399,13 +420,14 @@ def jwt_authenticator(
     return JwtAuthenticator(config, keys, unix_time, sha256(material.strip()).hexdigest())
 
 
-def _load_key_file(config: Jwt, setting: str) -> tuple[VerifyKey, bytes]:
-    """Return the key in ``public_key_file`` and the file's contents."""
+def _load_public_key(config: Jwt, setting: str) -> tuple[VerifyKey, bytes]:
+    """Return the key in ``public_key`` or ``public_key_file``, and its PEM text."""
     try:
-        pem = Path(config.public_key_file).read_bytes()
+        pem = config.public_key.encode() or Path(config.public_key_file).read_bytes()
     except OSError as error:
         raise ConfigError(f"{setting}: {config.public_key_file}: {error.strerror}") from None
     key = pem_key(pem, setting, _select_rsa_algorithm(config))
     if key.algorithm not in accepted_algorithms(config):
-        raise ConfigError(f"{setting}: {config.public_key_file} is a key for {key.algorithm}, which is not configured")
+        location = config.public_key_file or "public_key"
+        raise ConfigError(f"{setting}: {location} is a key for {key.algorithm}, which is not configured")
     return key, pem

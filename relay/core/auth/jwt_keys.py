@@ -102,10 +102,10 @@ class FixedKeys:
         """Do nothing, since this source makes no requests."""
 
 
-def secret_key(secret: str, setting: str) -> VerifyKey:
+def secret_key(secret: str, setting: str, allow_short: bool = False) -> VerifyKey:
     """Create an HS256 key. Raises ``ConfigError`` if the secret is too short or looks like a public key."""
     key = secret.encode()
-    if len(key) < SECRET_BYTES_MIN:
+    if len(key) < SECRET_BYTES_MIN and not allow_short:
         raise ConfigError(f"{setting}: the secret has {len(key)} bytes, at least {SECRET_BYTES_MIN} are needed")
     if b"-----BEGIN" in key or key.startswith((b"ssh-", b"ecdsa-")):
         raise ConfigError(f"{setting}: the secret is a key or certificate; use public_key_file")

@@ -61,6 +61,7 @@ class Entry:
 
     permit: Permit
     subscriptions: tuple[str, ...] | None = None
+    guest_permit: Permit | None = None
 
 
 @implementer(IAuthenticator)
@@ -125,7 +126,13 @@ class CredentialSources:
 
         entry = self._entries.get(identity.source) or self._resolve_unlisted_source(identity)
         previous = identity.permissions
-        permit = previous.permit if identity.own_permissions else entry.permit
+        permit = entry.permit
+        if not identity.owner:
+            if entry.guest_permit is None and identity.source.startswith(f"{JWT}:"):
+                raise Unauthenticated("guest tokens are no longer accepted (guest_permissions of auth.jwt)")
+            permit = entry.guest_permit or permit
+        if identity.own_permissions:
+            permit = previous.permit
         subscriptions = identity.subscriptions if entry.subscriptions is None else entry.subscriptions
         if (permit is previous.permit or permit == previous.permit) and subscriptions == identity.subscriptions:
             return identity
@@ -160,10 +167,13 @@ class CredentialSources:
             issuer = authenticator.config
             required_claims = sorted(issuer.required_claims.items())
             source = source_name(JWT, authenticator.key_name, issuer.issuer, issuer.audience, *required_claims)
-            self._add_authenticator(authenticator, source, Entry(issuer.permissions))
+            self._add_authenticator(
+                authenticator, source, Entry(issuer.permissions, guest_permit=issuer.guest_permissions)
+            )
         elif isinstance(authenticator, CallOutAuthenticator):
-            permit = next(webhook.permissions for webhook in config.http if webhook.name == name)
-            self._add_authenticator(authenticator, f"http:{name}", Entry(permit))
+            webhook = next(webhook for webhook in config.http if webhook.name == name)
+            entry = Entry(webhook.permissions, guest_permit=webhook.guest_permissions)
+            self._add_authenticator(authenticator, f"http:{name}", entry)
         elif isinstance(authenticator, StaticAuthenticator):
             for user in config.static:
                 source = source_name(name, user.realm, user.name, str(user.password_scrypt))

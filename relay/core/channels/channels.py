@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -17,7 +17,7 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.config import ChannelRule
 from relay.core.auth.grant import check_user
-from relay.core.authorization import authorize, require
+from relay.core.authorization import authorize, may_list_members, may_recover
 from relay.core.channels import user_presence
 from relay.core.channels.event_filters import (
     check_options,
@@ -30,6 +30,7 @@ from relay.core.channels.event_filters import (
 from relay.core.channels.last_value_requests import LastValueReplay
 from relay.core.channels.presence import member_of
 from relay.core.channels.recovery import Recovery, RecoveryLimiter
+from relay.core.channels.subscribe_access import authorize_subscription, without_denied_options
 from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
@@ -41,9 +42,12 @@ from relay.core.sessions.pacing import when_ready
 from relay.core.sessions.positions import is_subscribed_to
 from relay.core.timestamps import check_ms
 from relay.wire import kinds, names
+from relay.wire._http_hooks import HookResponse
+from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_RESPONSE
+from relay.wire.audience import Audience
 from relay.wire.handshake import SubscribeOptions, write
 from relay.wire.internode import Done
-from relay.wire.message import Message
+from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
     from relay.core.channels.histories import HistoryManager, HistoryPolicy
@@ -53,6 +57,8 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.realm import Realm
     from relay.core.sessions.session import Session
+
+_NO_HOOK_RESPONSE: Final = HookResponse()
 
 
 class Channels:
@@ -231,6 +237,7 @@ class Channels:
         seq: int = 0,
         grant: SubscriptionGrant | None = None,
         prefix: str = "",
+        fields: Fields | None = None,
     ) -> None:
         """Check permissions, subscribe ``session``, and send it any events that it missed.
 
@@ -238,6 +245,7 @@ class Channels:
             seq: If non-zero, a reply is sent. It lists the members if presence was requested.
             grant: Permissions for this subscription only, used instead of the session's.
             prefix: Restricts a pattern to the names that start with this prefix.
+            fields: The fields of the request. See ``relay.wire._subscribe_fields``.
 
         Raises:
             RelayError: If the subscription is invalid or not allowed.
@@ -256,11 +264,26 @@ class Channels:
 
         names.refuse_own(name)
         permissions = session.identity.permissions if grant is None else grant.permissions
-        require(permissions, "subscribe", "channel", name)
-        if options.presence:
-            require(permissions, "presence", "channel", name)
-        if options.presence and not names.is_pattern(name) and not self._hub.channel_rule(name).presence:
-            raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
+        fields = fields or {}
+        if DROP_DENIED_OPTIONS in fields:
+            options = without_denied_options(session, permissions, name, options)
+        authorize_subscription(session, permissions, name, options)
+
+        result_fields: dict[str, object] = {}
+        if options.since is not None and not may_recover(session, name):
+            # Clients send their position by themselves when they reconnect, so this is not an error.
+            options = msgspec.structs.replace(options, since=None)
+            result_fields["recovered"] = False
+
+        approval: HookResponse = fields.get(HOOK_RESPONSE, _NO_HOOK_RESPONSE)
+        if approval.expires_in_s is not None:
+            grant = SubscriptionGrant.until(session.identity, self._hub.unix_time() + approval.expires_in_s)
+        if approval.body is not msgspec.UNSET:
+            result_fields["data"] = approval.body
+        if approval.info is not None:
+            options = msgspec.structs.replace(options, info=approval.info)
+        elif options.info is None and session.identity.info is not None:
+            options = msgspec.structs.replace(options, info=session.identity.info)
 
         if options.role:
             check_user(options.role, "role")
@@ -277,7 +300,9 @@ class Channels:
         policy = None if is_pattern else self._histories.policy_for(name)
         if policy is not None:
             self._histories.store_for(policy)
-        self._subscribe_and_reply(session, name, options, seq, policy, bool(wants_recovery), prefix, grant)
+        self._subscribe_and_reply(
+            session, name, options, seq, policy, bool(wants_recovery), prefix, grant, result_fields
+        )
         self.grants.set(session, name, grant)
 
     def _join_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
@@ -300,6 +325,7 @@ class Channels:
         wants_recovery: bool,
         prefix: str,
         grant: SubscriptionGrant | None,
+        result_fields: dict[str, object],
     ) -> None:
         """Subscribe, then reply once the other nodes have learned of the subscription and reported their members."""
         # An MQTT client may subscribe again to a channel that it already receives. It cannot request missed events, so
@@ -313,9 +339,12 @@ class Channels:
         def build_result() -> dict[str, object]:
             lifetime = {} if grant is None else grant.lifetime(self._hub.unix_time())
             if not options.presence:
-                return lifetime
+                return result_fields | lifetime
+            permissions = session.identity.permissions if grant is None else grant.permissions
+            if not may_list_members(session, permissions, name):
+                return {"count": 0, "presence": [], **result_fields, **lifetime}
             count, members = self._presence.list_for_client(session, name, remote_members[0]())
-            return {"count": count, "presence": members, **lifetime}
+            return {"count": count, "presence": members, **result_fields, **lifetime}
 
         def after_presence_query(then: Callable[[], None]) -> None:
             if not options.presence:
@@ -546,6 +575,15 @@ class Channels:
             for prefix in subscription.prefixes:
                 self._hub.realm_observer.interest(session, channel, prefix, False)
         return True
+
+
+def without_storing(rule: ChannelRule, publication: Message) -> Message:
+    """Return a copy of a publication that is delivered, but not added to the history of its channel."""
+    if rule.history is None:
+        return publication
+    # A publication with an audience is never stored, and an audience without lists includes everyone.
+    fields = {kinds.AUDIENCE: Audience(lists=()), **(publication.fields or {})}
+    return msgspec.structs.replace(publication, fields=fields)
 
 
 def _without_history(rule: ChannelRule) -> ChannelRule:

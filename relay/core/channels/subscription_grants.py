@@ -17,7 +17,7 @@ import attrs
 
 from relay import errors
 from relay.config.auth import Permit
-from relay.core.authorization import is_allowed, require
+from relay.core.authorization import has_subscribe_hook, is_allowed, require
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.wire import names
@@ -45,6 +45,11 @@ class SubscriptionGrant:
         permit = Permit(subscribe=(name,), presence=(name,), publish=(name,) if may_publish else ())
         return cls(token, Permissions(permit, token.user))
 
+    @classmethod
+    def until(cls, login: Identity, expires_at: float) -> SubscriptionGrant:
+        """Build a grant that adds nothing to the permissions of ``login``, but ends the subscription at a Unix time."""
+        return cls(attrs.evolve(login, expires_at=expires_at), login.permissions)
+
     def lifetime(self, now: float) -> dict[str, object]:
         """Return the fields to add to the subscribe reply, which tell the client when to renew the token."""
         expires_at = self.token.expires_at
@@ -63,9 +68,13 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
         raise errors.Denied(f"the subscription token is for another realm, {token.realm}")
     if token.user not in ("", session.user):
         raise errors.Denied(f"the subscription token is for another user, {token.user}")
+    if session.user and not token.user and token.source.startswith("jwt:"):
+        raise errors.Denied("the subscription token is for a guest, but this session has a user")
     if token.channel:
         if names.is_pattern(name) or name not in (token.channel, names.to_name(token.channel, ":")):
             raise errors.Denied(f"the subscription token is for the channel {token.channel}, not for {name}")
+    elif has_subscribe_hook(session, name):
+        raise errors.Denied(f"{name} needs approval (http_hooks); use a token with a `channel` claim, or no token")
     elif not name.startswith("$"):
         try:
             require(token.permissions, "subscribe", "channel", name)

@@ -257,7 +257,7 @@ class ConnectionAdmission:
                 identity = attrs.evolve(identity, channel=message.name)
             grant = grant_for(session, self.sessions.rights.revalidate(identity), message.name)
             prefix = "" if beyond is True else beyond
-            self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix)
+            self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix, message.fields)
             return
 
         if message.kind == kinds.REFRESH and identity.user != session.user:

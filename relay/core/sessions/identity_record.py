@@ -30,4 +30,5 @@ class IdentityRecord(msgspec.Struct, frozen=True):
         """Rebuild the identity, tolerating extra or missing fields from a node of another version."""
         fields = {name: value for name, value in self.said.items() if name in FIELDS}
         fields["subscriptions"] = tuple(fields.get("subscriptions", ()))
+        fields["granted_channels"] = tuple(fields.get("granted_channels", ()))
         return Identity(permissions=permissions_for(self.permit, fields["user"]), **fields)

@@ -23,7 +23,15 @@ import attrs
 from relay import errors
 from relay.config.auth import Permit
 from relay.core.auth.grant import KeyReplaced
-from relay.core.authorization import allows_everything, is_allowed, session_may, subscription_request
+from relay.core.authorization import (
+    allows_everything,
+    has_subscribe_hook,
+    is_allowed,
+    is_granted_by_login,
+    may_watch_members,
+    session_may,
+    subscription_request,
+)
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.hub import error_message
 from relay.core.permissions import Permissions
@@ -145,6 +153,7 @@ class SessionRights:
             server_side: The channels that the server subscribes the new identity to.
         """
         self._recheck_grants(session)
+        self._recheck_approvals(session, before, server_side)
         if session.identity.permissions is before.permissions and session.identity.method == before.method:
             return
 
@@ -217,6 +226,24 @@ class SessionRights:
             elif renewed is not grant:
                 channels.grants.set(session, name, renewed)
 
+    def _recheck_approvals(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
+        """End the subscriptions that the application approved only for the previous user or credential."""
+        has_new_user = session.user != before.user
+        if not has_new_user and not before.granted_channels:
+            return
+
+        channels = self._router.channels
+        for name in (*session.subscriptions, *channels.shared_subscriptions.names_of(session)):
+            if name in server_side or name in (session.grants or ()) or is_granted_by_login(session, name):
+                continue
+            was_granted = name in before.granted_channels
+            if has_subscribe_hook(session, name):
+                is_lost = has_new_user or was_granted
+            else:
+                is_lost = was_granted and not session_may(session, "subscribe", "channel", name)
+            if is_lost:
+                channels.revoke(session, name, _permission_lost_error("subscribe", name))
+
     def _recheck_subscriptions(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
         channels = self._router.channels
         for name in (*session.subscriptions, *channels.shared_subscriptions.names_of(session)):
@@ -279,12 +306,12 @@ def _permission_lost_error(action: str, name: str) -> errors.Denied:
 def _missing_action(session: Session, permissions: Permissions, name: str) -> str:
     """Return the action that ``permissions`` lack for a subscription to ``name``, or "" if they allow it."""
     request = subscription_request(name)
-    if not is_allowed(permissions, *request):
+    if not is_allowed(permissions, *request) and not is_granted_by_login(session, name):
         return request.action
 
     subscription = session.subscriptions.get(name)
     watches_presence = subscription is not None and subscription.options.presence
-    if watches_presence and not is_allowed(permissions, "presence", "channel", name):
+    if watches_presence and not may_watch_members(session, permissions, name):
         return "presence"
     return ""
 

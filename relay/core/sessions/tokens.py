@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import attrs
@@ -30,6 +31,8 @@ class TokenIndex:
 
         The key is the realm and the user that the session originally logged in as.
         """
+        self.on_expiring: Callable[[Session], None] | None = None
+        """Called when a session is asked to refresh its credentials."""
         hub.clock_watch.listeners.append(self._on_clock_jump)
 
     def of_token(self, realm: str, token_id: str) -> list[Session]:
@@ -73,6 +76,15 @@ class TokenIndex:
             if session.persistent is not None:
                 session.persistent.mark_core_changed()
 
+    def extend(self, session: Session, lifetime_s: float | None) -> None:
+        """Let a session's credentials expire in ``lifetime_s`` seconds, or never if that is None."""
+        self._cancel_timer(session)
+        expires_at = None if lifetime_s is None else self._hub.clock_watch.now() + lifetime_s
+        session.identity = attrs.evolve(session.identity, expires_at=expires_at, expires_in=True)
+        self._start_timer(session, paced=True)
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
+
     def _start_timer(self, session: Session, remaining_s_min: float = 0.0, paced: bool = False) -> None:
         """Schedule the refresh request and the expiry, leaving the client at least ``remaining_s_min`` seconds.
 
@@ -110,6 +122,8 @@ class TokenIndex:
         session.expiry_timer = wheel.call_later(
             max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session)
         )
+        if self.on_expiring is not None:
+            self.on_expiring(session)
 
     def _close_expired(self, session: Session) -> None:
         session.close(kinds.EXPIRED, "the credentials have expired")

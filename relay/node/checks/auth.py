@@ -8,11 +8,22 @@ from typing import Any
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
-from relay.core.auth.chain import AuthenticatorChain, allows_anonymous, external_credential_setting
-from relay.dialects.registry import PROXY
+from relay.core.auth.chain import (
+    AuthenticatorChain,
+    allows_anonymous,
+    anonymous_settings_for,
+    credential_settings,
+    external_credential_setting,
+)
+from relay.core.auth.grant import check_configured_patterns
+from relay.core.http_hooks.endpoint import check_endpoint
+from relay.core.permissions import OWN_NAME, OWN_ROOM
+from relay.dialects.registry import ADMIN, PROXY
 from relay.errors import ConfigError
+from relay.http.origin import matches_any_site
 from relay.node.checks.common import errors_from
 from relay.node.endpoints import parse_endpoint
+from relay.node.hook_formats import hook_format
 
 
 def check_anonymous(config: Config) -> Iterator[str]:
@@ -48,5 +59,54 @@ def check_authentication(config: Config) -> Iterator[str]:
     """Build the authenticators as the node would, to report bad keys and files before start-up."""
     unused: Any = object()  # the reactor, HTTP client and thread pool are not used until a client connects
     factories = [integration.authenticators for integration in BUILTIN_INTEGRATIONS]
-    chain = partial(AuthenticatorChain, listeners=config.listeners, factories=factories)
+    chain = partial(AuthenticatorChain, listeners=config.listeners, factories=factories, hook_format=hook_format)
     yield from errors_from("", chain, config.auth, unused, unused, unused, (), lambda: 0.0)
+    yield from _check_http_hooks(config)
+
+
+def _check_http_hooks(config: Config) -> Iterator[str]:
+    for index, hook in enumerate(config.http_hooks):
+        yield from errors_from("", check_endpoint, hook, f"http_hooks[{index}]")
+        yield from errors_from("", check_configured_patterns, hook.names, f"http_hooks[{index}].names")
+        if any(OWN_NAME in pattern or OWN_ROOM in pattern for pattern in hook.names):
+            yield f"http_hooks[{index}].names: placeholders work only in permissions; use * instead"
+    if sum(hook.event == "refresh" for hook in config.http_hooks) > 1:
+        yield "http_hooks: only one hook can have the event `refresh`"
+
+
+def access_warnings(config: Config) -> Iterator[str]:
+    """Warn about weak secrets, cookies that will not be forwarded, and listeners that nobody can use."""
+    for issuer in config.auth.jwt:
+        if issuer.allow_short_secret:
+            yield (
+                f"auth.jwt {issuer.name!r} allows a short secret, which can be guessed from any token. Change to one "
+                "of at least 32 random bytes, and remove allow_short_secret"
+            )
+
+    forwards_headers = any(endpoint.headers or endpoint.cookies for endpoint in (*config.auth.http, *config.http_hooks))
+    for index, listener in enumerate(config.listeners):
+        if forwards_headers and any(map(matches_any_site, listener.websocket.origins)):
+            yield (
+                f"listeners[{index}].websocket.origins allows every site, but cookies and headers are forwarded only "
+                "for origins that it names; add your application's origin"
+            )
+        if _denies_every_address(listener):
+            yield f"listeners[{index}]: nobody can use {listener.label}, because `deny` lists every address"
+        elif _has_no_login(config, listener):
+            yield (
+                f"listeners[{index}]: no client can log in on {listener.label}, unless a plugin or an API key admits "
+                "it. Add credentials to `auth`, or allow anonymous sessions"
+            )
+
+
+def _denies_every_address(listener: Listener) -> bool:
+    if listener.address.startswith("unix:") or "0.0.0.0/0" not in listener.deny:
+        return False
+    return "::/0" in listener.deny or listener.address.startswith("tcp:")
+
+
+def _has_no_login(config: Config, listener: Listener) -> bool:
+    if set(listener.protocols) <= {"http", "grpc", ADMIN} or not _may_admit_anonymous(listener):
+        return False
+    has_credentials = credential_settings(config.auth) or external_credential_setting(config) or config.handlers.plugins
+    return not has_credentials and not anonymous_settings_for(config, listener).enabled

@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from relay.config._permit_sections import DeniedChannels, SubscriberPermit
 from relay.config.auth import Permit
 from relay.config.loader.schema import Path, dotted
 
@@ -25,7 +26,7 @@ def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) 
     """
     if isinstance(value, msgspec.Struct):
         for name in value.__struct_fields__:
-            holds_patterns = isinstance(value, Permit) or name in PATTERN_SETTINGS
+            holds_patterns = isinstance(value, Permit | SubscriberPermit | DeniedChannels) or name in PATTERN_SETTINGS
             yield from foreign_wildcards(getattr(value, name), (*path, name), holds_patterns)
     elif isinstance(value, tuple):
         for index, item in enumerate(value):

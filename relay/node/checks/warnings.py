@@ -21,6 +21,7 @@ from relay.core.auth.chain import (
     external_credential_setting,
 )
 from relay.errors import ConfigError
+from relay.node.checks.auth import access_warnings
 from relay.node.checks.patterns import foreign_wildcards
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.endpoints import parse_endpoint
@@ -50,6 +51,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for integration in BUILTIN_INTEGRATIONS:
         for text in integration.warnings(config):
             yield text, True
+    for text in access_warnings(config):
+        yield text, True
     for text in foreign_wildcards(config):
         yield text, True
     for text in per_node_warnings(config):

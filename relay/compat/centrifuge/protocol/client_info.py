@@ -12,11 +12,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
+
 Json = dict[str, Any]
 """A JSON object."""
 
 CONNECTION: Final = "conn_info"
 CHANNEL: Final = "chan_info"
+PUBLISHER_INFO: Final = "centrifuge.info"
+"""The metadata key under which a publication carries its publisher's info, as JSON."""
 
 
 def combine_info(connection: Any, channel: Any) -> Any:
@@ -36,3 +40,13 @@ def client_info_of(user: str, client: str, info: Any = None) -> Json:
     if info is not None:
         document[CONNECTION] = info
     return document
+
+
+def publisher_info(metadata: dict[str, str] | None) -> Any:
+    """Return the publisher's info from a publication's metadata, or None if it is absent or malformed."""
+    if not metadata or PUBLISHER_INFO not in metadata:
+        return None
+    try:
+        return msgspec.json.decode(metadata[PUBLISHER_INFO])
+    except (msgspec.DecodeError, RecursionError):
+        return None  # Clients of other protocols can set any metadata.

@@ -27,6 +27,7 @@ NOT_AVAILABLE: Final = 108
 TOKEN_EXPIRED: Final = 109
 TOO_MANY_REQUESTS: Final = 111
 UNRECOVERABLE: Final = 112
+PROXY_CODE: Final = "centrifuge_code"
 
 TEXTS: Final = {
     INTERNAL: "internal server error",
@@ -113,10 +114,27 @@ def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
     return document
 
 
+def proxy_error(code: int, text: str, temporary: bool) -> errors.RelayError:
+    """Convert a proxy's error. Its code can collide with relay's own, so it travels in the error's data."""
+    if code == DENIED:
+        return errors.Denied(text)
+    app_code = max(code, errors.APPLICATION_CODE_MIN)
+    return errors.ApplicationError(text, app_code=app_code, data={PROXY_CODE: code}, temporary=temporary)
+
+
+def proxy_code(data: object) -> int:
+    """Return the code that ``proxy_error`` has put in an error's data, or 0."""
+    code = data.get(PROXY_CODE) if isinstance(data, dict) else None
+    return code if isinstance(code, int) and 0 < code < 2**31 else 0
+
+
 def error_of(message: Message) -> dict[str, Any]:
     """Convert an error from the core or a provider. Application errors keep their code and message."""
     number = message.get(kinds.ERROR_CODE, errors.InternalError.code)
-    text = text_of(message)
+    detail = _detail_of(message)
+    text = detail.message
+    if proxy_code(detail.data):
+        return error(proxy_code(detail.data), text or "error", bool(message.get(kinds.TEMPORARY)))
     if number >= errors.APPLICATION_CODE_MIN:
         return error(number, text or "error")
     code = CODE_BY_RELAY_ERROR.get(number, INTERNAL)
@@ -126,16 +144,21 @@ def error_of(message: Message) -> dict[str, Any]:
 
 def text_of(message: Message) -> str:
     """Return the human-readable text of an error message."""
+    return _detail_of(message).message
+
+
+def _detail_of(message: Message) -> _Detail:
     if message.codec == kinds.JSON:
         try:
-            return _decode_detail(require_json(message.body)).message
+            return _decode_detail(require_json(message.body))
         except (msgspec.DecodeError, errors.BadBody):
             pass  # Fall back to the body as plain text.
-    return message.body.decode("utf-8", "replace")
+    return _Detail(message.body.decode("utf-8", "replace"))
 
 
 class _Detail(msgspec.Struct):
     message: str = ""
+    data: Any = None
 
 
 _decode_detail: Final = msgspec.json.Decoder(_Detail).decode

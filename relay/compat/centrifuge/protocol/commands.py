@@ -44,6 +44,7 @@ class Subscribe(msgspec.Struct, frozen=True):
     delta: str = ""
     flag: int = 0
     tf: Filter | None = None
+    data: Raw = NO_DATA
 
 
 class Connect(msgspec.Struct, frozen=True):

@@ -20,12 +20,21 @@ from relay.compat.centrifuge.protocol.channels import Subscription, channel_of, 
 from relay.compat.centrifuge.protocol.client_info import client_info_of
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
+from relay.compat.centrifuge.protocol.namespaces import rejection_code
 from relay.compat.centrifuge.protocol.pushes import EncodedPush, JsonPush, ProtobufPush, publication, push
 from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
 from relay.compat.centrifuge.protocol.requests import CommandHandler
 from relay.compat.centrifuge.protocol.tokens import ServerSideSubscription, read_unverified_claims
 from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
-from relay.errors import BadBody, Expired, FrameTooLarge, LimitExceeded, RemoteProtocolError
+from relay.errors import (
+    ApplicationError,
+    BadBody,
+    Expired,
+    FrameTooLarge,
+    LimitExceeded,
+    RemoteProtocolError,
+    Unauthenticated,
+)
 from relay.wire import kinds, names
 from relay.wire.handshake import Login, Welcome, read, write
 from relay.wire.message import Message
@@ -72,6 +81,7 @@ class CentrifugeProtocol(DialectProtocol):
         self._to_unsubscribe: list[str] = []
         """Channels whose subscription the core accepted although the client got an error. They must be unsubscribed."""
         self._connect_id = 0
+        self._has_token = False
         self._welcome: Welcome | None = None
         """The core's welcome, held until the connect reply is sent."""
         self._user = self._session = ""
@@ -117,6 +127,7 @@ class CentrifugeProtocol(DialectProtocol):
     def _connect(self, id_: int, request: commands.Connect) -> Iterator[Message]:
         self.state = CONNECTING
         self._connect_id = id_
+        self._has_token = bool(request.token)
         claims = self._requests.claims = read_unverified_claims(request.token)
         client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
         client_data = request.data if bytes(request.data) else None
@@ -124,6 +135,8 @@ class CentrifugeProtocol(DialectProtocol):
 
         subscriptions = dict.fromkeys([*claims.channels, *claims.subs], commands.Subscribe())
         for channel, command in request.subs.items():
+            if rejection_code(self._options.namespaces, channel, "subscribe"):
+                continue
             if self._requests.may_use_channel(channel) and (channel in subscriptions or not is_private(channel)):
                 subscriptions[channel] = command
         self._unanswered_subscriptions = len(subscriptions)
@@ -174,12 +187,7 @@ class CentrifugeProtocol(DialectProtocol):
             if message.seq in self._requests.pending:
                 self._handle_response(message)
         elif kind == kinds.WELCOME:
-            welcome = self._welcome = read(message, Welcome)
-            self._user = welcome.user
-            self._session = welcome.session
-            self._requests.user = welcome.user
-            if not self._unanswered_subscriptions:
-                self._finish_connecting()
+            self._handle_welcome(read(message, Welcome))
         elif kind == kinds.PING:
             self._ping(self.setting.wall())
         elif kind == kinds.GOODBYE:
@@ -188,6 +196,16 @@ class CentrifugeProtocol(DialectProtocol):
             if kind == kinds.UNSUBSCRIBE and not self._requests.remove_subscription(message.name):
                 return
             self._write(shared.data)
+
+    def _handle_welcome(self, welcome: Welcome) -> None:
+        self._welcome = welcome
+        self._user = welcome.user
+        self._session = welcome.session
+        self._requests.user = welcome.user
+        if self.identity is not None and self.identity.info is not None:
+            self._requests.claims = msgspec.structs.replace(self._requests.claims, info=self.identity.info)
+        if not self._unanswered_subscriptions:
+            self._finish_connecting()
 
     def _handle_response(self, message: Message) -> None:
         pending = self._requests.pending[message.seq]
@@ -254,6 +272,8 @@ class CentrifugeProtocol(DialectProtocol):
 
         if error is None:
             subscription.is_confirmed = True
+            if subscription.join_leave:
+                subscription.join_leave = read(message, replies.SubscribedExtras).count is not None
             if command.delta == FOSSIL and any(names.matches(pattern, pending.name) for pattern in self._options.delta):
                 subscription.uses_delta = result["delta"] = True
         elif is_current:
@@ -305,11 +325,13 @@ class CentrifugeProtocol(DialectProtocol):
                 self._server_subscriptions[channel_of(name)] = {}
 
         heartbeat_s = welcome.heartbeat_ms / 1000
-        expires_in_ms = welcome.expires_in_ms
+        expires_in_ms = welcome.expires_in_ms if self._has_token and self._options.client_refresh else None
         document = self._client_fields() | replies.expiry_fields(
             None if expires_in_ms is None else expires_in_ms / 1000
         )
         document |= {"ping": max(1, round(heartbeat_s * HEARTBEATS_TO_PING)), "node": welcome.node}
+        if self.identity is not None and self.identity.extra is not None:
+            document["data"] = self.identity.extra
         if self.answers_pings:
             document["pong"] = True
         if self.address:
@@ -330,13 +352,22 @@ class CentrifugeProtocol(DialectProtocol):
     def _handle_goodbye(self) -> None:
         """Handle the core's decision to close the connection. The client learns the reason from the close code.
 
-        An expired token is also reported as an error reply, which makes the SDK fetch a new one.
+        An expired token is also reported as an error reply, which makes the SDK fetch a new one. So is the error of a
+        connect proxy.
         """
         state = self.state
         self.state = CLOSED
-        if state == CONNECTING and isinstance(self.refused, Expired):
-            document = {"id": self._connect_id, "error": codes.error(codes.TOKEN_EXPIRED)}
-            self.line.write(self.serializer.write(document))
+        if state != CONNECTING:
+            return
+
+        refusal = self.refused
+        if isinstance(refusal, Expired):
+            error = codes.error(codes.TOKEN_EXPIRED)
+        elif isinstance(refusal, ApplicationError) and codes.proxy_code(refusal.data):
+            error = codes.error(codes.proxy_code(refusal.data), str(refusal), refusal.temporary)
+        else:
+            return
+        self.line.write(self.serializer.write({"id": self._connect_id, "error": error}))
 
     def _refresh_failed(self, error: Message) -> None:
         """Close the connection. The SDK reconnects unless the close code says that the token is invalid."""
@@ -361,6 +392,8 @@ class CentrifugeProtocol(DialectProtocol):
     def close_code(self, reason: int) -> int:
         if isinstance(self.failed, CentrifugeProtocolError):
             return self.failed.close_code
+        if isinstance(self.refused, Unauthenticated) and self._options.namespaces and not self._has_token:
+            return BAD_COMMAND  # Centrifugo's code for a client without credentials
         return self._close_code or codes.CLOSE_CODE_BY_REASON[reason]
 
     def _ping(self, now: float) -> None:

@@ -68,6 +68,7 @@ RECEIVED: Final[dict[str, tuple[type, Table]]] = {
             3: ("recover", FLAG),
             6: ("epoch", TEXT),
             7: ("offset", NUMBER),
+            8: ("data", BYTES),
             11: ("join_leave", FLAG),
             12: ("delta", TEXT),
             13: ("tf", "filter"),
@@ -120,6 +121,7 @@ _SENT: Final[dict[str, Table]] = {
     "error": {1: ("code", NUMBER), 2: ("message", TEXT), 3: ("temporary", FLAG)},
     "nothing": {},
     "connected": {
+        5: ("data", BYTES),
         1: ("client", TEXT),
         2: ("version", TEXT),
         3: ("expires", FLAG),

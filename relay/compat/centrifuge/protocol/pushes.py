@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from relay.compat.centrifuge.protocol import codes
 from relay.compat.centrifuge.protocol.channels import channel_of
-from relay.compat.centrifuge.protocol.client_info import client_info_of
+from relay.compat.centrifuge.protocol.client_info import client_info_of, publisher_info
 from relay.compat.centrifuge.protocol.delta import compute_delta
 from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
 from relay.dialects.base import SharedEncoding
@@ -29,10 +29,11 @@ def publication(message: Message, serializer: Encoding) -> Json:
     """Convert a live or historical event to a publication. Raises ``BadBody`` if its body is malformed."""
     document: Json = {"data": serializer.encode_data(message)}
     sender = message.sender
+    info = publisher_info(message.get(kinds.METADATA))
     if sender is not None:
-        document["info"] = client_info_of(sender.user, sender.session)
+        document["info"] = client_info_of(sender.user, sender.session, info)
     elif message.get(kinds.FROM_SESSION):
-        document["info"] = client_info_of(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION))
+        document["info"] = client_info_of(message.get(kinds.FROM_USER, ""), message.get(kinds.FROM_SESSION), info)
 
     offset = message.get(kinds.OFFSET)
     if offset:

@@ -56,6 +56,13 @@ class PendingSubscription(msgspec.Struct, frozen=True):
     data: Any = None
 
 
+class SubscribedExtras(msgspec.Struct, frozen=True):
+    """Optional parts of the core's subscribe reply: a hook's ``data``, and ``count`` if join events will follow."""
+
+    data: Any = None
+    count: int | None = None
+
+
 def expiry_fields(remaining_s: float | None) -> Json:
     """Return the ``expires`` and ``ttl`` fields for a lifetime of ``remaining_s`` seconds (None if unlimited)."""
     if remaining_s is None:
@@ -72,8 +79,10 @@ def subscribe_result(message: Message, pending_subscription: PendingSubscription
     """
     reply = read(message, Subscribed)
     document = expiry_fields(pending_subscription.ttl_s)
-    if pending_subscription.data is not None:
-        document["data"] = pending_subscription.data
+    extras = read(message, SubscribedExtras)
+    data = pending_subscription.data if extras.data is None else extras.data
+    if data is not None:
+        document["data"] = data
     if reply.offset is not None:
         document |= {"recoverable": True, "positioned": True, "epoch": reply.epoch}
         if reply.offset:

@@ -11,19 +11,23 @@ from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any, Final
 
+import msgspec
+
 from relay.compat.centrifuge.protocol import codes, commands
 from relay.compat.centrifuge.protocol.channels import Subscription, is_private, name_of
-from relay.compat.centrifuge.protocol.client_info import combine_info
+from relay.compat.centrifuge.protocol.client_info import PUBLISHER_INFO, combine_info
 from relay.compat.centrifuge.protocol.codes import INVALID_TOKEN, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import Encoding, Json
 from relay.compat.centrifuge.protocol.filters import compile_filter
+from relay.compat.centrifuge.protocol.namespaces import find_namespace, rejection_code
 from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
 from relay.compat.centrifuge.protocol.tokens import NO_CLAIMS, Claims, ServerSideSubscription, read_unverified_claims
 from relay.dialects.base import ListenerSettings
 from relay.errors import BadBody, LimitExceeded
 from relay.wire import kinds
+from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_DATA
 from relay.wire.handshake import HistoryOptions, Position, RefreshOptions, SubscribeOptions, write
-from relay.wire.message import Message
+from relay.wire.message import Fields, Message
 
 NO_RECOVERY: Final = commands.Subscribe()
 BEGINNING_MS: Final = 1
@@ -31,6 +35,13 @@ BEGINNING_MS: Final = 1
 
 Such a client gets the entire history.
 """
+CHANNEL_COMMANDS: Final[dict[type, str]] = {
+    commands.Subscribe: "subscribe",
+    commands.Publish: "publish",
+    commands.History: "history",
+    commands.Presence: "presence",
+    commands.PresenceStats: "presence",
+}
 NO_MESSAGES: Final[tuple[Message, ...]] = ()
 
 
@@ -72,7 +83,13 @@ class CommandHandler:
 
     def translate_command(self, id_: int, request: object) -> Iterable[Message]:
         """Translate a command into messages for the core. Raises ``CentrifugeProtocolError``."""
-        if not self.may_use_channel(getattr(request, "channel", "")):
+        channel = getattr(request, "channel", "")
+        namespaces = self._setting.listener.centrifuge.namespaces
+        if namespaces and type(request) in CHANNEL_COMMANDS:
+            code = rejection_code(namespaces, channel, CHANNEL_COMMANDS[type(request)])
+            if code:
+                return self.refuse(id_, code)
+        if not self.may_use_channel(channel):
             return self.refuse(id_, codes.DENIED, "the channel is for other users (centrifuge.user_channels)")
         if self._lacks_token(request):
             return self.refuse(id_, codes.DENIED, "a channel that starts with $ needs a subscription token")
@@ -81,10 +98,13 @@ class CommandHandler:
     def _lacks_token(self, request: object) -> bool:
         """Return whether a command uses a private channel without a token.
 
-        A private channel needs a token even if the client's permissions allow the channel.
+        A private channel needs a token even if the client's permissions allow the channel. If the listener lists
+        its namespaces, this applies only to subscribing, as in Centrifugo.
         """
         if isinstance(request, commands.Subscribe):
             return is_private(request.channel) and not request.token
+        if self._setting.listener.centrifuge.namespaces:
+            return False
         if isinstance(
             request, commands.Publish | commands.History | commands.Presence | commands.PresenceStats
         ) and is_private(request.channel):
@@ -109,7 +129,9 @@ class CommandHandler:
         tag_filter = None if command.tf is None else compile_filter(command.tf, limit)
         name = name_of(command.channel)
         info = combine_info(self.claims.info, claims.info if server_side is None else server_side.info)
-        subscription = self.subscriptions[name] = Subscription(command.join_leave, info=info)
+        namespace = find_namespace(self._setting.listener.centrifuge.namespaces, command.channel)
+        join_leave = command.join_leave or (namespace is not None and namespace.force_join_leave)
+        subscription = self.subscriptions[name] = Subscription(join_leave, info=info)
         subscription.tag_filter = tag_filter
 
         pending_subscription = PendingSubscription(
@@ -142,6 +164,10 @@ class CommandHandler:
             if not claims.channel:
                 return self.refuse(id_, codes.DENIED, "the token is not a subscription token: it has no channel claim")
             _check_channel(request.channel, claims)
+            # The core would only deny the subscription, but Centrifugo closes the connection.
+            is_for_other_user = claims.sub and self.user and str(claims.sub) not in (self.user, str(self.claims.sub))
+            if is_for_other_user and self._setting.listener.centrifuge.namespaces:
+                raise CentrifugeProtocolError(INVALID_TOKEN, "the subscription token is for another user")
 
         try:
             return (self.add_subscription(id_, request, None, claims),)
@@ -156,9 +182,10 @@ class CommandHandler:
 
         claims = read_unverified_claims(request.token)
         _check_channel(request.channel, claims)
-        subscription.info = combine_info(self.claims.info, claims.info)
+        # The token is not verified yet, so its info must not reach the subscription that publications take theirs from.
+        renewed = Subscription(subscription.join_leave, info=combine_info(self.claims.info, claims.info))
         seq = self._add_pending(id_, request, name, self._ttl_s(claims))
-        return (self._subscribe_request(seq, name, subscription, request.token),)
+        return (self._subscribe_request(seq, name, renewed, request.token),)
 
     def _ttl_s(self, claims: Claims) -> float | None:
         """Return the token's remaining lifetime in seconds, or None if it is unlimited."""
@@ -178,8 +205,9 @@ class CommandHandler:
             since_time=BEGINNING_MS if command.recover and not has_position else 0,
         )
         message = write(kinds.SUBSCRIBE, options, seq, name)
+        message.fields = {DROP_DENIED_OPTIONS: True, HOOK_DATA: bytes(command.data)}
         if token:
-            message.fields = {kinds.BEYOND: True}
+            message.fields[kinds.BEYOND] = True
         return message
 
     def _unsubscribe(self, id_: int, request: commands.Unsubscribe) -> Iterable[Message]:
@@ -194,7 +222,24 @@ class CommandHandler:
         if not data:
             return self.refuse(id_, codes.BAD_REQUEST, "a publication needs data")
         codec = self._serializer.detect_codec(data)
-        return (Message(kinds.PUBLISH, name_of(request.channel), data, codec, 0, self._add_pending(id_, request)),)
+        name = name_of(request.channel)
+        seq = self._add_pending(id_, request)
+        return (Message(kinds.PUBLISH, name, data, codec, seq=seq, fields=self._publisher_fields(name)),)
+
+    def _publisher_fields(self, name: str) -> Fields | None:
+        """Return the metadata that shows this client's info to a channel's subscribers, unless it is too large."""
+        subscription = self.subscriptions.get(name)
+        info = self.claims.info
+        # Until a subscription is confirmed, the token with its info has not been verified.
+        if subscription is not None and subscription.is_confirmed and subscription.info is not None:
+            info = subscription.info
+        if info is None:
+            return None
+
+        encoded = msgspec.json.encode(info)
+        if len(PUBLISHER_INFO) + len(encoded) > self._setting.limits.metadata_bytes_max:
+            return None
+        return {kinds.METADATA: {PUBLISHER_INFO: encoded.decode()}}
 
     def _presence(self, id_: int, request: commands.Presence | commands.PresenceStats) -> Iterable[Message]:
         return (Message(kinds.PRESENCE, name_of(request.channel), seq=self._add_pending(id_, request)),)

@@ -85,8 +85,8 @@ class ApiAccess:
         if config.api.this_machine != "auto" or not anonymous.enabled:
             return self._keys.identify_caller(request)
 
-        # Requests without a session would bypass an external authorizer, so they get no permissions if there is one.
-        permit = Permit() if authorizer_for(config.auth, "anonymous") else anonymous.permissions
+        # Requests without a session would bypass an external authorizer or HTTP hooks, so they then get no permissions.
+        permit = Permit() if config.http_hooks or authorizer_for(config.auth, "anonymous") else anonymous.permissions
         return Caller(
             name="a program",
             address=request.caller.address,

@@ -15,7 +15,7 @@ from zope.interface.verify import verifyObject
 
 from relay.config.auth import Auth, CallOut, Jwt, Permit
 from relay.config.types import SecretRef
-from relay.core.auth.callout import REASON_CHARACTERS_MAX, CallOutAuthenticator
+from relay.core.auth.callout import CallOutAuthenticator
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import AuthUnavailable, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator
@@ -23,6 +23,7 @@ from relay.test.support.fakes_app import FakeAgent, FakePeer, ThreadlessReactor
 from relay.test.support.fixtures.token import jwk, key_set, sign
 from relay.util.http_agent import PersistentAgent
 from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
+from relay.wire._http_hooks import REASON_CHARACTERS_MAX
 from relay.wire.handshake import Hello, Resume
 
 URL = "http://127.0.0.1:1/auth"

@@ -77,7 +77,7 @@ def allowed(port):
 
 
 class DifferentialTests(SynchronousTestCase):
-    def test_node_allows_the_same_except_for_the_reported_rule(self):
+    def test_node_allows_the_same(self):
         broker = SecuredMosquitto()
         self.addCleanup(broker.close)
         original = allowed(broker.start().port)
@@ -90,5 +90,5 @@ class DifferentialTests(SynchronousTestCase):
         node.start()
         imported = allowed(broker.secure_port)
         self.assertEqual(imported - original, set())
-        self.assertEqual(original - imported, {("bob", "receive", topic) for topic in ("news", "news/a", "news/a/b")})
-        self.assertIn("acl:8: this rule is not granted", " ".join(notes))
+        self.assertEqual(original - imported, set())
+        self.assertIn("deny: a wildcard subscription", " ".join(notes))

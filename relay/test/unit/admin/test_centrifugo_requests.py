@@ -6,18 +6,35 @@ import json
 
 from relay.compat.centrifuge import api
 from relay.config import Api
+from relay.config._centrifuge_namespace import CentrifugeNamespace
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.test.support.fixtures.http import HttpConversation
 
 
 class RequestTests(ApiCase):
-    def post(self, path, body):
+    def post(self, path, body, namespaces=()):
         self.use(Api(keys=(key("k", role="operate"),)))
-        routes = api.CentrifugoApi(self.dispatcher, self.api.keys, 2**21, self.core.hub.unix_time).routes()
+        routes = api.CentrifugoApi(
+            self.dispatcher, self.api.keys, 2**21, self.core.hub.unix_time, lambda: namespaces
+        ).routes()
         head = f"POST {path} HTTP/1.1\r\nHost: x\r\nX-API-Key: k\r\nContent-Length: {len(body)}\r\n\r\n"
         (answer,) = HttpConversation(*routes, wheel=self.core.hub.wheel).ask((head + body).encode())
         self.assertEqual(answer.status, 200, answer.body)
         return json.loads(answer.body)
+
+    def test_unknown_namespace_is_rejected(self):
+        reply = self.post("/api/publish", '{"channel": "typo:1", "data": 1}', [CentrifugeNamespace(name="a")])
+        self.assertEqual(reply["error"]["code"], 102)
+
+    def test_broadcast_continues_after_an_unknown_namespace(self):
+        reply = self.post("/api/broadcast", '{"channels": ["b:1", "a:1"], "data": 1}', [CentrifugeNamespace(name="a")])
+        unknown, known = reply["result"]["responses"]
+        self.assertEqual((unknown["error"]["code"], known), (102, {"result": {}}))
+
+    def test_skip_history(self):
+        self.post("/api/publish", '{"channel": "kept:1", "data": 1, "skip_history": true}')
+        reply = self.post("/api/publish", '{"channel": "kept:1", "data": 1}')
+        self.assertEqual(reply["result"]["offset"], 1)
 
     def test_empty_values_of_php_go_and_python(self):
         for path, body in (

@@ -12,6 +12,7 @@ from relay.config import Config
 from relay.config.auth import Permit
 from relay.config.loader.load import load
 from relay.core.auth.passwords import parse
+from relay.core.permissions import Permissions
 from relay.core.system_topics import SystemTopics
 from relay.errors import ConfigError, Denied
 from relay.http.site import Site
@@ -107,16 +108,29 @@ class MosquittoTests(ImportCase):
         self.assertEqual(bob, Permit(publish=("dev.b%2Eb.**", "dev.b%2Eb")))
         self.assertIn("acl:5: this rule is not granted", notes)
 
-    def test_deny_removes_the_rules_that_it_overlaps(self):
+    def test_deny_excepts_only_its_topics(self):
         for acl, expected in (
-            ("user ann\ntopic a/#\ntopic b/+\ntopic deny a/x", ("b.*",)),
-            ("user ann\ntopic a\ntopic deny a/#", ()),
-            ("user ann\ntopic deny +/ann\npattern a/%u", ()),
-            ("pattern deny a/%c\npattern a/%u/x", ()),
-            ("pattern deny a\nuser ann\ntopic a", ("a",)),
-            ("user ann\ntopic {user}", ()),
+            ("user ann\ntopic a/#\ntopic b/+\ntopic deny a/x", {"a", "a.ann", "a.ann.x", "b.*"}),
+            ("user ann\ntopic a\ntopic deny a/#", set()),
+            ("user ann\ntopic deny +/ann\npattern a/%u", set()),
+            ("pattern deny a/%c\npattern a/%u/x", set()),
+            ("pattern deny a\nuser ann\ntopic a", {"a"}),
+            ("user ann\ntopic {user}", set()),
         ):
-            self.assertEqual(self.mosquitto(SECURED, acl)[0].auth.static[0].permissions.publish, expected, acl)
+            permissions = Permissions(self.mosquitto(SECURED, acl)[0].auth.static[0].permissions, "ann")
+            names = ("a", "a.x", "a.*", "a.ann", "a.ann.x", "b.*", "ann")
+            for action in ("publish", "subscribe"):
+                self.assertEqual({name for name in names if permissions.allows(action, name)}, expected, acl)
+
+    def test_comment_may_follow_a_value(self):
+        config, _ = self.mosquitto("listener 1883 # all\nallow_anonymous true # test\nmax_connections -1 # no limit")
+        (listener,) = config.listeners
+        self.assertEqual((listener.address, listener.anonymous.access), ("tcp:1883", "public"))
+
+    def test_defaults_are_mentioned(self):
+        _, notes = self.mosquitto("listener 1883\nallow_anonymous true\nmax_connections 5")
+        self.assertIn("limits.sessions_per_user_max: relay's default", notes)
+        self.assertNotIn("limits.connections_max", notes)
 
     def test_client_id_is_known_if_it_is_the_user_name(self):
         config, _ = self.mosquitto(SECURED + "use_username_as_clientid true", "pattern write a/%c")
@@ -218,34 +232,25 @@ class CentrifugoTests(ImportCase):
         )
 
         self.assertEqual(old, new)
-        self.assertEqual((new.auth.jwt[0].permissions, new.auth.jwt[0].audience), (Permit(subscribe=("chat.**",)), "a"))
+        self.assertEqual((new.auth.jwt[0].permissions.subscribe, new.auth.jwt[0].audience), (("chat.**",), "a"))
         self.assertEqual((new.listeners[0].address, new.listeners[0].anonymous), ("tcp:9000", None))
         self.assertEqual((new.api.keys[0].hash, new.channels[0].history.age_s_max), (hash_of("k"), 300))
         self.assertIn("admin_password: not converted", notes)
         self.assertNotIn("hunter2", notes)
 
     def test_namespace_options_become_permissions(self):
-        read = Permit(subscribe=("n.**",))
-        both = Permit(subscribe=("n.**",), publish=("n.**",))
+        namespace = ("n.**",)
         subscribe = {"allow_subscribe_for_client": True}
-        for options, users, guests in (
-            ({}, Permit(), Permit()),
-            ({"allow_subscribe_for_anonymous": True, "allow_publish_for_subscriber": True}, Permit(), Permit()),
-            (subscribe | {"allow_subscribe_for_anonymous": True, "allow_publish_for_subscriber": True}, both, read),
-            (subscribe | {"allow_publish_for_client": True, "publish_proxy_enabled": True}, read, Permit()),
-            (subscribe | {"subscribe_proxy_enabled": True}, Permit(), Permit()),
-            (subscribe | {"channel_regex": "^a$"}, Permit(), Permit()),
-            (subscribe | {"allow_user_limited_channels": True}, Permit(subscribe=("n.#{user}",)), Permit()),
+        for options, for_users, for_guests in (
+            ({}, (), ()),
+            ({"allow_subscribe_for_anonymous": True, "allow_publish_for_subscriber": True}, (), ()),
+            (subscribe | {"allow_subscribe_for_anonymous": True}, namespace, namespace),
+            (subscribe | {"allow_publish_for_client": True, "publish_proxy_enabled": True}, namespace, ()),
+            (subscribe | {"subscribe_proxy_enabled": True}, (), ()),
         ):
-            self.assertEqual(self.namespace(**options)[:2], (users, guests), options)
-
-    def test_history_and_presence_are_not_exposed(self):
-        options = {"presence": True, "history_size": 5, "history_ttl": "1h"}
-        rule = self.namespace(**options)[2]
-        self.assertEqual((rule.presence, rule.history), (False, None))
-
-        rule = self.namespace(**options, allow_presence_for_subscriber=True, allow_history_for_subscriber=True)[2]
-        self.assertEqual((rule.presence, rule.history.messages_max), (True, 5))
+            users, guests, _ = self.namespace(**options)
+            self.assertEqual((users.subscribe, guests.subscribe), (for_users, for_guests), options)
+            self.assertEqual((users.publish, guests.publish), ((), ()), options)
 
     def test_restrictions_survive(self):
         tree = {"internal_port": 9000, "token_hmac_secret_key": SECRET, "token_issuer_regex": "a", "tls_autocert": True}
@@ -253,7 +258,7 @@ class CentrifugoTests(ImportCase):
         self.assertEqual(
             [(listener.http.api, len(listener.deny)) for listener in config.listeners], [(False, 2), (True, 2)]
         )
-        self.assertEqual(config.auth.jwt, ())
+        self.assertEqual(config.auth.jwt[0].issuer, "REPLACE-ME")
 
     def centrifugo(self, **tree):
         return self.convert("centrifugo", {"config.json": json.dumps({"token_hmac_secret_key": SECRET} | tree)})[0]
@@ -284,7 +289,7 @@ class CentrifugoTests(ImportCase):
         for readable, key in ((False, "error"), (True, "history")):
             config = self.centrifugo(namespaces=[options | {"allow_history_for_client": readable}])
             harness = harness_for(config.listeners[0])
-            core = Core(Config(channels=config.channels))
+            core = Core(Config(channels=config.channels), config.auth.jwt[0].permissions)
             harness.listener_context.gate = core.gate
 
             client = Socket(harness, "/connection/websocket", "")
@@ -299,7 +304,7 @@ class CentrifugoTests(ImportCase):
             ("client_connection_rate_limit", 5),
             ("future", "x"),
             ("channel_max_length", 20),
-            ("namespaces", [{"name": "n", "subscribe_cel": "false"}]),
+            ("subscribe_cel", "false"),
         ):
             self.assertTrue(self.centrifugo(**{key: value}).listeners[0].deny, key)
 

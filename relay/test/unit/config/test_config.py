@@ -90,7 +90,8 @@ class ValueTests(SynchronousTestCase):
 
     def test_default_permissions_allow_all_but_bind(self):
         allowed = {name for name in Permit.__struct_fields__ if getattr(EVERYTHING, name) == ("**",)}
-        self.assertEqual(set(Permit.__struct_fields__) - allowed, {"bind", "enqueue"})
+        optional = {"enqueue", "history", "user_channels", "as_subscriber", "deny"}
+        self.assertEqual(set(Permit.__struct_fields__) - allowed, {"bind", *optional})
         self.assertIs(EVERYTHING.enqueue, msgspec.UNSET)  # so ``push`` decides
 
     def test_requested_heartbeat_is_clamped(self):

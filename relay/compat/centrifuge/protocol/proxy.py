@@ -1,0 +1,125 @@
+"""The format of Centrifugo's HTTP proxies, for ``auth.http`` and ``http_hooks``."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from relay import errors
+from relay.compat.centrifuge.protocol import codes
+from relay.compat.centrifuge.protocol.channels import channel_of, name_of
+from relay.compat.centrifuge.protocol.client_info import Json, combine_info
+from relay.wire._http_hooks import DisconnectRequested, HookFormat, HookRequest, HookResponse
+
+TRANSPORT_NAMES: Final = {"ws": "websocket", "wss": "websocket", "http": "http_stream", "https": "http_stream"}
+
+
+class _Error(msgspec.Struct):
+    code: Annotated[int, Meta(ge=0, lt=2**31)] = codes.INTERNAL
+    message: str = ""
+    temporary: bool = False
+
+
+class _Disconnect(msgspec.Struct):
+    code: Annotated[int, Meta(ge=3000, le=4999)]
+    reason: str = ""
+
+
+class _Result(msgspec.Struct):
+    """The fields of all proxies' results. Go reads null like a missing field."""
+
+    user: str | None = None
+    expire_at: Annotated[int, Meta(le=10**14)] | None = None
+    expired: bool | None = None
+    info: Any = None
+    b64info: bytes | None = None
+    data: Raw | UnsetType = UNSET
+    b64data: bytes | None = None
+    meta: Any = None
+    channels: tuple[str, ...] | None = None
+    subs: dict[str, Any] | None = None
+    skip_history: bool | None = None
+
+
+class _Response(msgspec.Struct):
+    result: _Result | None = None
+    error: _Error | None = None
+    disconnect: _Disconnect | None = None
+
+
+class ProxyFormat(HookFormat):
+    """Translates hook requests and responses. With ``uses_base64``, all payloads are sent as ``b64data``."""
+
+    def __init__(self, uses_base64: bool) -> None:
+        self._uses_base64 = uses_base64
+
+    def encode_request(self, request: HookRequest) -> bytes:
+        document: Json = {
+            "client": request.session,
+            "transport": TRANSPORT_NAMES.get(request.transport, request.transport),
+            "protocol": "protobuf" if request.dialect.endswith("protobuf") else "json",
+            "encoding": "binary" if self._uses_base64 else "json",
+        }
+        if request.event == "login":
+            document["name"], _, document["version"] = request.name.partition("/")
+        else:
+            document["user"] = request.user
+
+        if request.event == "call":
+            document["method"] = channel_of(request.name)
+        elif request.event in ("subscribe", "publish"):
+            document["channel"] = channel_of(request.name)
+        if request.meta is not None:
+            document["meta"] = request.meta
+        return msgspec.json.encode(document | self._payload_fields(request))
+
+    def _payload_fields(self, request: HookRequest) -> Json:
+        if request.body is UNSET:
+            return {"b64data": request.body_base64} if request.body_base64 else {}
+        return {"b64data": bytes(request.body)} if self._uses_base64 else {"data": request.body}
+
+    def decode_response(self, event: str, status: int, body: bytes, unix_time: float) -> HookResponse:
+        if status != HTTPStatus.OK:
+            raise ValueError(f"status {status}")
+        response = _parse_response(body)
+        if response.disconnect is not None:
+            raise DisconnectRequested(response.disconnect.reason, response.disconnect.code)
+        if response.error is not None:
+            raise codes.proxy_error(response.error.code, response.error.message, response.error.temporary)
+
+        result = response.result
+        if result is None:
+            if event == "refresh":
+                raise errors.Expired("the application did not extend the session")
+            return HookResponse()
+        if result.expired or (result.expire_at and result.expire_at <= unix_time):
+            raise errors.Expired("the access that the application granted has expired")
+
+        channels = [*(result.channels or ()), *(result.subs or ())]
+        return HookResponse(
+            user=result.user or "",
+            body=result.data,
+            body_base64=result.b64data or b"",
+            info=msgspec.json.decode(result.b64info) if result.b64info else result.info,
+            meta=result.meta,
+            expires_in_s=result.expire_at - unix_time if result.expire_at else None,
+            skip_history=bool(result.skip_history),
+            subscriptions=tuple(map(name_of, channels)),
+        )
+
+    def member_info(self, login_info: Any, hook_info: Any) -> Any:
+        return combine_info(login_info, hook_info)
+
+
+def _parse_response(body: bytes) -> _Response:
+    """Parse a response. Go ignores the case of keys, so ``Error`` must be a rejection too."""
+    sections = {}
+    for name, section in msgspec.json.decode(body, type=dict[str, Raw]).items():
+        if name.lower() in _Response.__struct_fields__:
+            fields = msgspec.json.decode(section, type=dict[str, Raw] | None)
+            if fields is not None:
+                sections[name.lower()] = {key.lower(): value for key, value in fields.items()}
+    return msgspec.json.decode(msgspec.json.encode(sections), type=_Response)

@@ -1,0 +1,45 @@
+"""Authorizes a subscribe request, including the presence and recovery that its options ask for."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+
+from relay import errors
+from relay.core.authorization import is_granted_by_login, may_recover, may_watch_members, require
+from relay.wire import names
+from relay.wire.handshake import SubscribeOptions
+
+if TYPE_CHECKING:
+    from relay.core.permissions import Permissions
+    from relay.core.sessions.session import Session
+
+
+def authorize_subscription(session: Session, permissions: Permissions, name: str, options: SubscribeOptions) -> None:
+    """Raise ``RelayError`` unless a subscription is allowed. ``permissions`` are the session's or those of a token."""
+    if not is_granted_by_login(session, name):
+        require(permissions, "subscribe", "channel", name)
+
+    if options.presence:
+        if not may_watch_members(session, permissions, name):
+            require(permissions, "presence", "channel", name)
+            raise errors.Denied(f"no permission `presence` for channel {name}; `as_subscriber` does not list it")
+        if not names.is_pattern(name) and not session.hub.channel_rule(name).presence:
+            raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
+
+    if (options.last or options.since_time) and not may_recover(session, name):
+        raise errors.Denied(f"no permission `history` for channel {name}; subscribe without asking for past events")
+
+
+def without_denied_options(
+    session: Session, permissions: Permissions, name: str, options: SubscribeOptions
+) -> SubscribeOptions:
+    """Remove the options for which ``authorize_subscription`` would reject a subscription to one channel."""
+    if options.presence:
+        rule = session.hub.channel_rule(name)
+        if not (rule.presence and rule.joined_left and may_watch_members(session, permissions, name)):
+            options = structs.replace(options, presence=False)
+    if not may_recover(session, name):
+        options = structs.replace(options, last=0, since_time=0)
+    return options

@@ -1,0 +1,1 @@
+"""Lets the application decide over HTTP about subscriptions, publications, calls and expiring sessions."""

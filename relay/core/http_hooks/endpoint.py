@@ -1,0 +1,117 @@
+"""Posts requests to one of the application's URLs, with limits on their time, size and number."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TypeVar
+
+import msgspec
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+from twisted.web.iweb import IAgent
+
+from relay.config._http_hooks import EndpointSettings
+from relay.core.auth.grant import secret_text
+from relay.errors import BadBody, BadName, ConfigError, Unavailable
+from relay.interfaces import IPeer
+from relay.util.header_filter import UNFORWARDABLE, HeaderFilter
+from relay.util.http_fetch import FetchFailed, fetch
+from relay.util.log_throttle import LogThrottle
+from relay.wire._http_hooks import REJECTION_STATUSES, DisconnectRequested
+
+T = TypeVar("T")
+
+log = Logger(namespace="relay.core.auth.callout")
+
+
+class HttpEndpoint:
+    """The URL of an auth webhook or HTTP hook. ``setting`` names it in error messages.
+
+    Attributes:
+        pending: The number of requests in flight.
+        failures: The number of requests that got no usable response.
+    """
+
+    def __init__(self, settings: EndpointSettings, setting: str, agent: IAgent, clock: IReactorTime) -> None:
+        check_endpoint(settings, setting)
+        self._settings = settings
+        self._setting = setting
+        self._agent = agent
+        self._clock = clock
+        self._header_filter = HeaderFilter(settings.headers, settings.cookies)
+        self._own_headers = _own_headers(settings, setting)
+        self._log_throttle = LogThrottle(clock)
+        self.pending = 0
+        self.failures = 0
+
+    async def post(self, body: bytes, peer: IPeer | None, decode: Callable[[int, bytes], T]) -> T:
+        """Post ``body`` with the forwarded headers of ``peer``, and return ``decode(status, response_body)``.
+
+        Raises:
+            Unavailable: If too many requests are in flight, or there is no usable response.
+            RelayError: The rejection that ``decode`` raises.
+        """
+        settings = self._settings
+        if self.pending >= settings.pending_max:
+            raise Unavailable(f"too many requests are waiting for the application ({self._setting}.pending_max)")
+
+        # A plugin's transport need not have this attribute.
+        forwarded = self._header_filter.select(getattr(peer, "http_headers", ()))
+        self.pending += 1
+        try:
+            response = await fetch(
+                self._agent,
+                self._clock,
+                b"POST",
+                settings.url,
+                headers=dict(forwarded) | self._own_headers,
+                body=body,
+                timeout_s=settings.timeout_s,
+                bytes_max=settings.response_bytes_max,
+            )
+        except FetchFailed as error:
+            raise self._record_failure(str(error)) from None
+        finally:
+            self.pending -= 1
+
+        if response.problem and response.status not in REJECTION_STATUSES:
+            raise self._record_failure(response.problem)
+        try:
+            return decode(response.status, response.body)
+        except DisconnectRequested as error:
+            if peer is not None and peer.machine is not None:
+                peer.machine.dismiss(error.close_code)
+            raise
+        except (msgspec.DecodeError, ValueError, RecursionError, BadBody, BadName) as error:
+            raise self._record_failure(str(error)) from None
+
+    def _record_failure(self, reason: str) -> Unavailable:
+        self.failures += 1
+        suppressed = self._log_throttle.check("unavailable")
+        if suppressed is not None:
+            log.warn(
+                "{url} returned no usable response: {why} ({others} more since the last report)",
+                url=self._settings.url,
+                why=reason,
+                others=suppressed,
+            )
+        return Unavailable(f"the application gave no usable response ({self._setting}); try again", outcome="unknown")
+
+
+def check_endpoint(settings: EndpointSettings, setting: str) -> None:
+    """Raise ``ConfigError`` if an endpoint's URL or headers are invalid."""
+    if not settings.url.startswith(("http://", "https://")) or not settings.url.isascii():
+        raise ConfigError(f"{setting}: expected an http:// or https:// URL")
+    for name in (*settings.headers, *(header.name for header in settings.static_headers)):
+        if name.lower() in UNFORWARDABLE:
+            raise ConfigError(f"{setting}: relay controls the header {name} itself; remove it from the list")
+
+
+def _own_headers(settings: EndpointSettings, setting: str) -> dict[bytes, bytes]:
+    """Return the headers that relay sets. Their names are in lower case, so that they replace a client's."""
+    headers = {b"content-type": b"application/json", b"accept": b"application/json"}
+    for header in settings.static_headers:
+        headers[header.name.lower().encode()] = secret_text(header.value, setting).encode()
+    if settings.secret is not None:
+        headers[b"authorization"] = b"Bearer " + secret_text(settings.secret, setting).encode()
+    return headers

@@ -1,0 +1,92 @@
+"""One configured HTTP hook, and the conversion between message bodies and its JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import attrs
+from msgspec import UNSET, Raw, UnsetType
+
+from relay.config._http_hooks import HttpHook
+from relay.core.http_hooks.endpoint import HttpEndpoint
+from relay.core.permissions import intersect
+from relay.dialects.payloads import is_json, require_json, text_or_raw
+from relay.wire import kinds
+from relay.wire._http_hooks import DisconnectRequested, HookFormat, HookRequest, HookResponse
+from relay.wire.bodies import decode_body, encode_body
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+
+
+@attrs.frozen
+class HookClient:
+    """Asks one entry of ``http_hooks`` about sessions' requests."""
+
+    settings: HttpHook
+    endpoint: HttpEndpoint
+    format: HookFormat
+
+    async def request(
+        self, session: Session, name: str = "", body: bytes = b"", codec: int = kinds.RAW
+    ) -> HookResponse:
+        """Return the application's approval, or raise ``RelayError``. The application may also close the session."""
+        peer = session.peer
+        json_body = _to_json(body, codec)
+        request = HookRequest(
+            event=self.settings.event,
+            name=name,
+            user=session.user,
+            realm=session.realm.name,
+            session=session.id,
+            address="" if peer is None else peer.address,
+            transport="" if peer is None else peer.transport,
+            dialect="" if peer is None else peer.dialect,
+            meta=session.identity.meta,
+            body=json_body,
+            body_base64=body if json_body is UNSET else b"",
+        )
+
+        def decode(status: int, response_body: bytes) -> HookResponse:
+            return self.format.decode_response(request.event, status, response_body, session.hub.unix_time())
+
+        try:
+            return await self.endpoint.post(self.format.encode_request(request), peer, decode)
+        except DisconnectRequested as error:
+            if not session.ended:
+                session.close(kinds.KICKED, str(error))
+            raise
+
+
+def find_hook(hooks: Iterable[HookClient], event: str, name: str) -> HookClient | None:
+    """Return the first hook for ``event`` that applies to ``name``, or to a part of it if it is a pattern."""
+    for hook in hooks:
+        if hook.settings.event == event and any(intersect(pattern, name) for pattern in hook.settings.names):
+            return hook
+    return None
+
+
+def detect_codec(body: bytes) -> int:
+    """Return the codec for bytes of an unknown type."""
+    return kinds.JSON if is_json(body) else text_or_raw(body)
+
+
+def payload_of(response: HookResponse) -> tuple[bytes, int] | None:
+    """Return the message body in a response and its codec, or None if it has none."""
+    if response.body_base64:
+        return response.body_base64, detect_codec(response.body_base64)
+    if response.body is UNSET:
+        return None
+    return require_json(bytes(response.body)), kinds.JSON
+
+
+def _to_json(body: bytes, codec: int) -> Raw | UnsetType:
+    """Convert a message body to JSON, unless it is empty or binary. Raises ``BadBody`` if it is malformed."""
+    if not body:
+        return UNSET
+    if codec in (kinds.JSON, kinds.WAMP):
+        return Raw(require_json(body))
+    if codec in (kinds.TEXT, kinds.MSGPACK):
+        return Raw(encode_body(decode_body(body, codec), kinds.JSON))
+    return UNSET

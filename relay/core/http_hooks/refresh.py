@@ -1,0 +1,58 @@
+"""Asks an HTTP hook to extend the sessions whose credentials are about to expire."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import attrs
+from twisted.internet.defer import Deferred
+
+from relay.core.http_hooks.hook import HookClient
+from relay.errors import RelayError
+
+if TYPE_CHECKING:
+    from relay.core.sessions.manager import SessionManager
+    from relay.core.sessions.session import Session
+
+RETRY_S: Final = 3.0
+APPLICATION_SOURCES: Final = ("http:", "jwt:")
+"""The credentials that the application has issued. It cannot extend others, such as API tickets."""
+
+
+class SessionRefresher:
+    """Extends sessions through the refresh hook. A session that is not extended expires as usual."""
+
+    def __init__(self, hook: HookClient, sessions: SessionManager) -> None:
+        self._hook = hook
+        self._sessions = sessions
+
+    def refresh(self, session: Session) -> None:
+        """Start asking the hook about ``session``."""
+        if session.identity.source.startswith(APPLICATION_SOURCES):
+            self._start_attempt(session, session.identity.expires_at)
+
+    def _start_attempt(self, session: Session, expires_at: float | None) -> None:
+        if _still_expires_at(session, expires_at):
+            Deferred.fromCoroutine(self._attempt(session, expires_at))
+
+    async def _attempt(self, session: Session, expires_at: float | None) -> None:
+        hub = session.hub
+        try:
+            response = await self._hook.request(session)
+            self._sessions.rights.revalidate(session.identity)  # a token whose key was replaced must still expire
+        except RelayError as error:
+            if error.temporary:
+                hub.wheel.call_later(RETRY_S, partial(self._start_attempt, session, expires_at))
+            return
+        if not _still_expires_at(session, expires_at):
+            return
+
+        if response.meta is not None:
+            session.identity = attrs.evolve(session.identity, meta=response.meta)
+        self._sessions.tokens.extend(session, response.expires_in_s)
+
+
+def _still_expires_at(session: Session, expires_at: float | None) -> bool:
+    """Return whether the session is open, and nothing else has changed its expiry in the meantime."""
+    return not session.ended and session.identity.expires_at == expires_at

@@ -1,0 +1,204 @@
+"""Tests for the HTTP hooks, on a simulated clock."""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config
+from relay.core.http_hooks.refresh import RETRY_S
+from relay.node.checks.config import problems
+from relay.test.support.fixtures.configured_core import ConfiguredCore
+from relay.test.support.fixtures.token import SECRET, sign
+from relay.wire import kinds
+
+
+def config_with_hook(event, **options):
+    settings = {
+        "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}]},
+        "channels": [{"pattern": "room.*", "history": {}}],
+        "http_hooks": [{"event": event, "url": "http://127.0.0.1:1/", "names": ["room.*"], **options}],
+    }
+    return msgspec.convert(settings, Config)
+
+
+class HookCase(SynchronousTestCase):
+    event = ""
+
+    def setUp(self):
+        self.node = ConfiguredCore(config_with_hook(self.event, pending_max=1))
+        self.core = self.node.core
+        self.ann = self.connect("ann")
+
+    def connect(self, user, **claims):
+        return self.core.connect(token=sign({"sub": user, **claims}))
+
+    def assert_result(self, client, expected):
+        """Check the error name of the client's last request, which is "ok" for a success."""
+        self.assertEqual(client.reply_to(client.seq).get(kinds.ERROR_NAME, "ok"), expected)
+
+
+class SubscribeTests(HookCase):
+    event = "subscribe"
+
+    def subscribe(self, status=200, **response):
+        self.ann.send(kinds.SUBSCRIBE, "room.1")
+        self.node.respond(status, **response)
+
+    def test_approval(self):
+        self.subscribe()
+        self.assert_result(self.ann, "ok")
+        request = self.node.last_request()
+        self.assertEqual((request["event"], request["user"], request["name"]), ("subscribe", "ann", "room.1"))
+
+    def test_rejection(self):
+        self.subscribe(403)
+        self.assert_result(self.ann, "denied")
+
+    def test_unusable_response_is_a_temporary_error(self):
+        for status, body in ((500, b"{}"), (302, b""), (200, b"<html>"), (200, b"false"), (200, b" " * 70_000)):
+            seq = self.ann.send(kinds.SUBSCRIBE, "room.1")
+            self.node.agent.answer(status, body)
+            self.assert_result(self.ann, "unavailable")
+            self.assertTrue(self.ann.reply_to(seq).get(kinds.TEMPORARY))
+
+    def test_timeout_fails_only_that_request(self):
+        slow = self.ann.send(kinds.SUBSCRIBE, "room.1")
+        self.ann.send(kinds.SUBSCRIBE, "news")
+        self.core.pass_time(6)
+        self.assertTrue(self.ann.reply_to(slow).get(kinds.TEMPORARY))
+        self.assert_result(self.ann, "ok")
+
+    def test_concurrency_is_bounded(self):
+        bob = self.connect("bob")
+        self.ann.send(kinds.SUBSCRIBE, "room.1")
+        bob.send(kinds.SUBSCRIBE, "room.1")
+        self.assert_result(bob, "unavailable")
+        self.assertEqual(len(self.node.agent.seen), 1)
+
+    def test_pattern_cannot_bypass_the_hook(self):
+        for kind, name in ((kinds.SUBSCRIBE, "**"), (kinds.SUBSCRIBE, "$group.g.*.1"), (kinds.LAST_VALUES, "*.1")):
+            self.ann.send(kind, name)
+            self.assert_result(self.ann, "denied")
+
+    def test_reading_without_a_subscription_needs_approval(self):
+        for kind in (kinds.HISTORY, kinds.PRESENCE, kinds.LAST_VALUES):
+            self.ann.send(kind, "room.1")
+            self.node.respond(403)
+            self.assert_result(self.ann, "denied")
+
+    def test_subscription_token_replaces_the_hook(self):
+        self.ann.send(kinds.SUBSCRIBE, "room.1", {"token": sign({"sub": "ann", "channel": "room.1"})})
+        self.assert_result(self.ann, "ok")
+
+    def test_login_token_does_not_replace_the_hook(self):
+        self.ann.send(kinds.SUBSCRIBE, "room.1", {"token": sign({"sub": "ann"})})
+        self.assert_result(self.ann, "denied")
+
+    def test_approval_expires(self):
+        self.subscribe(expires_in_s=2)
+        self.core.pass_time(3)
+        self.assertEqual([message.name for message in self.ann.receive(kinds.UNSUBSCRIBE)], ["room.1"])
+
+    def test_approval_ends_when_the_user_changes(self):
+        self.subscribe()
+        self.ann.send(kinds.BIND, "", {"token": sign({"sub": "bob"})})
+        self.assertEqual([message.name for message in self.ann.receive(kinds.UNSUBSCRIBE)], ["room.1"])
+
+
+class PublishTests(HookCase):
+    event = "publish"
+
+    def publish(self, status=200, **response):
+        self.ann.send(kinds.SUBSCRIBE, "room.1")
+        self.ann.send(kinds.PUBLISH, "room.1", {"text": "hi"})
+        self.node.respond(status, **response)
+        self.core.store()
+        return self.ann.receive(kinds.EVENT)
+
+    def test_body_is_replaced(self):
+        (event,) = self.publish(body="edited")
+        self.assertEqual(self.node.last_request()["body"], {"text": "hi"})
+        self.assertEqual((event.body, event.get(kinds.OFFSET)), (b'"edited"', 1))
+
+    def test_rejected_publication_is_not_delivered(self):
+        self.assertEqual(self.publish(403), [])
+
+    def test_skip_history(self):
+        (event,) = self.publish(skip_history=True)
+        self.assertIsNone(event.get(kinds.OFFSET))
+
+    def test_binary_body_is_sent_in_base64(self):
+        self.ann.send(kinds.PUBLISH, "room.1", b"\xff")
+        self.assertEqual(self.node.last_request()["body_base64"], "/w==")
+
+    def test_permissions_are_checked_first(self):
+        bob = self.connect("bob", permissions={})
+        bob.send(kinds.PUBLISH, "room.1")
+        self.assert_result(bob, "denied")
+        self.assertEqual(self.node.agent.seen, [])
+
+    def test_only_matching_channels_leave_the_fast_path(self):
+        self.assertTrue(self.core.hooks.selects(kinds.PUBLISH, "room.1"))
+        self.assertFalse(self.core.hooks.selects(kinds.PUBLISH, "news"))
+
+
+class CallTests(HookCase):
+    event = "call"
+
+    def call(self, status=200, **response):
+        seq = self.ann.send(kinds.PULL, "room.create", [1])
+        self.node.respond(status, **response)
+        return self.ann.reply_to(seq)
+
+    def test_result(self):
+        self.assertEqual(json.loads(self.call(body={"id": 7}).body), {"id": 7})
+
+    def test_application_error(self):
+        self.assertEqual(self.call(error={"code": 1234}).get(kinds.ERROR_CODE), 1234)
+
+    def test_outcome_of_a_failure_is_unknown(self):
+        self.assertEqual(self.call(500).get(kinds.OUTCOME), "unknown")
+
+    def test_other_procedure_has_no_provider(self):
+        self.ann.send(kinds.PULL, "other")
+        self.assert_result(self.ann, "no_provider")
+
+    def test_client_cannot_take_over_the_procedure(self):
+        self.ann.send(kinds.REGISTER, "*.create")
+        self.assert_result(self.ann, "conflict")
+
+
+class RefreshTests(HookCase):
+    event = "refresh"
+
+    def setUp(self):
+        super().setUp()
+        self.bob = self.connect("bob", exp=self.core.hub.unix_time() + 12)
+        self.core.pass_time(7)
+
+    def test_session_is_extended(self):
+        self.node.respond(expires_in_s=100)
+        self.core.pass_time(7)
+        self.assertEqual(self.bob.receive(kinds.GOODBYE), [])
+
+    def test_rejected_session_expires(self):
+        self.node.respond(403)
+        self.core.pass_time(7)
+        self.assertEqual(self.bob.goodbye().reason, kinds.EXPIRED)
+
+    def test_failed_request_is_repeated(self):
+        self.node.respond(500)
+        self.core.pass_time(RETRY_S + 1)
+        self.node.respond(expires_in_s=100)
+        self.core.pass_time(3)
+        self.assertEqual(self.bob.receive(kinds.GOODBYE), [])
+
+
+class SettingsTests(SynchronousTestCase):
+    def test_invalid_settings_are_reported(self):
+        for options in ({"url": "ftp://a"}, {"headers": ["Host"]}, {"names": ["**.a"]}, {"names": ["a.{user}"]}):
+            (problem,) = problems(config_with_hook("subscribe", **options))
+            self.assertIn("http_hooks[0]", problem)

@@ -1,0 +1,104 @@
+"""The requests that relay posts to the application's HTTP hooks, and their responses."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from relay.errors import APPLICATION_CODE_MIN, ApplicationError, Denied
+
+REASON_CHARACTERS_MAX: Final = 200
+REJECTION_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
+
+
+class HookRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A client's request. Its payload is in ``body`` if it is JSON or text, and otherwise in ``body_base64``."""
+
+    event: str
+    name: str
+    user: str
+    realm: str
+    session: str
+    address: str
+    transport: str
+    dialect: str
+    meta: Any = None
+    body: Raw | UnsetType = UNSET
+    body_base64: bytes = b""
+
+
+class HookError(msgspec.Struct, frozen=True):
+    """An application error to pass on to the client."""
+
+    code: Annotated[int, Meta(ge=APPLICATION_CODE_MIN, lt=2**31)] = APPLICATION_CODE_MIN
+    message: str = ""
+    temporary: bool = False
+
+
+class HookResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The application's approval. ``user`` and ``subscriptions`` apply only to logins in another server's format."""
+
+    body: Raw | UnsetType = UNSET
+    body_base64: bytes = b""
+    info: Any = None
+    meta: Any = None
+    expires_in_s: Annotated[float, Meta(gt=0, le=1e12)] | None = None
+    skip_history: bool = False
+    error: HookError | None = None
+    user: str | int | None = None
+    subscriptions: tuple[str, ...] = ()
+
+
+class DisconnectRequested(Denied):
+    """The application rejects a request, and wants the connection to be closed with ``close_code``."""
+
+    def __init__(self, message: str = "", close_code: int = 0) -> None:
+        super().__init__(message)
+        self.close_code = close_code
+
+
+class HookFormat:
+    """relay's own format. Subclasses implement those of other servers."""
+
+    def encode_request(self, request: HookRequest) -> bytes:
+        """Return the JSON to post."""
+        return msgspec.json.encode(request)
+
+    def decode_response(self, event: str, status: int, body: bytes, unix_time: float) -> HookResponse:
+        """Return the approval in a response.
+
+        Raises:
+            RelayError: If the application rejects the request.
+            ValueError: If the response is invalid.
+        """
+        if status in REJECTION_STATUSES:
+            raise Denied(rejection_reason(body))
+        if status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
+            raise ValueError(f"status {status}")
+
+        response = msgspec.json.decode(body or b"{}", type=HookResponse)
+        error = response.error
+        if error is not None:
+            raise ApplicationError(error.message, app_code=error.code, temporary=error.temporary)
+        return response
+
+    def member_info(self, login_info: Any, hook_info: Any) -> Any:
+        """Return the presence info of a subscriber for whom a subscribe hook has returned ``hook_info``."""
+        return hook_info
+
+
+class _Rejection(msgspec.Struct):
+    message: str = ""
+
+
+def rejection_reason(body: bytes) -> str:
+    """Extract a short, printable reason for the client from the body of a rejection."""
+    try:
+        text = msgspec.json.decode(body, type=_Rejection).message
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        text = body.decode("utf-8", "replace")
+    text = "".join(character for character in text if character.isprintable())
+    return text[:REASON_CHARACTERS_MAX]
