@@ -35,12 +35,13 @@ from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 NODES = 3
 CHANNELS = [f"kept.{number}" for number in range(60)]
 QUEUES = [f"jobs.{number}" for number in range(8)]
-ORDERING_KEYS = {f"{queue}/{number}": queue for queue in QUEUES for number in range(3)}
+JOB_STREAMS = {f"{queue}/{number}": queue for queue in QUEUES for number in range(3)}
 PAUSE_S = 0.2
-"""The delay before a retry, and between the messages of a producer that has reached its total."""
+"""The least delay before a retry, and between the bursts of a producer that has reached its total."""
+STALL_S = 2 * TIMEOUT_S
 CUT_OFF_S = 0.5
 SLOTS_PER_MOVE = 300
-"""Moving this many slots can take a minute on a busy machine, during which no other fault is injected."""
+"""Moving this many slots can take a minute on a busy machine, during which no primary is killed."""
 MUST_BE_ZERO = ("channels that differ", "jobs lost", "jobs out of order", "minutes without exactly one run")
 
 
@@ -53,9 +54,13 @@ class Fault(NamedTuple):
 
 
 class Load:
-    """Sends the numbers 0, 1, 2 and so on to each channel and ordering key, through all nodes in turn."""
+    """Sends the numbers 0, 1, 2 and so on to each channel and job stream, through all nodes in turn.
 
-    def __init__(self, clients):
+    They are sent in bursts. Each position in a burst stands for one publisher of the channel, or for one ordering key,
+    so the numbers at the same position must stay in order.
+    """
+
+    def __init__(self, clients, burst=1):
         self.clients = clients
         self.acknowledged = Counter()
         self.delivered = defaultdict(list)
@@ -63,26 +68,35 @@ class Load:
         self.last_error = None
         self.longest_wait_s = 0.0
         self.faults_are_over = False
+        # With half as large bursts, the jobs reach their default total together with the publications.
+        self._bursts = dict.fromkeys(CHANNELS, burst) | dict.fromkeys(JOB_STREAMS, max(1, burst // 2))
 
     async def produce(self, name, total):
         while self.acknowledged[name] < total or not self.faults_are_over:
-            started = time.monotonic()
-            while not await self._try_to_send(name, self.acknowledged[name]):
-                assert time.monotonic() < started + 2 * TIMEOUT_S, f"cannot send to {name}: {self.last_error}"
-                self.retries += 1
-                await asyncio.sleep(PAUSE_S)
-            self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - started)
-            self.acknowledged[name] += 1
+            first = self.acknowledged[name]
+            numbers = range(first, first + self._bursts[name])
+            await asyncio.gather(*(self._send(name, number) for number in numbers))
+            self.acknowledged[name] += len(numbers)
             if self.acknowledged[name] >= total:
                 await asyncio.sleep(PAUSE_S)
 
+    async def _send(self, name, number):
+        started = time.monotonic()
+        while not await self._try_to_send(name, number):
+            assert time.monotonic() < started + STALL_S, f"cannot send to {name}: {self.last_error}"
+            self.retries += 1
+            await asyncio.sleep(max(PAUSE_S, (time.monotonic() - started) / 4))
+        self.longest_wait_s = max(self.longest_wait_s, time.monotonic() - started)
+
     async def _try_to_send(self, name, number):
+        burst_number, position = divmod(number, self._bursts[name])
         ready = [client for client in self.clients if client.state == "ready"] or self.clients
-        client = ready[number % len(ready)]
+        client = ready[burst_number % len(ready)]
         key = f"{name} {number}"
         try:
-            if name in ORDERING_KEYS:
-                await client.enqueue(ORDERING_KEYS[name], [name, number], ordering_key=name, idempotency_key=key)
+            if name in JOB_STREAMS:
+                ordering_key = f"{name}/{position}"
+                await client.enqueue(JOB_STREAMS[name], [name, number], ordering_key=ordering_key, idempotency_key=key)
             else:
                 await client.publish(name, number, idempotency_key=key)
         except RelayError as error:
@@ -90,17 +104,35 @@ class Load:
             return False
         return True
 
+    def count_out_of_order(self, name, numbers):
+        """Count the numbers that do not directly follow the previous one of their publisher or ordering key."""
+        burst = self._bursts[name]
+        expected = list(range(burst))
+        count = 0
+        for number in numbers:
+            count += number != expected[number % burst]
+            expected[number % burst] = number + burst
+        return count
+
     def job_received(self, job):
         name, number = job.value
         self.delivered[name].append(number)
 
     def count_missing_jobs(self):
-        return sum(len(set(range(self.acknowledged[name])) - set(self.delivered[name])) for name in ORDERING_KEYS)
+        return sum(len(set(range(self.acknowledged[name])) - set(self.delivered[name])) for name in JOB_STREAMS)
+
+    async def wait_for_jobs(self):
+        """Wait until all jobs have been delivered, or until deliveries have stopped."""
+        while missing := self.count_missing_jobs():
+            if not await holds_within(TIMEOUT_S, lambda: self.count_missing_jobs() < missing, interval_s=1):
+                return
 
     async def wait_for_progress(self):
         before = self.acknowledged.copy()
-        names = [*CHANNELS, *ORDERING_KEYS]
-        await until(lambda: all(self.acknowledged[name] > before[name] for name in names), "all producers")
+        names = [*CHANNELS, *JOB_STREAMS]
+        await until(
+            lambda: all(self.acknowledged[name] > before[name] for name in names), "all producers", timeout_s=STALL_S
+        )
 
 
 def replace(node):
@@ -115,33 +147,38 @@ def kill_primary(cluster, shard):
     cluster.fail_over(shard)
 
 
-def plan_faults(cluster, nodes, options):
-    """Return the faults in order, with those of each kind spread evenly over the load."""
-    faults = []
+def plan_node_faults(nodes, options):
     for number in range(options.replacements):
         node = number % NODES
-        faults.append(Fault(number / options.replacements, f"replaced node {node}", partial(replace, nodes[node])))
+        yield Fault(number / options.replacements, f"replaced node {node}", partial(replace, nodes[node]))
+
+
+def plan_redis_faults(cluster, options):
     for number in range(options.failovers):
         shard = number % len(cluster.primaries)
         inject = partial(kill_primary, cluster, shard)
-        faults.append(Fault(number / options.failovers, f"killed the primary of shard {shard}", inject))
+        yield Fault(number / options.failovers, f"killed the primary of shard {shard}", inject)
     for moved in range(0, options.slots, SLOTS_PER_MOVE):
         count = min(SLOTS_PER_MOVE, options.slots - moved)
         inject = partial(cluster.reshard, source=0, target=1, slots=count)
-        faults.append(Fault(moved / options.slots, f"moved {count} slots", inject))
-    return sorted(faults, key=attrgetter("share_of_load"))
+        yield Fault(moved / options.slots, f"moved {count} slots", inject)
 
 
 async def inject_faults(cluster, nodes, load, options):
+    """Spread the faults evenly over the load. Those of the nodes can overlap with those of Redis."""
     started = time.monotonic()
-    for fault in plan_faults(cluster, nodes, options):
-        await load.wait_for_progress()
-        while load.acknowledged.total() < fault.share_of_load * (options.publications + options.jobs):
-            await load.wait_for_progress()
-        await asyncio.to_thread(fault.inject)
-        progress = f"{time.monotonic() - started:4.0f} s, {load.acknowledged.total():7} acknowledged"
-        print(f"{progress}, longest wait {load.longest_wait_s:.1f} s: {fault.description}", file=sys.stderr)
 
+    async def inject_in_turn(faults):
+        for fault in sorted(faults, key=attrgetter("share_of_load")):
+            await load.wait_for_progress()
+            while load.acknowledged.total() < fault.share_of_load * (options.publications + options.jobs):
+                await asyncio.sleep(PAUSE_S)
+            await asyncio.to_thread(fault.inject)
+            progress = f"{time.monotonic() - started:4.0f} s, {load.acknowledged.total():7} acknowledged"
+            print(f"{progress}, longest wait {load.longest_wait_s:.1f} s: {fault.description}", file=sys.stderr)
+
+    plans = plan_node_faults(nodes, options), plan_redis_faults(cluster, options)
+    await asyncio.gather(*map(inject_in_turn, plans))
     await load.wait_for_progress()
     load.faults_are_over = True
 
@@ -164,20 +201,20 @@ async def count_schedule_errors(client, first_minute):
 async def exercise(cluster, nodes, options):
     async with contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(await connect(node.tcp, user="load")) for node in nodes]
-        load = Load(clients)
+        load = Load(clients, options.burst)
         scheduled = set()
         first_minute = int(time.time() // 60) + 1
         for client in clients:
             await client.consume("cron", lambda job: scheduled.add(job.offset))
             for queue in QUEUES:
-                await client.consume(queue, load.job_received)
+                await client.consume(queue, load.job_received, credits=options.burst)
 
         await asyncio.gather(
             inject_faults(cluster, nodes, load, options),
             *(load.produce(name, options.publications / len(CHANNELS)) for name in CHANNELS),
-            *(load.produce(name, options.jobs / len(ORDERING_KEYS)) for name in ORDERING_KEYS),
+            *(load.produce(name, options.jobs / len(JOB_STREAMS)) for name in JOB_STREAMS),
         )
-        await holds_within(TIMEOUT_S, lambda: not load.count_missing_jobs(), interval_s=PAUSE_S)
+        await load.wait_for_jobs()
 
         counts = Counter({"jobs lost": load.count_missing_jobs(), "schedule runs": len(scheduled)})
         counts["minutes"], counts["minutes without exactly one run"] = await count_schedule_errors(
@@ -185,13 +222,13 @@ async def exercise(cluster, nodes, options):
         )
         for name in CHANNELS:
             counts["publications"] += load.acknowledged[name]
-            counts["channels that differ"] += await stored_payloads(clients[0], name) != [
-                *range(load.acknowledged[name])
-            ]
-        for name in ORDERING_KEYS:
+            stored = await stored_payloads(clients[0], name)
+            is_complete = sorted(stored) == list(range(load.acknowledged[name]))
+            counts["channels that differ"] += not is_complete or load.count_out_of_order(name, stored) > 0
+        for name in JOB_STREAMS:
             first_deliveries = list(dict.fromkeys(load.delivered[name]))
             counts["jobs"] += load.acknowledged[name]
-            counts["jobs out of order"] += sum(number != index for index, number in enumerate(first_deliveries))
+            counts["jobs out of order"] += load.count_out_of_order(name, first_deliveries)
             counts["jobs delivered again"] += len(load.delivered[name]) - len(first_deliveries)
 
     is_ok = len(scheduled) == 1 and not any(counts[name] for name in MUST_BE_ZERO)
@@ -232,6 +269,7 @@ def parse_options(arguments):
     parser.add_argument("--replacements", type=int, default=30, help="nodes to kill and replace")
     parser.add_argument("--failovers", type=int, default=5, help="primaries to kill")
     parser.add_argument("--slots", type=int, default=2000, help="slots to move")
+    parser.add_argument("--burst", type=int, default=40, help="publications in flight for each channel")
     parser.add_argument("--workers", type=int, default=1)
     parser.add_argument("--wait-replicas", type=int, default=1, help="with 0, the campaign should find losses")
     parser.add_argument("--valkey", action="store_true", help="use Valkey from conda-forge instead of Redis")

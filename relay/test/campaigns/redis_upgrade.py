@@ -29,7 +29,7 @@ import jwt
 from relay.client.aio import connect
 from relay.errors import Unauthenticated
 from relay.test.campaigns.redis_cluster import stored_payloads
-from relay.test.campaigns.redis_store import CHANNELS, ORDERING_KEYS, PAUSE_S, QUEUES, Load
+from relay.test.campaigns.redis_store import CHANNELS, JOB_STREAMS, PAUSE_S, QUEUES, Load
 from relay.test.campaigns.upgrade import add_version_options, old_installation
 from relay.test.support.deployment import run_relay
 from relay.test.support.fixtures import mqtt
@@ -130,7 +130,7 @@ async def upgrade_under_load(nodes, hold_s):
         def count_differences():
             return sum(received[name] != list(range(load.acknowledged[name])) for name in SHARED_CHANNELS)
 
-        producers = [load.produce(name, total=0) for name in (*CHANNELS, *ORDERING_KEYS)]
+        producers = [load.produce(name, total=0) for name in (*CHANNELS, *JOB_STREAMS)]
         await asyncio.gather(upgrade_in_turn(nodes, load, hold_s), *producers)
         await holds_within(TIMEOUT_S, lambda: not count_differences(), interval_s=PAUSE_S)
         return load, count_differences()
@@ -164,11 +164,11 @@ async def count_losses(node, load):
             # Before the move, a node does not know the idempotency keys that the other one has seen.
             counts["publications stored twice"] += len(stored) - len(distinct)
 
-        counts["jobs"] = sum(load.acknowledged[name] for name in ORDERING_KEYS)
+        counts["jobs"] = sum(load.acknowledged[name] for name in JOB_STREAMS)
         counts["jobs waiting at the move"] = load.count_missing_jobs()
         for queue in QUEUES:
             await client.consume(queue, load.job_received)
-        await holds_within(TIMEOUT_S, lambda: not load.count_missing_jobs(), interval_s=PAUSE_S)
+        await load.wait_for_jobs()
         counts["jobs lost"] = load.count_missing_jobs()
     return counts
 
