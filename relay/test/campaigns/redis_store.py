@@ -25,16 +25,32 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
+from relay.bridges.redis.cluster import slot_of
+from relay.bridges.redis.state.keyspace import partition_of
+from relay.bridges.redis.state.queues import PARTITIONS
 from relay.client.aio import connect
 from relay.errors import RelayError
-from relay.test.campaigns.redis_cluster import stored_payloads
+from relay.test.campaigns.redis_cluster import slot_of_channel, stored_payloads
 from relay.test.support.polling import TIMEOUT_S, holds_within, until
 from relay.test.support.servers.node_process import NodeProcess, report
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 
+
+def slot_of_queue(queue):
+    partition = partition_of(f"default\0{queue}", PARTITIONS)
+    return slot_of(f"q{partition}")
+
+
+def choose_names(prefix, count, slot_of_name):
+    """Return ``count`` names. A quarter of them are in the lowest slots, which are the ones that move."""
+    candidates = [f"{prefix}.{number}" for number in range(1000)]
+    moving = sorted(candidates[count:], key=slot_of_name)[: count // 4]
+    return candidates[: count - len(moving)] + moving
+
+
 NODES = 3
-CHANNELS = [f"kept.{number}" for number in range(60)]
-QUEUES = [f"jobs.{number}" for number in range(8)]
+CHANNELS = choose_names("kept", 60, slot_of_channel)
+QUEUES = choose_names("jobs", 8, slot_of_queue)
 JOB_STREAMS = {f"{queue}/{number}": queue for queue in QUEUES for number in range(3)}
 PAUSE_S = 0.2
 """The least delay before a retry, and between the bursts of a producer that has reached its total."""
@@ -172,7 +188,7 @@ async def inject_faults(cluster, nodes, load, options):
         for fault in sorted(faults, key=attrgetter("share_of_load")):
             await load.wait_for_progress()
             while load.acknowledged.total() < fault.share_of_load * (options.publications + options.jobs):
-                await asyncio.sleep(PAUSE_S)
+                await load.wait_for_progress()
             await asyncio.to_thread(fault.inject)
             progress = f"{time.monotonic() - started:4.0f} s, {load.acknowledged.total():7} acknowledged"
             print(f"{progress}, longest wait {load.longest_wait_s:.1f} s: {fault.description}", file=sys.stderr)
