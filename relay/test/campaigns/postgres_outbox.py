@@ -34,11 +34,15 @@ READER_QUERY = "SELECT application_name FROM pg_locks JOIN pg_stat_activity USIN
 
 
 class Writer:
-    """Publishes increasing numbers to a channel and partition of its own."""
+    """Publishes increasing numbers to a channel and partition of its own.
+
+    Beyond ``quota`` rows it slows down, so that slow restarts do not multiply the campaign's size.
+    """
 
     def __init__(self, postgres, index):
         self.index = index
         self.channel = f"writer.{index}"
+        self.quota = 0
         self.committed = 0
         self.rolled_back = 0
         self._postgres = postgres
@@ -51,6 +55,8 @@ class Writer:
                 with self._postgres.connect() as connection:
                     while not stopping.is_set():
                         self._write_transaction(connection)
+                        if self.committed >= self.quota:
+                            time.sleep(0.3)
             except psycopg.OperationalError:
                 time.sleep(0.1)  # PostgreSQL has been killed.
 
@@ -108,6 +114,8 @@ def write_with_kills(options, postgres, nodes, writers):
     """Run the writers. Every third kill hits PostgreSQL, and the others hit the node that is reading."""
 
     def wait_for_rows(target):
+        for writer in writers:
+            writer.quota = target / len(writers)
         wait_until(lambda: sum(writer.committed for writer in writers) >= target, "the writers", timeout_s=TIMEOUT_S)
 
     stopping = threading.Event()
