@@ -4,15 +4,19 @@ import re
 
 import msgspec
 import yaml
+from cryptography.hazmat.primitives.asymmetric import ec
 from twisted.internet.defer import maybeDeferred
 
 from relay.config.auth import Auth, Jwt
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import Unauthenticated
-from relay.test.support.fixtures.token import NOW, URL, TokenTestCase, jwk, key_set, sign
+from relay.test.support.fixtures.token import NOW, URL, TokenTestCase, jwk, key_set, pem, private_key, sign
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 from relay.wire.handshake import Hello
+
+CACHE_S = 30
+ONE_ISSUER = Auth(jwt=(Jwt(algorithms=("RS256",), jwks_url=URL, jwks_cache_s=CACHE_S),))
 
 
 class ProviderTestCase(TokenTestCase):
@@ -79,3 +83,42 @@ class OutageTests(ProviderTestCase):
         self.clock.advance(30)
 
         self.assertEqual(self.successResultOf(self.log_in({})).method, "up")
+
+    def cache_keys(self):
+        self.configure(ONE_ISSUER)
+        login = self.log_in({})
+        self.agent.answer(200, key_set(jwk("RS256", "current")))
+        self.successResultOf(login)
+
+    def test_login_does_not_wait_for_a_hanging_refresh(self):
+        self.cache_keys()
+        self.clock.advance(CACHE_S)
+
+        self.assertEqual(len(self.agent.seen), 2)
+        self.successResultOf(self.log_in({}))
+
+    def test_cached_keys_survive_a_reload(self):
+        self.cache_keys()
+        previous_chain = self.chain
+        self.configure(ONE_ISSUER)
+        self.chain.inherit_keys(previous_chain)
+
+        self.successResultOf(self.log_in({}))
+
+
+class TokenShapeTests(TokenTestCase):
+    def test_any_listed_audience_is_accepted(self):
+        audiences = ("web", "mobile")
+        for audience in audiences:
+            self.identify(sign({"sub": "ann", "aud": audience}), audience=audiences)
+        self.refused(sign({"sub": "ann", "aud": "other"}), audience=audiences)
+
+    def test_further_algorithms(self):
+        rsa_key = private_key("RS256")
+        keys = {"PS256": rsa_key, "RS512": rsa_key, "ES384": ec.generate_private_key(ec.SECP384R1())}
+        for algorithm, key in keys.items():
+            token = sign({"sub": "ann"}, algorithm, key)
+            self.identify(token, algorithms=(algorithm,), public_key_file=self.key_file(pem(key)))
+
+    def test_list_of_permissions_names_the_remedy(self):
+        self.assertIn("permissions_claim", self.refused(sign({"sub": "ann", "permissions": ["read:orders"]})))
