@@ -23,6 +23,7 @@ from relay.admin.schema.base import Operation, Permission, Reply, Request
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.sessions import RevokeToken
 from relay.config.auth import EVERYTHING as EVERY_PATTERN
+from relay.core.authorization import is_allowed
 from relay.core.observers import call_in_trace
 from relay.core.permissions import Permissions
 from relay.util.coroutines import shield
@@ -248,8 +249,8 @@ def _check_permissions(operation: Operation[Any, Any], request: Request, caller:
 def _check_may_log_out(user: str, caller: Caller) -> None:
     if not caller.may_log_out:
         raise errors.Denied(f"token.revoke needs {_permission_hint('operate')}, or set may_log_out on this key")
-    if not caller.name_permissions.allows_user("push", user):
-        raise caller.name_permissions.denied("push", f"the key may not log out {user}")
+    if not is_allowed(caller.name_permissions, "push", "user", user):
+        raise errors.Denied(f"the key may not log out {user}, who is not among its names (api.keys)")
 
 
 def _permission_hint(permission: Permission) -> str:
