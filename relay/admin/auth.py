@@ -38,7 +38,7 @@ from relay.admin.rest.csrf import is_cross_origin
 from relay.admin.schema.base import Permission
 from relay.config.api import Api, ApiCertificate, ApiKey, Role
 from relay.config.auth import EVERYTHING, Permit
-from relay.core.auth.grant import check_login
+from relay.core.auth.grant import check_login, permit_from_lists
 from relay.core.auth.sources import source_name
 from relay.core.identity import Identity
 from relay.core.internode.interfaces import PeerRequests
@@ -606,4 +606,4 @@ def _permit_for_names(names: tuple[str, ...]) -> Permit:
     if "**" in names:
         return EVERYTHING
     actions = ("publish", "push", "call", "broadcast", "subscribe", "presence", "manage")
-    return Permit(**dict.fromkeys(actions, names))
+    return permit_from_lists(dict.fromkeys(actions, names))

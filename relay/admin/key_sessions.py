@@ -17,6 +17,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.schema.base import Permission
 from relay.config.api import Api
 from relay.config.auth import Permit
+from relay.core.auth.grant import permit_from_lists
 from relay.core.auth.sources import source_name
 from relay.core.identity import Identity
 from relay.core.permissions import Action
@@ -119,4 +120,4 @@ def _session_permit(caller: Caller, names: tuple[str, ...]) -> Permit:
     if "admin" in caller.permissions and caller.is_node_wide:
         calls += CLUSTER_PROCEDURES
     allowed["call"] = calls
-    return Permit(**allowed)
+    return permit_from_lists(allowed)

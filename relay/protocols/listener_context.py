@@ -31,7 +31,7 @@ from zope.interface import implementer
 from relay.config import Limits, Listener, Slow, Timing
 from relay.core.sessions.outbox import Flusher
 from relay.dialects import registry
-from relay.http.client_address import ClientAddressResolver, is_local_client, passes_origin_check
+from relay.http.client_address import ClientAddressResolver, Headers, is_local_client, passes_origin_check
 from relay.interfaces import IAdmission
 from relay.protocols import sniff
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
@@ -330,7 +330,7 @@ class PendingConnection:
     def __attrs_post_init__(self) -> None:
         self.local = is_local_client(self.host, None)
 
-    def store_headers(self, headers: list[tuple[bytes, bytes]]) -> None:
+    def store_headers(self, headers: Headers) -> None:
         """Store the request headers that the application asks for, unless the request fails the origin check."""
         context = self.listener_context
         self.http_headers = context.header_filter.select(headers)

@@ -27,7 +27,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema.base import Operation, Reply, Request
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.sessions import SessionsChanged
-from relay.config.auth import Permit
+from relay.core.auth.grant import pattern_lists, permit_from_lists
 from relay.core.hub import error_message
 from relay.core.permissions import permissions_for
 from relay.interfaces import IRemoteAdmin
@@ -87,7 +87,7 @@ def encode_request(
         who=caller.name,
         address=caller.address,
         realm=caller.realm,
-        may=msgspec.to_builtins(permissions.permit),
+        may=dict(pattern_lists(permissions.permit)),
         user=permissions.user,
         only=only,
     )
@@ -201,9 +201,7 @@ class RemoteRequestHandler:
         except msgspec.MsgspecError as error:
             raise errors.BadBody(f"this node's version does not understand the request: {error}") from None
 
-        permit = Permit(
-            **{action: forwarded.may[action] for action in Permit.__struct_fields__ if action in forwarded.may}
-        )
+        permit = permit_from_lists(forwarded.may)
         caller = Caller(
             name=forwarded.who,
             address=forwarded.address,

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-import msgspec
-
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import tokens as schema
 from relay.admin.schema.tokens import CheckToken, IssueToken, TokenIssued, TokenSeen
 from relay.config.auth import Jwt
+from relay.core.auth.grant import pattern_lists
 from relay.core.auth.token_issuer import find_issuer, make_token
 from relay.core.identity import Identity
 from relay.errors import ConfigError, RelayError, Unsupported
@@ -68,5 +67,5 @@ class TokenOperations:
             role=identity.role,
             expires_at_ms=int((identity.expires_at or 0) * 1000),
             subscriptions=identity.subscriptions,
-            permissions=msgspec.to_builtins(identity.permissions.permit),
+            permissions=dict(pattern_lists(identity.permissions.permit)),
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -139,18 +139,32 @@ def identity_of(
 @functools.lru_cache(maxsize=SHARED_MAX)
 def _shared_permit(permit: Permit) -> Permit:
     """Validate and intern ``permit``. Most users of an issuer have equal permissions, which take about 1 KB."""
-    for _, patterns in _pattern_lists(permit):
+    for _, patterns in pattern_lists(permit):
         _check_patterns(patterns, PATTERNS_MAX)
     return permit
 
 
-def _pattern_lists(section: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, tuple[str, ...]]]:
+def pattern_lists(section: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield the dotted name and the patterns of each list in a ``Permit`` and its subsections."""
     for name, value in msgspec.structs.asdict(section).items():
         if isinstance(value, msgspec.Struct):
-            yield from _pattern_lists(value, f"{name}.")
+            yield from pattern_lists(value, f"{name}.")
         elif value is not msgspec.UNSET:
             yield prefix + name, value
+
+
+def permit_from_lists(lists: Mapping[str, tuple[str, ...]]) -> Permit:
+    """Build a ``Permit`` from lists with dotted names. Actions that only a later version knows are ignored."""
+    fields: dict[str, Any] = {}
+    for name, patterns in lists.items():
+        field, _, subfield = name.partition(".")
+        if field not in Permit.__struct_fields__:
+            continue
+        if subfield:
+            fields.setdefault(field, {})[subfield] = patterns
+        else:
+            fields[field] = patterns
+    return msgspec.convert(fields, Permit)
 
 
 def _check_patterns(patterns: tuple[str, ...], count_max: int) -> None:
@@ -182,7 +196,7 @@ def secret_text(secret: Secret | None, label: str) -> str:
 
 def check_permit(permit: Permit, label: str) -> None:
     """Raise ``ConfigError`` if any permission pattern is malformed."""
-    for name, patterns in _pattern_lists(permit):
+    for name, patterns in pattern_lists(permit):
         check_configured_patterns(patterns, f"{label}.{name}")
 
 

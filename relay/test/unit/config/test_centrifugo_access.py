@@ -11,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.compat.centrifuge.importer import convert
 from relay.compat.centrifuge.protocol.codes import BAD_REQUEST, DENIED, NOT_AVAILABLE, UNKNOWN_CHANNEL
 from relay.config import Config
+from relay.core.auth.grant import pattern_lists, permit_from_lists
 from relay.node.checks.auth import access_warnings
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.centrifuge import CentrifugeClient
@@ -156,6 +157,11 @@ class FileTests(ImportedCase):
     def test_placeholder_is_not_used_as_a_secret(self):
         config = self.convert('{"token_hmac_secret_key": "${SECRET}", "api_key": "${KEY}"}')
         self.assertEqual((config.auth.jwt[0].secret.env, config.api.keys), ("SECRET", ()))
+
+    def test_permissions_fit_the_flat_lists_of_the_admin_api(self):
+        permit = self.convert('{"allow_publish_for_subscriber": true}').auth.jwt[0].permissions
+        lists = msgspec.convert(dict(pattern_lists(permit)), dict[str, tuple[str, ...]])
+        self.assertEqual(permit_from_lists(lists), permit)
 
     def test_go_syntax(self):
         (rule,) = self.convert(

@@ -16,6 +16,7 @@ from relay.config import Config, Limits, Listener, Log, Slow, Timing, Tls, WebSo
 from relay.config.auth import Anonymous, Auth, Jwt, Permit, StaticUser
 from relay.config.loader import load as config_load
 from relay.config.types import SecretRef
+from relay.core.permissions import ACTIONS
 from relay.dialects.registry import protocols
 from relay.errors import ConfigError
 from relay.node.checks.config import check
@@ -336,9 +337,7 @@ class DifferenceTests(ConfigCase):
             auth=Auth(anonymous=Anonymous(permissions=Permit(publish=("a",)))),
         )
         live, restart = self.changed(Config(), new)
-        permissions = [
-            f"auth.anonymous.permissions.{name}" for name in Permit.__struct_fields__ if name not in ("bind", "enqueue")
-        ]
+        permissions = [f"auth.anonymous.permissions.{name}" for name in ACTIONS if name != "bind"]
         self.assertEqual(
             sorted(set(live) - set(permissions)),
             ["limits.channels_max", "limits.frame_bytes_max", "log.level", "slow.policy", "timing.drain_s"],
