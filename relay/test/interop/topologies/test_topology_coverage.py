@@ -22,6 +22,7 @@ BEHAVIOURS_BY_GUIDE = {
     "games": [steady.players_share_a_room],
     "history": [steady.histories_are_identical, features.last_value_is_deleted_everywhere],
     "http-api": [admin.api_publishes_in_bulk, steady.login_is_valid_everywhere],
+    "http-hooks": [features.hook_rejects_before_anything_is_forwarded],
     "identity-providers": [admin.issued_token_is_valid_until_revoked],
     "key-value": [steady.keys_are_shared, steady.election_has_one_winner, features.watcher_sees_a_lease_expire],
     "node-api": [features.plugin_reaches_all_processes],
