@@ -70,7 +70,7 @@ class OpenEventTable:
         self._obsolete_rows: list[int] = []
         self._deletable_rows: list[int] = []
         self._is_stopped = False
-        self._log_throttle = LogThrottle(hub.clock)
+        self._log_throttle = LogThrottle(hub.clock, period_s=60.0)
 
     def start(self) -> None:
         """Load the stored events."""

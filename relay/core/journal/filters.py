@@ -61,7 +61,7 @@ class JournalFilters:
         self._unneeded_at_last_sweep: set[Filter] = set()
         self._is_registering = False
         self._is_sweep_scheduled = False
-        self._log_throttle = LogThrottle(hub.clock)
+        self._log_throttle = LogThrottle(hub.clock, period_s=60.0)
 
     def serve(self, requests: PeerRequests) -> None:
         """Answer the sweeps of other processes."""

@@ -59,7 +59,7 @@ class JournalReader:
         self._needs_read = False
         self._bytes_since_checkpoint = 0
         self._awaiting_checkpoint: list[Session] = []
-        self._log_throttle = LogThrottle(hub.clock)
+        self._log_throttle = LogThrottle(hub.clock, period_s=60.0)
         hub.wheel.call_later(POLL_S, self._poll)
 
     def add(self, cursor: JournalCursor) -> None:
