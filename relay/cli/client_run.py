@@ -523,11 +523,10 @@ async def run_shell(command: tuple[str, ...], request: Event) -> tuple[int, Answ
         "RELAY_FROM_SESSION": request.sender_session,
         "RELAY_FROM_METADATA": json.dumps(request.metadata),
     }
-    start: Callable[..., Awaitable[asyncio.subprocess.Process]]
-    start = asyncio.create_subprocess_shell if len(command) == 1 else asyncio.create_subprocess_exec
+    start: Any = asyncio.create_subprocess_shell if len(command) == 1 else asyncio.create_subprocess_exec
 
     try:
-        process = await start(
+        process: asyncio.subprocess.Process = await start(
             *command,
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,

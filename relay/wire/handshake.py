@@ -14,7 +14,7 @@ from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.control import EPOCH_MAX as EPOCH_MAX
 from relay.wire.control import LABELS_MAX as LABELS_MAX
-from relay.wire.control import SAFE_INTEGER_MAX as SAFE_INTEGER_MAX
+from relay.wire.control import WHOLE_MAX as WHOLE_MAX
 from relay.wire.control import HistoryEnd as HistoryEnd
 from relay.wire.control import HistoryOptions as HistoryOptions
 from relay.wire.control import Label as Label

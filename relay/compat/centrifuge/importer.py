@@ -14,6 +14,8 @@ from typing import Final
 from relay.compat.centrifuge.import_consumers import convert_consumers
 from relay.compat.centrifuge.import_namespaces import NamespaceImporter
 from relay.compat.centrifuge.import_proxies import ProxyImporter
+from relay.compat.centrifuge.import_source import V5_NAMES as V5_NAMES
+from relay.compat.centrifuge.import_source import V6_SECTIONS as V6_SECTIONS
 from relay.compat.centrifuge.import_source import CentrifugoFile
 from relay.compat.centrifuge.protocol.channels import name_of
 from relay.config.centrifuge import TRANSPORTS
@@ -278,3 +280,7 @@ class _Importer:
             return CLOSED
         clients = {"client_ca": client_ca, "client_required": True} if client_ca else {}
         return {"tls": {"certificate": certificate, "key": key, **clients}}
+
+
+# A name from earlier releases.
+SYNTAX: Final = {"private_prefix": "$", "namespace_boundary": ":", "user_boundary": "#", "user_separator": ","}
