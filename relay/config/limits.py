@@ -1,16 +1,12 @@
 """Resource limits, and the policy for clients that read too slowly: the ``limits`` and ``slow`` sections."""
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section
 
 SlowPolicy = Literal["disconnect", "drop_oldest", "latest"]
-
-
-_QUEUE_BYTES: Final = 1_048_576
-_BURST_BYTES: Final = 67_108_864
 
 
 class Slow(Section, frozen=True, kw_only=True):
@@ -26,7 +22,7 @@ class Slow(Section, frozen=True, kw_only=True):
     ] = "disconnect"
     queue_bytes_max: Annotated[
         Positive, Meta(description="bytes that may wait for one receiver before the policy applies")
-    ] = _QUEUE_BYTES
+    ] = 1_048_576
     burst_bytes_max: Annotated[
         Positive | None,
         Meta(
@@ -38,11 +34,6 @@ class Slow(Section, frozen=True, kw_only=True):
         PositiveSeconds,
         Meta(description="a client that reads nothing for this long is disconnected, regardless of the policy"),
     ] = 10.0
-
-    def _effective_burst_bytes_max(self) -> int:
-        if self.burst_bytes_max is not None:
-            return self.burst_bytes_max
-        return _BURST_BYTES if self.queue_bytes_max == _QUEUE_BYTES else self.queue_bytes_max
 
 
 class Limits(Section, frozen=True, kw_only=True):

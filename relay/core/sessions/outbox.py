@@ -100,6 +100,8 @@ SKIPS_MIN: Final = 64
 SKIP: Final = 0x40
 """Internal flag for an entry that represents ``count`` dropped frames. Its ``key`` is None."""
 
+DEFAULT_QUEUE_BYTES: Final = Slow().queue_bytes_max
+DEFAULT_BURST_BYTES: Final = 64 << 20
 BORROWER_STALLED_S_MAX: Final = 3.0
 """A client that has read nothing for this long may no longer exceed ``queue_bytes_max``."""
 HELD_FRAME_BYTES: Final = 72
@@ -443,11 +445,11 @@ class Outbox:
         elif self.queued_bytes - self._exempt_bytes > self.slow.queue_bytes_max and not self._overflowed:
             if not self.is_borrowing:
                 self._drop_oldest(held)
-            elif self.queued_bytes - self._exempt_bytes > self.slow._effective_burst_bytes_max():
+            elif self.queued_bytes - self._exempt_bytes > _burst_limit(self.slow):
                 self.stop_borrowing()
 
     def _can_borrow(self) -> bool:
-        if not self._may_borrow or self.slow._effective_burst_bytes_max() <= self.slow.queue_bytes_max:
+        if not self._may_borrow or _burst_limit(self.slow) <= self.slow.queue_bytes_max:
             return False
         # A queue of nothing but pongs is not a burst. Its client may not even have logged in.
         return any(not held.flags & CONTROL for held in self._held or ())
@@ -629,6 +631,13 @@ class BufferedPeer:
     def abort(self) -> None:
         """Drop the connection and its unsent output."""
         raise NotImplementedError
+
+
+def _burst_limit(slow: Slow) -> int:
+    """Return how far a queue may grow by borrowing. A queue limit that the user has changed is strict by default."""
+    if slow.burst_bytes_max is not None:
+        return slow.burst_bytes_max
+    return DEFAULT_BURST_BYTES if slow.queue_bytes_max == DEFAULT_QUEUE_BYTES else slow.queue_bytes_max
 
 
 def transport_backlog(transport: Any) -> int:
