@@ -47,7 +47,8 @@ from relay.protocols.http.streaming import (
     preflight,
     streaming_response,
 )
-from relay.wire.handshake import EPOCH_MAX, SAFE_INTEGER_MAX, Position
+from relay.wire.control import SAFE_INTEGER_MAX
+from relay.wire.handshake import EPOCH_MAX, Position
 
 PATH: Final = "/events"
 FIELDS: Final = ("channel", "format", "last", "retained", "since", "subscription_token", "ticket", "wait_s")

@@ -17,7 +17,8 @@ from msgspec import Meta, Raw
 
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.filters import Filter
-from relay.wire.handshake import EPOCH_MAX, SAFE_INTEGER_MAX
+from relay.wire.control import SAFE_INTEGER_MAX
+from relay.wire.handshake import EPOCH_MAX
 from relay.wire.lenient_json import repair_json
 
 Id = Annotated[int, Meta(ge=0, le=0xFFFF_FFFF)]
