@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.test.campaigns.bridge_faults import FAULTS, broker_campaign, is_ok, redis_campaign
 
 
-class BridgeCampaigns(SynchronousTestCase):
+class BridgeCampaignTests(SynchronousTestCase):
     def test_redis_faults_lose_nothing(self):
         """Every acknowledged publication is stored once, and no client is disconnected."""
         rows = redis_campaign(len(FAULTS), list(FAULTS), seed=2, pace=0.3)

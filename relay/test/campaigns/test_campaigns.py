@@ -20,7 +20,7 @@ from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess, running
 
 
-class Campaigns(SynchronousTestCase):
+class CampaignTests(SynchronousTestCase):
     def test_soak_loses_and_duplicates_nothing(self):
         node = NodeProcess(CONFIG)
         self.addCleanup(node.close)
@@ -46,7 +46,7 @@ class Campaigns(SynchronousTestCase):
         self.assertGreater(figures["frames tried"], 1000)
 
 
-class Overload(SynchronousTestCase):
+class OverloadTests(SynchronousTestCase):
     """Tests for a node that receives more calls than it can handle."""
 
     def test_overload_closes_no_connection(self):
@@ -64,7 +64,7 @@ class Overload(SynchronousTestCase):
             self.assertGreater(result["answered"], 20)
 
 
-class Clocks(SynchronousTestCase):
+class ClockJumpTests(SynchronousTestCase):
     def check(self, reactor: str) -> None:
         """Step the clock an hour ahead and an hour behind, and check that nothing goes wrong."""
         run = clock_jumps.Run(reactor, sessions=14, seconds=1)
@@ -80,7 +80,7 @@ class Clocks(SynchronousTestCase):
         self.check("epoll")
 
 
-class Running(SynchronousTestCase):
+class SignalTests(SynchronousTestCase):
     def test_signals_stop_node_cleanly(self):
         node = NodeProcess()
         self.addCleanup(node.close)

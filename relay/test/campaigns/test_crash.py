@@ -27,7 +27,7 @@ def channel() -> ChannelRecord:
     return record
 
 
-class Checker(SynchronousTestCase):
+class CheckerTests(SynchronousTestCase):
     def problems_in(
         self, *rows: tuple[int, bytes], epoch: str = EPOCH, before: Callable[[ChannelRecord], Any] | None = None
     ) -> str:
@@ -90,7 +90,7 @@ class Checker(SynchronousTestCase):
             self.assertIn(word, problem)
 
 
-class Rounds(SynchronousTestCase):
+class KilledNodeTests(SynchronousTestCase):
     def run_rounds(self, how: str, rounds: int, planted: str = "") -> dict[str, Any]:
         options = Namespace(how=how, rounds=rounds, planted=planted, window=1200, seconds=0, seed=7)
         return asyncio.run(Campaign(options).run())

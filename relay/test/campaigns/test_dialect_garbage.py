@@ -10,7 +10,7 @@ from relay.test.campaigns.dialect_garbage import CONFIG, DIALECTS, campaign
 from relay.test.support.servers.node_process import NodeProcess
 
 
-class Broken(SynchronousTestCase):
+class MalformedInputTests(SynchronousTestCase):
     """Tests for malformed packets that follow a valid login."""
 
     def test_garbage_does_not_affect_other_clients(self) -> None:

@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.test.campaigns.spoofed import TARGETS, campaign
 
 
-class Spoofed(SynchronousTestCase):
+class SpoofedTrafficTests(SynchronousTestCase):
     """Tests for datagrams with spoofed source addresses."""
 
     def test_spoofed_traffic_is_bounded_on_every_transport(self):

@@ -27,7 +27,7 @@ PAGE = DOCS / "guides/node-api.md"
 CHATS = ChannelRule(pattern="chat.*", history=ChannelHistory())
 
 
-class Page(SynchronousTestCase):
+class PageTests(SynchronousTestCase):
     """Loads all the samples as one module, and installs its plugin."""
 
     def setUp(self) -> None:

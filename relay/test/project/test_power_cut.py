@@ -23,7 +23,7 @@ def directory():
 DIE = "\nos.kill(os.getpid(), signal.SIGKILL)\n"
 
 
-class PowerCuts(SynchronousTestCase):
+class PowerCutTests(SynchronousTestCase):
     def setUp(self):
         self.directory = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, self.directory)

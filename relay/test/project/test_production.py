@@ -38,7 +38,7 @@ MONITORING = DEPLOY / "monitoring"
 SYSTEMD = DEPLOY / "systemd"
 
 
-class Production(SynchronousTestCase):
+class ProductionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay-production-"))
         self.addCleanup(shutil.rmtree, self.folder)

@@ -8,7 +8,7 @@ from relay.test.support.requirements import require
 from relay.test.tools import check_vectors, make_vectors
 
 
-class Vectors(TestCase):
+class VectorTests(TestCase):
     def test_all_vectors_in_python(self) -> None:
         """Each vector is decoded in both encodings: whole, split at every position, and byte by byte."""
         check = check_vectors.Check()

@@ -12,7 +12,7 @@ from relay.test.sim.messages import World
 SEEDS = range(1, 7)
 
 
-class MessageSimulation(SynchronousTestCase):
+class MessageSimulationTests(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.messages`` runs more."""
 
     def test_seeds_violate_nothing(self):

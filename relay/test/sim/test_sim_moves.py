@@ -12,7 +12,7 @@ from relay.test.sim.moves import World
 SEEDS = range(1, 5)
 
 
-class MoveSimulation(SynchronousTestCase):
+class MoveSimulationTests(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.moves`` runs more."""
 
     def test_seeds_violate_nothing(self):

@@ -16,7 +16,7 @@ from relay.wire import kinds
 SEEDS = range(1, 4)
 
 
-class PartitionSimulation(SynchronousTestCase):
+class PartitionSimulationTests(SynchronousTestCase):
     def test_seeds_violate_nothing(self):
         """Events stay in order, and everything converges after the faults."""
         failures = {seed: violations for seed in SEEDS if (violations := World(seed).run())}

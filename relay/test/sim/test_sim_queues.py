@@ -12,7 +12,7 @@ from relay.test.sim.queues import World
 SEEDS = range(1, 7)
 
 
-class QueueSimulation(SynchronousTestCase):
+class QueueSimulationTests(SynchronousTestCase):
     """Runs a few seeds; ``python -m relay.test.sim.queues`` runs more."""
 
     def test_seeds_violate_nothing(self):

@@ -10,7 +10,7 @@ from relay.store.sqlite.replica.writer import ReplicaIdempotencyKeys
 from relay.test.sim.slots import World
 
 
-class SlotSimulation(SynchronousTestCase):
+class SlotSimulationTests(SynchronousTestCase):
     """Runs two seeds; ``python -m relay.test.sim.slots`` runs more."""
 
     def test_seeds_violate_nothing(self):

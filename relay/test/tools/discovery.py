@@ -41,7 +41,7 @@ def _files_by_stem():
 
 
 def qualified(name):
-    """Expand a name such as ``test_wamp.Calls.test_results_reach_caller`` to the one that trial can import.
+    """Expand a name such as ``test_wamp.CallTests.test_results_reach_caller`` to the one that trial can import.
 
     The names of test files are unique, so the first segment is enough to find the file. Any other name is returned
     unchanged.

@@ -50,7 +50,7 @@ def cpu_us(server: Server, load: Load) -> float:
     return result.cpu_us
 
 
-class QuickBench(SynchronousTestCase):
+class QuickBenchTests(SynchronousTestCase):
     def setUp(self):
         require("uvloop", "procfs", "go")
 
@@ -71,7 +71,7 @@ class QuickBench(SynchronousTestCase):
         self.assertGreaterEqual(max(by_bare), BARE_RATIO, by_bare)
 
 
-class Generators(SynchronousTestCase):
+class GeneratorTests(SynchronousTestCase):
     def test_every_workload_runs_without_errors(self):
         require("go")
         cases = [(name, "tcp", "relay") for name in NAMES]
@@ -147,7 +147,7 @@ class Generators(SynchronousTestCase):
         self.assertEqual(len({share.user for share in shares}), 4)
 
 
-class Reached(SynchronousTestCase):
+class FeatureBenchmarkTests(SynchronousTestCase):
     def figures(self, *arguments: str) -> dict[str, dict[str, Any]]:
         """Run ``relay bench``, and return its figures by name."""
         result = CliRunner().invoke(bench, [*arguments, "--json"])
@@ -201,7 +201,7 @@ class Reached(SynchronousTestCase):
         self.assertIn("at least 3: missed", Measurement("", 2, "", None, {}, 3).line())
 
 
-class OlderCheckouts(SynchronousTestCase):
+class OlderCheckoutTests(SynchronousTestCase):
     """``bench/compare --beside`` starts an older checkout with this checkout's configuration."""
 
     def test_plugin_path_works_in_older_checkouts(self):
@@ -212,7 +212,7 @@ class OlderCheckouts(SynchronousTestCase):
         self.assertIs(import_attribute(reference, "handlers.plugins"), echo_server.plugin)
 
 
-class Figures(SynchronousTestCase):
+class PercentileTests(SynchronousTestCase):
     @given(st.lists(st.integers(0, 10**12), min_size=1, max_size=50), st.floats(0.01, 1.0))
     def test_percentiles_are_within_one_bucket(self, values: list[int], part: float):
         """Each percentile of the log histogram is the exact one, or at most 1.6 % (one bucket) above."""

@@ -31,7 +31,7 @@ SERVING = b"\x08\x01"
 NOT_SERVING = b"\x08\x02"
 
 
-class Choice(SynchronousTestCase):
+class InstanceChoiceTests(SynchronousTestCase):
     """The node is in zone ``a`` of the region ``north``."""
 
     def choose_addresses(self, count: int, *instances: Instance) -> str:
@@ -74,7 +74,7 @@ class FakeCatalog:
         return self.all
 
 
-class Fairness(SynchronousTestCase):
+class FairnessTests(SynchronousTestCase):
     def test_one_user_cannot_take_all_call_slots(self):
         core = Core()
         held: list[Deferred[tuple[bytes, int]]] = []

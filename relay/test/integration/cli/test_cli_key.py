@@ -19,7 +19,7 @@ from relay.test.support.servers.node_process import NodeProcess
 PROGRAM = "from relay.cli.main import main; main()"
 
 
-class Keys(SynchronousTestCase):
+class KeyTests(SynchronousTestCase):
     def relay(self, *words: str, status: int = 0) -> str:
         """Run a command, check its exit status, and return its output."""
         env = {**os.environ, "XDG_CONFIG_HOME": str(self.folder)}

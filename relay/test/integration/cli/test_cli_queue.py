@@ -25,7 +25,7 @@ class QueueCommand(Command):
     program = "import sys; from relay.cli.main import run; sys.exit(run(['queue', *sys.argv[1:]]))"
 
 
-class Queues(TestCase):
+class QueueTests(TestCase):
     timeout = 90
 
     def setUp(self) -> Deferred[None]:  # type: ignore[override]  # trial waits for it

@@ -252,7 +252,7 @@ class OnTwisted(ConversationChecks):
         await deferLater(reactor, 0.01)
 
 
-class Conversations(TestCase):
+class ConversationTests(TestCase):
     timeout = 4 * WAIT_S
 
     def setUp(self):
@@ -268,7 +268,7 @@ class Conversations(TestCase):
         return Deferred.fromCoroutine(OnTwisted(self, self.node.tcp).run_all())
 
 
-class WithWorkers(SynchronousTestCase):
+class WorkerTests(SynchronousTestCase):
     """Only worker 0 serves STUN and TURN."""
 
     def test_clients_of_both_workers_get_turn_servers(self):

@@ -84,7 +84,7 @@ class FakeNetwork:
         self.sent.append(datagram)
 
 
-class LateNetwork(SynchronousTestCase):
+class LateNetworkTests(SynchronousTestCase):
     def test_node_announces_itself_once_network_is_up(self):
         for interface in ("", "10.0.0.7"):
             network = FakeNetwork()
@@ -114,7 +114,7 @@ class ManualDiscovery:
         pass
 
 
-class Finding(ReactorTestCase):
+class DiscoveryTests(ReactorTestCase):
     """Runs several nodes in one process, over loopback."""
 
     def setUp(self) -> None:

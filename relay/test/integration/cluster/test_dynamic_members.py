@@ -42,7 +42,7 @@ def hello(node: int, *features: str, address: str = "7400") -> Hello:
     return Hello(VERSION, "relay", node, b"", 1, 1, address, (), bytes(NONCE_BYTES), features=features)
 
 
-class Tokens(SynchronousTestCase):
+class TokenTests(SynchronousTestCase):
     def handshake_succeeds(self, key: bytes, ticket: JoinTokenClaims) -> bool:
         """Return whether a member with ``key`` and ``ticket`` can link to a node that has the secret."""
 
@@ -67,7 +67,7 @@ class Tokens(SynchronousTestCase):
         self.assertFalse(self.handshake_succeeds(read_token(make_token(SECRET, "other", 1000, b"abcd"))[1], ticket))
 
 
-class Door(SynchronousTestCase):
+class JoinRequestTests(SynchronousTestCase):
     """Tests which members a node admits, and which nodes a member dials."""
 
     def dynamic_members(self, **settings: Any) -> DynamicMembers:
@@ -142,7 +142,7 @@ class Door(SynchronousTestCase):
             self.assertIn(part, problem)
 
 
-class Learners(SynchronousTestCase):
+class LearnerTests(SynchronousTestCase):
     def test_learners_are_added_and_removed_when_absent(self):
         """Members are never promoted, and learners that were added by hand are left alone."""
         nodes = GroupCluster(3)
@@ -165,7 +165,7 @@ class Learners(SynchronousTestCase):
         self.assertEqual(after(5), (4, MEMBERS[0]))
 
 
-class Nodes(SynchronousTestCase):
+class NodeTests(SynchronousTestCase):
     """The steps share one cluster, because starting it takes most of the time."""
 
     def setUp(self) -> None:

@@ -41,7 +41,7 @@ class Acceptor(Protocol):
             transport.pauseProducing()
 
 
-class UvEnds(ReactorTestCase):
+class UvLinkClosureTests(ReactorTestCase):
     """Runs on relay's reactor."""
 
     def setUp(self) -> None:
@@ -102,7 +102,7 @@ class UvEnds(ReactorTestCase):
         self.drive(body)
 
 
-class EpollEnds(UvEnds):
+class EpollEnds(UvLinkClosureTests):
     """Runs the same tests on Twisted's reactor."""
 
     def setUp(self) -> None:

@@ -16,7 +16,7 @@ from relay.test.support.fixtures.reactor import ReactorTestCase
 from relay.test.support.polling import until_twisted
 
 
-class UnixLinks(ReactorTestCase):
+class UnixLinkTests(ReactorTestCase):
     def test_links(self):
         """Two nodes link by socket path, both for Raft and for messages."""
         folder = Path(self.mktemp()).resolve()

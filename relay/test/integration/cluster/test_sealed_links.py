@@ -41,7 +41,7 @@ RECORD = "00197f82790871e34e316c5a28740604e6d59aeb8a24447e694832"
 """The test vector's secret and record, which must never change."""
 
 
-class Sealing(SynchronousTestCase):
+class EncryptionTests(SynchronousTestCase):
     def test_commands_are_encrypted_on_the_wire(self):
         for nodes in ((1, 2), (2, 1)):
             pair = Pair(nodes=nodes)
@@ -151,7 +151,7 @@ class Sealing(SynchronousTestCase):
         self.assertEqual(first.hex(), RECORD)
 
 
-class Tampering(SynchronousTestCase):
+class TamperingTests(SynchronousTestCase):
     """An attacker modifies the bytes on the wire."""
 
     def assert_link_ends(
@@ -281,7 +281,7 @@ class CommandSender:
         pass
 
 
-class Sockets(TestCase):
+class SocketTests(TestCase):
     timeout = 60
 
     def start_node(self, node: int, on_frame: Callable[[bytes], object]) -> tuple[TcpTransport, Any]:

@@ -66,7 +66,7 @@ class QueueWorkload:
         self.ending = True
 
 
-class Nodes(SynchronousTestCase):
+class NodeTests(SynchronousTestCase):
     def test_clients_see_acknowledged_data_after_node_death(self):
         """The steps share one cluster, because starting it takes most of the time."""
         channels = [{"pattern": "kept.*", "history": {"kind": "durable"}}]

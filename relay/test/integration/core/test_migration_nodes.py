@@ -17,7 +17,7 @@ from relay.test.support.scenarios.migration import (
 from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
 
 
-class MovingNodes(MigrationCase):
+class MigrationTests(MigrationCase):
     def test_sessions_migrate_between_real_nodes(self):
         channels = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
         with cluster(channels=channels) as nodes:

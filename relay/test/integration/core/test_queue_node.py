@@ -19,7 +19,7 @@ WAIT_S = 40.0
 RECONNECTING = ClientOptions(backoff_s_max=0.2, request_timeout_s=WAIT_S)
 
 
-class Killed(SynchronousTestCase):
+class KilledNodeTests(SynchronousTestCase):
     def setUp(self):
         self.node = NodeProcess(
             {

@@ -38,7 +38,7 @@ class PushRecorder:
         self._moves.append((session.user, message.body))
 
 
-class Stalled(TestCase):
+class StalledClientTests(TestCase):
     timeout = 60
 
     async def setUp(self):  # type: ignore[override]  # trial waits for it

@@ -49,7 +49,7 @@ def node() -> tuple[NodeProcess, int]:
     return server.start(), port
 
 
-class BackEnds(SynchronousTestCase):
+class BackEndTests(SynchronousTestCase):
     """The user ``u7`` has one TCP client and one UDP client."""
 
     def setUp(self) -> None:

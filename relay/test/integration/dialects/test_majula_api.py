@@ -37,7 +37,7 @@ def rpc(fun: str, provider: str = "init", node: str = "node1", **args: object) -
     return {"method": "RPC", "fun": fun, "invokeid": 3, "args": {"_target_node": node, "_provider": provider, **args}}
 
 
-class Requests(WebCase):
+class RequestTests(WebCase):
     def test_publish_and_subscribe(self) -> None:
         """An HTTP request that uses a connected client's ID does not disturb that client."""
         eve = self.core.connect("eve")
@@ -148,7 +148,7 @@ class Requests(WebCase):
         self.assertEqual(self.answer(self.begin("/majula/nothing")).body, b"404 page not found")
 
 
-class Admitted(WebCase):
+class AuthenticationTests(WebCase):
     def test_remote_hosts_need_a_key(self) -> None:
         for target, status in (
             (PUB, 401),
@@ -210,7 +210,7 @@ class Admitted(WebCase):
             self.assertEqual(allowed, b"https://app.example")
 
 
-class Packages(WebCase):
+class PackageTests(WebCase):
     def test_captured_call_gives_captured_result(self) -> None:
         request = b'{"method":"RPC","fun":"add","invokeid":3,'
         request += b'"args":{"_target_node":"node1","_provider":"init","a":5,"b":6}}'
@@ -312,7 +312,7 @@ class Packages(WebCase):
         sent()
 
 
-class Groups(WebCase):
+class GroupTests(WebCase):
     """Tests keys and elections on an in-memory cluster."""
 
     def setUp(self) -> None:
@@ -374,7 +374,7 @@ class Groups(WebCase):
         self.assertEqual(self.cluster_request("elect/status"), (404, {"error": "选举组不存在"}))
 
 
-class Running(SynchronousTestCase):
+class RunningNodeTests(SynchronousTestCase):
     def test_node_serves_api_and_signaling(self) -> None:
         port = free_port()
         link = free_port()

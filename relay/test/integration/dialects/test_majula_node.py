@@ -128,7 +128,7 @@ class Page(Protocol):
         self.transport.loseConnection()
 
 
-class DynamicProxy(InProcess):
+class DynamicProxyTests(InProcess):
     """``b`` forwards HTTP requests to servers behind ``c``."""
 
     def serve(self, name: str, tls: Any = None) -> str:
@@ -240,7 +240,7 @@ class DynamicProxy(InProcess):
             self.assertEqual(await self.get(self.web, "/x"), (200, "one /x localhost"))
 
 
-class Links(InProcess):
+class LinkTests(InProcess):
     async def test_tls_peer_is_verified(self) -> None:
         port = free_port()
         certificate, key = self.certificate()
@@ -277,7 +277,7 @@ class Links(InProcess):
             await signaling.connect("nobody")
 
 
-class ThreeNodes(InProcess):
+class ThreeNodeTests(InProcess):
     """``b`` dials ``a`` by KCP, and ``c`` dials it by TCP."""
 
     async def test_tunnel_reaches_only_listed_targets(self) -> None:
@@ -405,7 +405,7 @@ class FakeMajulaNode:
         self.send(frames.json_frame(frames.DATA, {"stub_id": stub, "seq": 1, "data": b64encode(data).decode()}))
 
 
-class Process(Scene):
+class ProcessTests(Scene):
     @asyncio_test
     async def test_dialled_link_reconnects_and_carries_streams(self) -> None:
         links: asyncio.Queue[tuple[Reader, Writer]] = asyncio.Queue()

@@ -27,7 +27,7 @@ AUTH: dict[str, Any] = {
 }
 
 
-class Backend(SynchronousTestCase):
+class BackendTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = NodeProcess({"auth": AUTH})
         self.addCleanup(self.node.close)

@@ -33,7 +33,7 @@ from relay.test.support.scenarios.file_transfers import CONTENT, Transfers, sha,
 from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES, ChunkPart, Offer, check_file_name, write_piece
 
 
-class BetweenClients(Transfers):
+class ClientToClientTests(Transfers):
     @asyncio_test
     async def test_files_of_any_size_transfer(self) -> None:
         """Sending the same file again succeeds at once, but a different file never replaces it."""
@@ -140,7 +140,7 @@ class BetweenClients(Transfers):
                 await ask()
 
 
-class Liars(Transfers):
+class DishonestSenderTests(Transfers):
     """Tests senders that make the protocol's calls themselves, with invalid arguments."""
 
     async def offer(self, name: str, size: int, root: str, user: str) -> Callable[..., Any]:
@@ -257,7 +257,7 @@ class Liars(Transfers):
         await self.refused(errors.Refused, "declined", receiver.offered("eve", offers[-1]))
 
 
-class InTheStore(Transfers):
+class StoredFileTests(Transfers):
     @asyncio_test
     async def test_stored_and_fetched(self) -> None:
         """Only the recipient is notified and can read the file. Fetching deletes it."""
@@ -288,7 +288,7 @@ class InTheStore(Transfers):
         self.assertIsNotNone(await send(joe, self.file(content=b""), "s2", store="always"))
 
 
-class Shelves(SynchronousTestCase):
+class QuotaTests(SynchronousTestCase):
     """Tests the file store alone, with a clock that the test sets."""
 
     def setUp(self) -> None:
@@ -401,7 +401,7 @@ class Shelves(SynchronousTestCase):
         self.assertEqual(upload.record.root, sha(hashes).hex())
 
 
-class Parts(SynchronousTestCase):
+class PartialFileTests(SynchronousTestCase):
     def test_a_torn_chunk(self) -> None:
         """A corrupt byte on disk invalidates only its own chunk."""
         path = temporary(self) / "part"

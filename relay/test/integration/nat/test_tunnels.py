@@ -50,7 +50,7 @@ async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
     return await reader.read()
 
 
-class Tcp(Scene):
+class TcpTests(Scene):
     @asyncio_test
     async def test_every_carrier(self) -> None:
         """Bytes and half-closes pass over TCP, TLS, the secure channel and a WebSocket listener's port."""
@@ -133,7 +133,7 @@ class Tcp(Scene):
         await self.refused(errors.BadBody, "expected a network", self.expose(tunnels, allow=("everybody",)))
 
 
-class Away(Scene):
+class ReconnectTests(Scene):
     @asyncio_test
     async def test_streams_outlive_connections(self) -> None:
         """The connection breaks five times during a transfer. A visitor who connects meanwhile is served afterwards."""
@@ -248,7 +248,7 @@ class Away(Scene):
         self.assertNotIn("Traceback", new.log)
 
 
-class Names(Scene):
+class NameTests(Scene):
     @asyncio_test
     async def test_not_anothers(self) -> None:
         """A user cannot take or share the name or port of another user's tunnel until it is closed."""
@@ -314,7 +314,7 @@ class Names(Scene):
         self.assertIn("an operator has closed it", str(await tunnel.wait_closed()))
 
 
-class Balancing(Scene):
+class BalancingTests(Scene):
     async def expose_two(self, name: str, balance: str, weight: int = 1) -> Tunnel:
         """Expose two services under one name. They respond with ``a``, which has ``weight``, and with ``b``."""
         await self.expose(await self.tunnels("ann"), greeting_service(b"a"), name=name, balance=balance, weight=weight)
@@ -352,7 +352,7 @@ class Balancing(Scene):
         self.assertEqual({await self.first(tunnel) for _ in range(2)}, {b"b", b"H"})
 
 
-class Udp(Scene):
+class UdpTests(Scene):
     async def expose_udp_echo(self) -> Tunnel:
         service = self.udp_socket()
         loop = asyncio.get_running_loop()
@@ -413,7 +413,7 @@ class Udp(Scene):
         self.assertEqual(entry["opened"], 4)
 
 
-class Forwarding(Scene):
+class ForwardingTests(Scene):
     @asyncio_test
     async def test_streams_continue_on_direct_path(self) -> None:
         paths: list[str] = []
@@ -451,7 +451,7 @@ class Forwarding(Scene):
         self.assertEqual(await joe.process.wait(), 0)
 
 
-class Settings(SynchronousTestCase):
+class SettingTests(SynchronousTestCase):
     """Tests the errors for invalid settings."""
 
     def test_of_the_node(self) -> None:

@@ -37,7 +37,7 @@ def site(name: bytes, proxied: bool = False) -> Handler:
     return serve
 
 
-class Web(Scene):
+class HttpTunnelTests(Scene):
     async def expose_site(self, tunnels: Tunnels, site_name: bytes, **fields: Any) -> Tunnel:
         return await self.expose(tunnels, site(site_name, "proxy_protocol" in fields), kind="http", **fields)
 

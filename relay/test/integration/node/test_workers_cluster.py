@@ -35,7 +35,7 @@ async def retry_during_elections(request: Callable[[], Awaitable[T]]) -> T:
     return await when_available(request, may_repeat=True)
 
 
-class WorkerNodes(SynchronousTestCase):
+class WorkerNodeTests(SynchronousTestCase):
     def test_all_features_work_across_workers(self):
         """The steps share one cluster, because five processes are slow to start."""
         with cluster(before=with_workers, channels=CHANNELS, cluster={"profile": "wan"}) as self.nodes:

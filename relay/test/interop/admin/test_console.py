@@ -44,7 +44,7 @@ PLACES = {"settings": "Configuration", "api": "API", "refusals": "Rejections"}
 HTML_NAME = "<img src=x onerror=alert(1)> שרה"
 
 
-class Files(SynchronousTestCase):
+class FileTests(SynchronousTestCase):
     def test_console_is_small_and_self_contained(self):
         written = [path.read_text("utf-8") for path in CONSOLE.iterdir()]
         self.assertLess(sum(len(text.encode()) for text in written), BYTES_MAX)
@@ -62,7 +62,7 @@ class Files(SynchronousTestCase):
         self.assertEqual(result.stdout + result.stderr, "")
 
 
-class Console(SynchronousTestCase):
+class ConsoleTests(SynchronousTestCase):
     def setUp(self):
         require("chromium")
         self.node = NodeProcess(CONFIG).on_terminal()

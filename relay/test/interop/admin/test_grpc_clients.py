@@ -118,7 +118,7 @@ shared_node = functools.cache(GrpcNode)
 """Returns the node that all tests on one reactor share."""
 
 
-class Clients(SynchronousTestCase):
+class ClientTests(SynchronousTestCase):
     """The tests that the subclasses below run on each reactor."""
 
     reactor = "auto"
@@ -479,12 +479,12 @@ class WorkersTests(SynchronousTestCase):
                 self.assertEqual(stub.Publish(messages.Publish(channel="all"), timeout=WAIT_S).reached, 4)
 
 
-class RelayReactorTests(Clients):
+class RelayReactorTests(ClientTests):
     reactor = "uv"
 
 
-class EpollTests(Clients):
+class EpollTests(ClientTests):
     reactor = "epoll"
 
 
-del Clients  # so that trial runs only its subclasses
+del ClientTests  # so that trial runs only its subclasses

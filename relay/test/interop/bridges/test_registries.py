@@ -38,7 +38,7 @@ SECOND = Instance("[2001:db8::2]:7400")
 """These addresses are only stored and read, never dialled."""
 
 
-class Entries(SynchronousTestCase):
+class EntryFormatTests(SynchronousTestCase):
     def test_all_entry_formats_are_read(self):
         """The formats are relay's, a bare address, gRPC's and Curator's."""
         for value, expected in (
@@ -86,7 +86,7 @@ class Entries(SynchronousTestCase):
         self.assertIn("needs the section registry", problem)
 
 
-class Real(WithServers):
+class RealRegistryTests(WithServers):
     def start_server(self, server: Server) -> None:
         self.server = server
         self.addCleanup(server.close)
@@ -222,7 +222,7 @@ class Real(WithServers):
         self.run_all(self.check_lifecycle, check_specifics)
 
 
-class KubernetesMock(WithServers):
+class KubernetesMockTests(WithServers):
     """The responses follow the Kubernetes API reference; no real cluster runs."""
 
     def test_endpoint_slices_are_followed(self):
@@ -280,7 +280,7 @@ class Whoami(BaseHTTPRequestHandler):
         pass
 
 
-class Nodes(SynchronousTestCase):
+class NodeTests(SynchronousTestCase):
     def test_nodes_bootstrap_from_etcd(self):
         """The files name only etcd. The nodes get their configuration and peers from it, and survive its loss."""
         etcd = EtcdServer()

@@ -17,7 +17,7 @@ from relay.test.support.servers.node_process import NodeProcess
 AWAY_S = 5.0
 
 
-class Talking(SynchronousTestCase):
+class MessagingTests(SynchronousTestCase):
     def setUp(self):
         require("chromium")
         self.loop = browsers.Loop()

@@ -15,7 +15,7 @@ USERS = {1: "ann", 2: "bob", 3: "eve"}
 LOBBY = {"pattern": "lobby", "history": {"kind": "durable"}}
 
 
-class Chat(SynchronousTestCase):
+class ChatTests(SynchronousTestCase):
     def setUp(self):
         require("chromium")
 

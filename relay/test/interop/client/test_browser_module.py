@@ -19,7 +19,7 @@ from relay.test.support.servers.client_node import ClientNode
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
 
-class Places(SynchronousTestCase):
+class ModuleLocationTests(SynchronousTestCase):
     def test_modules_are_linked_from_old_location(self) -> None:
         """Version 0.1 had them in ``admin/static``."""
         static = PACKAGE / "admin" / "static"
@@ -27,7 +27,7 @@ class Places(SynchronousTestCase):
             self.assertEqual((static / path.name).read_bytes(), path.read_bytes(), path.name)
 
 
-class BrowserModule(TestCase):
+class BrowserModuleTests(TestCase):
     timeout = 60
 
     def setUp(self) -> None:

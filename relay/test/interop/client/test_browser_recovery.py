@@ -27,7 +27,7 @@ AWAY_S_LONG = 60.0
 MESSAGES = 500
 
 
-class Recovery(SynchronousTestCase):
+class RecoveryTests(SynchronousTestCase):
     def setUp(self):
         require("chromium")
 

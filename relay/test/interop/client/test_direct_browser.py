@@ -105,7 +105,7 @@ class BrowserCase(SynchronousTestCase):
         return [self.call_page(user, "state")["path"] for user in ("ann", "bob")]
 
 
-class DirectBrowsers(BrowserCase):
+class DirectBrowserTests(BrowserCase):
     """Both NATs preserve ports, as most home routers do."""
 
     def test_direct_path_falls_back_and_recovers(self):
@@ -129,7 +129,7 @@ class DirectBrowsers(BrowserCase):
         self.until("bob hears of the end", lambda: self.call_page("bob", "state")["paths"][-1].startswith("closed"))
 
 
-class ThroughTurn(BrowserCase):
+class TurnRelayTests(BrowserCase):
     """Ann's NAT uses random ports, so her browser can reach Bob's only through TURN."""
 
     homes = "sym", "port"

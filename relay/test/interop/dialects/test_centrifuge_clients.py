@@ -32,7 +32,7 @@ CONFIG = {
 PROGRAM_S = 60
 
 
-class CentrifugeClients(SynchronousTestCase):
+class CentrifugeClientTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = NodeProcess(CONFIG)
         self.node.config["listeners"][0]["centrifuge"] = {"delta": ["delta.**"]}

@@ -89,7 +89,7 @@ def node() -> NodeProcess:
     return server.start()
 
 
-class BackEnds(SynchronousTestCase):
+class BackEndTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = node()
         self.backend = cent.Client(f"{self.node.page}api", KEY)
@@ -238,7 +238,7 @@ class BackEnds(SynchronousTestCase):
         self.assertEqual(result.stdout.strip(), "ok", result.stdout + result.stderr)
 
 
-class Garbage(ApiCase):
+class GarbageTests(ApiCase):
     @given(st.sampled_from(tuple(METHODS)), st.integers(0, 2**32))
     @runs(300)
     def test_mutated_requests_cause_no_internal_error(self, method: str, seed: int) -> None:
@@ -267,7 +267,7 @@ class Garbage(ApiCase):
                 self.dispatcher.register(operation, _refuse)
 
 
-class Crowds(ApiCase):
+class BulkOperationTests(ApiCase):
     """The user has more sessions than fit on one page."""
 
     def test_all_but_some(self) -> None:

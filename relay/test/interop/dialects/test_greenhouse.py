@@ -22,7 +22,7 @@ EXAMPLE = EXAMPLES / "greenhouse"
 PACKAGES = npm.CENTRIFUGE | npm.MQTT | {"autobahn-browser": npm.AUTOBAHN["autobahn-browser"]}
 
 
-class Greenhouse(SynchronousTestCase):
+class GreenhouseTests(SynchronousTestCase):
     def test_all_protocols_exchange_messages(self) -> None:
         require("npm", "chromium")
         folder = Path(tempfile.mkdtemp())

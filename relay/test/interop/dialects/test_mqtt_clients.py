@@ -47,7 +47,7 @@ def ticket() -> str:
     return jwt.encode({"sub": "joe"}, SECRET, "HS256")
 
 
-class MqttClients(SynchronousTestCase):
+class MqttClientTests(SynchronousTestCase):
     def assert_prints_ok(self, *command: str) -> None:
         result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)
         self.assertEqual(result.stdout.strip().splitlines()[-1:], ["ok"], result.stdout + result.stderr)
@@ -75,7 +75,7 @@ class MqttClients(SynchronousTestCase):
         self.assert_prints_ok(sys.executable, "-m", "relay.test.interop.peers.mqtt_mosquitto", str(node().stream))
 
 
-class Backlog(SynchronousTestCase):
+class BacklogTests(SynchronousTestCase):
     def test_everything_arrives_once(self) -> None:
         """A short run of ``python -m relay.test.campaigns.mqtt_backlog``, with more than ``mqtt.waiting_max``."""
         command = [sys.executable, "-m", "relay.test.campaigns.mqtt_backlog", "--retained", "12000"]
@@ -83,7 +83,7 @@ class Backlog(SynchronousTestCase):
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
 
-class Killed(SynchronousTestCase):
+class KilledNodeTests(SynchronousTestCase):
     def test_nothing_lost_nothing_twice(self) -> None:
         """A short run of ``python -m relay.test.campaigns.mqtt_crash``."""
         command = [sys.executable, "-m", "relay.test.campaigns.mqtt_crash", "--rounds", "1"]

@@ -32,7 +32,7 @@ AUTH = {
 PROGRAM_S = 60
 
 
-class WampClients(SynchronousTestCase):
+class WampClientTests(SynchronousTestCase):
     def setUp(self) -> None:
         require("npm")
         self.node = NodeProcess({"auth": AUTH})

@@ -26,7 +26,7 @@ def token_of(user: str) -> str:
     return token(user, permissions={"push": ["w1", "w2", "{user}"]})
 
 
-class Http(Transfers):
+class HttpTests(Transfers):
     def request(self, method: str, path: str, user: str = "", body: bytes = b"", **headers: str) -> Any:
         """Make a request, and return the response with its body in ``content``."""
         connection = http.client.HTTPConnection("127.0.0.1", self.node.web, WAIT_S)
@@ -131,7 +131,7 @@ window.receiver = await receiveFiles(relay, {
 """
 
 
-class Browser(Transfers):
+class BrowserTests(Transfers):
     async def run_in_page(self, code: str) -> Any:
         """Run ``code`` as the body of an async function, and return its result or error message."""
         script = f"(async () => {{ {code} }})().then(arguments[0], (error) => arguments[0](`${{error}}`))"

@@ -49,7 +49,7 @@ class Echo(asyncio.DatagramProtocol):
             self.transport.sendto(data, addr)
 
 
-class ForeignClients(SynchronousTestCase):
+class ForeignClientTests(SynchronousTestCase):
     """A node with STUN and TURN on TCP and TLS, and on a UDP port that it shares with udp, kcp and quic."""
 
     def setUp(self):
@@ -138,7 +138,7 @@ class ForeignClients(SynchronousTestCase):
                     pass
 
 
-class Descriptors(SynchronousTestCase):
+class DescriptorLimitTests(SynchronousTestCase):
     def test_allocations_use_at_most_half_the_descriptors(self):
         port = free_port()
         turn = {"addresses": [HOST], "secret": SECRET, "allocations_per_user_max": 1000}
@@ -168,7 +168,7 @@ class Descriptors(SynchronousTestCase):
         self.assertIn("direct.turn.allocations_max is 50 instead of 10000", node.log)
 
 
-class Benchmark(SynchronousTestCase):
+class BenchmarkTests(SynchronousTestCase):
     def test_benchmark_runs(self):
         command = [str(Path(sys.executable).with_name("relay")), "bench", "turn", "--seconds=1", "--connections=20"]
         result = subprocess.run(command, capture_output=True, text=True, timeout=4 * WAIT_S, check=False)

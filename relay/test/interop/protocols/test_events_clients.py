@@ -37,7 +37,7 @@ def node() -> NodeProcess:
     return server.start()
 
 
-class Clients(SynchronousTestCase):
+class ClientTests(SynchronousTestCase):
     def test_curl_streams_and_polls(self) -> None:
         curl = require("curl")
         page = node().page

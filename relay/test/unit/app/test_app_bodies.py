@@ -157,7 +157,7 @@ class BodyTests(AppTestCase):
         self.assertIsInstance(answer.error, FilterError)
 
 
-class OfWamp(AppTestCase):
+class WampArgumentTests(AppTestCase):
     def test_args_and_kwargs_map_to_parameters(self):
         bodies = Bodies()
         for function, body, expected in (

@@ -21,7 +21,7 @@ from relay.store.memory.store import MemoryStore
 START_MS = 1_000_000
 
 
-class Missed(SynchronousTestCase):
+class MissedPublicationTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.history = MemoryStore(Store(), self.now_ms, os.urandom).history

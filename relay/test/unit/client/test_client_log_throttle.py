@@ -24,7 +24,7 @@ class FakeRuntime:
         self.lines.append(what)
 
 
-class Reports(SynchronousTestCase):
+class LogThrottleTests(SynchronousTestCase):
     def test_one_kind_is_logged_once_per_second(self) -> None:
         runtime: Any = FakeRuntime()
         callbacks = Callbacks(runtime)

@@ -28,7 +28,7 @@ class Runtime:
         return bytes(range(size))
 
 
-class ClientSide(SynchronousTestCase):
+class ClientSideTests(SynchronousTestCase):
     def test_forged_datagrams_are_ignored(self):
         for secure in ("", "?key=first-use"):
             sent: list[bytes] = []

@@ -32,7 +32,7 @@ def status(first: View, *missing: Missing) -> ClusterStatus:
     return ClusterStatus(views=(first, view("2"), view("3")), missing=missing).finalized()
 
 
-class Verdicts(SynchronousTestCase):
+class HealthTests(SynchronousTestCase):
     def assert_problems(self, report: ClusterStatus, *parts: str) -> None:
         """Assert that exactly one problem is reported for each of ``parts``."""
         self.assertFalse(report.well)

@@ -137,7 +137,7 @@ def both(first: int, second: int) -> tuple[Pair, Pair]:
     return (first, second), (second, first)
 
 
-class Ways(SynchronousTestCase):
+class RoutingTests(SynchronousTestCase):
     def test_nothing_is_forwarded_while_links_are_up(self):
         network = Network(3)
         self.assertTrue(verifyObject(INodeTransport, network.nodes[1].routes))
@@ -283,7 +283,7 @@ def _delay(network: Network, seconds: float, pair: Pair) -> None:
     network.delay_s[pair] = seconds
 
 
-class Bytes(SynchronousTestCase):
+class EncodingTests(SynchronousTestCase):
     def test_skipped_by_older_nodes(self):
         """Each routing frame is a batch of one record, which older nodes skip as unknown."""
         for frame in (codec.forwarded_frame(1, 2, 3, (4, 5, 6), b"inner"), codec.control_frame(codec.ECHO, 1.5)):

@@ -54,7 +54,7 @@ class Cluster(MessageCluster):
         return BoundedTransport(self, node)
 
 
-class Links(SynchronousTestCase):
+class LinkTests(SynchronousTestCase):
     """Ann is a client of the leader, bob of the other node."""
 
     def setUp(self) -> None:

@@ -59,7 +59,7 @@ def value(channel: str, frame: bytes, expires_ms: int = 0) -> LastValue:
     return LastValue("r", channel, frame, NOW_MS, expires_ms)
 
 
-class Slots(SynchronousTestCase):
+class SlotTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.cluster = SlotCluster(self.mktemp())
         self.addCleanup(self.cluster.close)
@@ -118,7 +118,7 @@ class Slots(SynchronousTestCase):
         self.assertEqual(node.frames, {"early": b"1", "c": b"1"})
 
 
-class Learning(SynchronousTestCase):
+class CatchUpTests(SynchronousTestCase):
     """Reconciling values from the log with values that arrived live."""
 
     def setUp(self) -> None:

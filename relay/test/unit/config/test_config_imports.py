@@ -78,7 +78,7 @@ advanced: {enable_debug: true}
 """
 
 
-class Imports(CommandCase):
+class ImportTests(CommandCase):
     def imported(self, server: str, name: str, text: str) -> tuple[Config, str]:
         """Import ``text``, and return the validated configuration and its comments."""
         directory = Path(self.mktemp())

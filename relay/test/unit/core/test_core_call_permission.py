@@ -11,7 +11,7 @@ from relay.test.support.fixtures.procedures import error_code_of, receive_call
 from relay.wire import kinds
 
 
-class Asking(SynchronousTestCase):
+class CallPermissionTests(SynchronousTestCase):
     def test_calling_needs_call_permission(self):
         for permit, expected in ((Permit(call=("bob",)), None), (Permit(push=("bob",)), errors.Denied.code)):
             core = Core(permit=permit)

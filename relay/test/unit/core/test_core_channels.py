@@ -26,7 +26,7 @@ def reply_error_code(guest: FakeClient, seq: int) -> int:
     return int(message.get(kinds.ERROR_CODE))
 
 
-class Publishing(SynchronousTestCase):
+class PublishingTests(SynchronousTestCase):
     hub = Core().hub
 
     @given(st.dictionaries(st.sampled_from([field for field in kinds.FIELDS if field != kinds.METADATA]), st.just("x")))
@@ -183,7 +183,7 @@ class Publishing(SynchronousTestCase):
         self.assertEqual(set(actual), expected)
 
 
-class Limiting(SynchronousTestCase):
+class LimitTests(SynchronousTestCase):
     def test_subscriptions_channels_and_members_are_limited(self):
         core = Core(Config(limits=Limits(subscriptions_max=2, channels_max=3, channel_members_max=1)))
         ann, bob = core.connect("ann"), core.connect("bob")
@@ -250,7 +250,7 @@ class Limiting(SynchronousTestCase):
         self.assertEqual((realm.channels, len(realm.patterns), core.hub.realms), ({}, 0, {}))
 
 
-class Presence(SynchronousTestCase):
+class PresenceTests(SynchronousTestCase):
     def test_watcher_sees_members_joins_and_leaves(self):
         core = Core()
         ann, bob = core.connect("ann", device="phone"), core.connect("bob")

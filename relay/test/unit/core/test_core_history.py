@@ -24,7 +24,7 @@ from relay.wire.handshake import Goodbye
 from relay.wire.message import Message
 
 
-class InMemory(SynchronousTestCase):
+class InMemoryTests(SynchronousTestCase):
     def test_the_fake_is_a_history(self):
         verifyObject(IHistory, FakeHistory(lambda: 0))
 
@@ -125,7 +125,7 @@ class InMemory(SynchronousTestCase):
         self.assertEqual(good.get(kinds.OFFSET), 1)
 
 
-class InPassing(SynchronousTestCase):
+class SynchronousHistoryTests(SynchronousTestCase):
     """Compares a store that accepts events (``IEventHistory``) with one that accepts encoded frames."""
 
     def test_all_readers_see_same_publication(self):
@@ -175,7 +175,7 @@ def use_real_memory_store(core: Core) -> None:
     core.memory = store.history  # type: ignore[assignment]  # another store than tests have otherwise
 
 
-class OnDisk(SynchronousTestCase):
+class OnDiskTests(SynchronousTestCase):
     def test_nothing_leaves_before_it_is_stored(self):
         core = core_with_history()
         ann, bob = core.connect("ann"), core.connect("bob")

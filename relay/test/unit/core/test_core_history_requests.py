@@ -15,7 +15,7 @@ from relay.wire.handshake import HistoryEnd, read
 from relay.wire.message import Message
 
 
-class Choosing(SynchronousTestCase):
+class TagFilterTests(SynchronousTestCase):
     def test_tags_filter_live_and_recovered_events(self):
         core = core_with_history()
         ann, bob = core.connect("ann"), core.connect("bob")
@@ -139,7 +139,7 @@ class Choosing(SynchronousTestCase):
         self.assertEqual(core.hub.realms["default"].selective_count, 0)
 
 
-class Reading(SynchronousTestCase):
+class ReadingTests(SynchronousTestCase):
     def read_page(self, core: Core, guest: FakeClient, name: str, **options: Any) -> tuple[list[Message], HistoryEnd]:
         seq = guest.send(kinds.HISTORY, name, options)
         settle(core)

@@ -51,7 +51,7 @@ class OutOfBandDevice(ResumingClient):
     guest_of = OutOfBandClient
 
 
-class Counting(SynchronousTestCase):
+class SequencingTests(SynchronousTestCase):
     @given(
         st.lists(
             st.tuples(
@@ -175,7 +175,7 @@ class Counting(SynchronousTestCase):
         self.assertEqual(guest.goodbye().name, "rate")
 
 
-class Clients(SynchronousTestCase):
+class ClientTests(SynchronousTestCase):
     def test_out_of_band_frames_skip_resume_buffer(self):
         for url, flags, kept in (
             ("udp://h:1", kinds.UNRELIABLE, 0),

@@ -23,7 +23,7 @@ from relay.wire.filters import wrap
 from relay.wire.message import Message
 
 
-class Pulling(SynchronousTestCase):
+class CallTests(SynchronousTestCase):
     def setUp(self):
         self.core = Core()
         self.ann, self.bob = self.core.connect("ann"), self.core.connect("bob")
@@ -165,7 +165,7 @@ class Pulling(SynchronousTestCase):
         )
 
 
-class Registering(SynchronousTestCase):
+class RegistrationTests(SynchronousTestCase):
     def share(self, policy: str, count: int = 3, **options: Any) -> tuple[Core, FakeClient, list[FakeClient]]:
         """Return a core, a caller, and providers that share ``job`` under ``policy``."""
         core = Core()
@@ -302,7 +302,7 @@ class UpperCaseHandler:
         self.pushed.append(message.body)
 
 
-class Local(SynchronousTestCase):
+class LocalTests(SynchronousTestCase):
     def setUp(self):
         self.core = Core()
         self.upper = UpperCaseHandler()
@@ -374,7 +374,7 @@ class Local(SynchronousTestCase):
         self.assertEqual(self.ann.reply_to(self.ann.send(kinds.PULL, "anything", b"x")).body, b"X")
 
 
-class Pushing(SynchronousTestCase):
+class PushTests(SynchronousTestCase):
     def test_push_reaches_its_target_and_reports_count(self):
         core = Core()
         ann = core.connect("ann")
@@ -448,7 +448,7 @@ class Pushing(SynchronousTestCase):
         self.assertIsNone(error_code_of(ann.reply_to(seq)))
 
 
-class NodeAsks(SynchronousTestCase):
+class NodeApiTests(SynchronousTestCase):
     def setUp(self):
         self.core = Core()
         self.ann = self.core.connect("ann")
@@ -526,7 +526,7 @@ class NodeAsks(SynchronousTestCase):
         node.subscribe_user("default", "bob", "a")
 
 
-class Deciding(SynchronousTestCase):
+class AuthorizerProcedureTests(SynchronousTestCase):
     """The procedures in ``auth.procedures`` see credentials and grant access, so they need extra protection."""
 
     def test_deciding_procedures_need_explicit_permission(self):
@@ -574,7 +574,7 @@ class Deciding(SynchronousTestCase):
         self.assertEqual(queried, ["secret", "hidden", "harmless", "with.token"])
 
 
-class Disclosed(SynchronousTestCase):
+class DisclosureTests(SynchronousTestCase):
     """WAMP services trust the sender's role, so the node sets it instead of the client."""
 
     def test_sender_role_is_disclosed(self):

@@ -18,7 +18,7 @@ from relay.wire.filters import wrap
 from relay.wire.handshake import Subscribed, read
 
 
-class Recovering(SynchronousTestCase):
+class RecoveryTests(SynchronousTestCase):
     channels = ("mem.1", "disk.1")
 
     def test_since_replays_before_live_events(self):

@@ -23,7 +23,7 @@ STEPS = st.lists(
 )
 
 
-class Resuming(SynchronousTestCase):
+class ResumeTests(SynchronousTestCase):
     @given(STEPS)
     @settings(max_examples=120, deadline=None)
     def test_frames_arrive_once_in_order(self, steps):

@@ -25,7 +25,7 @@ def error_code(message: Message) -> int | None:
     return number
 
 
-class Resuming(SynchronousTestCase):
+class ResumeTests(SynchronousTestCase):
     def connect_resumable(self, core: Core, **more: Any) -> tuple[FakeClient, dict[str, Any]]:
         """Return a resumable client, and the ``resume`` field for its next hello."""
         guest = FakeClient(core)
@@ -119,7 +119,7 @@ class Resuming(SynchronousTestCase):
         self.assertEqual((core.hub.sessions, core.hub.realms, core.sessions.detached_count), ({}, {}, 0))
 
 
-class Conversations(SynchronousTestCase):
+class ConversationTests(SynchronousTestCase):
     def test_frame_that_exceeds_rate_leaves_no_state(self):
         core = Core(Config(limits=Limits(frames_per_s_max=1, rate_delay_s_max=1.0)))
         core.connect("keeps the realm")
@@ -233,7 +233,7 @@ class Conversations(SynchronousTestCase):
         self.assertEqual(len(written), 1)
 
 
-class Permissions(SynchronousTestCase):
+class PermissionTests(SynchronousTestCase):
     def test_presence_that_is_off(self):
         core = Core(Config(channels=(ChannelRule(pattern="secret.*", presence=False),)))
         core.connect("ann").send(kinds.SUBSCRIBE, "secret.1")

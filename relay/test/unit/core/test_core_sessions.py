@@ -27,7 +27,7 @@ def identify_with(answer: Deferred[Identity], hello: Hello, peer: Any) -> Deferr
     return answer
 
 
-class Handshake(SynchronousTestCase):
+class HandshakeTests(SynchronousTestCase):
     def test_gate_and_connection_provide_their_interfaces(self):
         core = Core()
         self.assertTrue(verifyObject(IAdmission, core.gate))
@@ -158,7 +158,7 @@ class Handshake(SynchronousTestCase):
         guest.hello()
 
 
-class Alive(SynchronousTestCase):
+class HeartbeatTests(SynchronousTestCase):
     def test_silence_causes_ping_then_close(self):
         core = Core()
         guest = core.connect("ann", heartbeat_ms=10_000)
@@ -231,7 +231,7 @@ class Alive(SynchronousTestCase):
         self.assertEqual(guest.goodbye().reason, kinds.SLOW_CONSUMER)
 
 
-class Admission(SynchronousTestCase):
+class AdmissionTests(SynchronousTestCase):
     def test_connections_are_limited_in_total_and_per_address(self):
         core = Core(Config(limits=Limits(connections_max=4, connections_per_address_max=2)))
         first = FakeClient(core, "192.0.2.1")
@@ -326,7 +326,7 @@ class Admission(SynchronousTestCase):
         self.successResultOf(done)
 
 
-class Identities(SynchronousTestCase):
+class IdentityTests(SynchronousTestCase):
     def identity(self, user: str, **more: Any) -> Identity:
         permit = more.pop("permit", Permit(bind=("b*.**", "bob"), publish=("{user}",)))
         return Identity(user, more.pop("realm", "default"), permissions_for(permit, user), "test", **more)
@@ -420,7 +420,7 @@ class Identities(SynchronousTestCase):
         self.assertEqual((guest.goodbye().reason, len(core.hub.sessions)), (kinds.KICKED, 0))
 
 
-class Hooks(SynchronousTestCase):
+class HookTests(SynchronousTestCase):
     def test_hook_can_rewrite_or_reject_message(self):
         def before(session: Any, message: Message) -> Message:
             if message.body == b"bad":

@@ -53,7 +53,7 @@ def resumable(core: Core, user: str) -> tuple[FakeClient, dict[str, Any]]:
     return guest, {"session": welcome.session, "secret": welcome.secret}
 
 
-class Unsendable(SynchronousTestCase):
+class UnsendableTests(SynchronousTestCase):
     def assert_resumes_cleanly(self, core: Core, guest: FakeClient, resume: dict[str, Any]) -> None:
         """Assert that a resume delivers exactly the frames that were missed."""
         received = sum(message.kind >= kinds.SESSION_KIND_MIN for message in guest.inbox)
@@ -152,7 +152,7 @@ class Unsendable(SynchronousTestCase):
             self.flushLoggedErrors()
 
 
-class Conflating(SynchronousTestCase):
+class ConflationTests(SynchronousTestCase):
     def test_each_channel_keeps_its_newest(self):
         """A conflation key is scoped to its channel and frame kind."""
         rules = (ChannelRule(pattern="kept", history=ChannelHistory()),)

@@ -38,7 +38,7 @@ def retained_bodies(messages: list[Message]) -> dict[str, bytes]:
     return bodies
 
 
-class Subscribing(SynchronousTestCase):
+class SubscribingTests(SynchronousTestCase):
     def test_last_value_precedes_live_events(self) -> None:
         core = core_with_last_values()
         ann, bob = core.connect("ann"), core.connect("bob")
@@ -142,7 +142,7 @@ class Subscribing(SynchronousTestCase):
         self.assertEqual((core.router.last_values.count, core.router.last_values._expiries), (0, []))
 
 
-class Limits(SynchronousTestCase):
+class LimitTests(SynchronousTestCase):
     def test_value_over_channel_limit_is_refused(self) -> None:
         core = core_with_last_values(values_max=2)
         ann, bob = core.connect("ann"), core.connect("bob")
@@ -188,7 +188,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(request_last_values(core, ann, "a.*"), ({}, ""))
 
 
-class Asking(SynchronousTestCase):
+class QueryTests(SynchronousTestCase):
     def test_last_values_are_paged_by_name(self) -> None:
         core = core_with_last_values(history=HistoryLimits(page_messages_max=4))
         ann = core.connect("ann")
@@ -236,7 +236,7 @@ class Asking(SynchronousTestCase):
         self.assertIn("a.99", request_last_values(core, core.connect("bob"), "a.*", after=after)[0])
 
 
-class OnDisk(SynchronousTestCase):
+class OnDiskTests(SynchronousTestCase):
     def test_publisher_is_acknowledged_after_storing(self) -> None:
         disk = FakeLastValueStore()
         verifyObject(ILastValues, disk)
@@ -301,7 +301,7 @@ class OnDisk(SynchronousTestCase):
         self.assertEqual(len(disk.values), 1)
 
 
-class OnSqlite(FileCase):
+class OnSqliteTests(FileCase):
     async def store_values(self, store: SqliteStore, *values: LastValue) -> None:
         self.assertIsNone(await self.ask(store, store.last_values.keep, values))
 
@@ -352,7 +352,7 @@ patterns = st.tuples(
 ).map(lambda parts: ".".join(parts[0]) + parts[1])
 
 
-class Table(SynchronousTestCase):
+class TableTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.patch(name_table, "_BUCKET_NAMES_MAX", 2)
 

@@ -61,7 +61,7 @@ def outbox(
     return box, turn, written, overflows
 
 
-class Joining(SynchronousTestCase):
+class CoalescedWriteTests(SynchronousTestCase):
     def test_outbox_provides_its_interface(self):
         self.assertTrue(verifyObject(IPushProducer, outbox()[0]))
 
@@ -111,7 +111,7 @@ class Joining(SynchronousTestCase):
         self.assertEqual(box.queued_bytes, 0)
 
 
-class Straight(SynchronousTestCase):
+class ImmediateWriteTests(SynchronousTestCase):
     def test_frames_are_written_immediately(self):
         box, turn, written, _ = outbox(kind=WriteThroughOutbox)
         box.send(b"a")
@@ -167,7 +167,7 @@ class Straight(SynchronousTestCase):
         self.assertEqual(outcomes[0], outcomes[1])
 
 
-class SlowPeers(SynchronousTestCase):
+class SlowPeerTests(SynchronousTestCase):
     def test_overflow_is_reported_once(self):
         box, _, written, overflows = outbox()
         box.pauseProducing()

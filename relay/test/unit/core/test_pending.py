@@ -112,7 +112,7 @@ def transcript(script: str, later: list[str], pull: type[HandlerCall], case: Syn
     ]
 
 
-class Waiting(SynchronousTestCase):
+class PendingCallTests(SynchronousTestCase):
     @given(st.text("mrfew", max_size=5), st.lists(st.sampled_from(["then", "cancel", "late"]), max_size=4))
     def test_results_match_reference(self, script: str, later: list[str]) -> None:
         fast = transcript(script, later, HandlerCall, self)

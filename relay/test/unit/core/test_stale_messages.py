@@ -23,7 +23,7 @@ from relay.wire.message import Message
 KEPT = ChannelRule(pattern="kept", history=ChannelHistory())
 
 
-class Down(SynchronousTestCase):
+class ServerToClientTests(SynchronousTestCase):
     """From the server to a client that was disconnected."""
 
     def setUp(self) -> None:
@@ -141,7 +141,7 @@ class Down(SynchronousTestCase):
         self.assert_counts_agree()
 
 
-class Up(SynchronousTestCase):
+class ClientToServerTests(SynchronousTestCase):
     """From a client that was disconnected to the server."""
 
     def tell(self, bench: ClientHarness, body: bytes, flags: int = 0, ttl_ms: int = 0) -> None:

@@ -84,7 +84,7 @@ class Node:
         return self.receive_lines(transport)
 
 
-class Restarts(SynchronousTestCase):
+class RestartTests(SynchronousTestCase):
     def setUp(self) -> None:
         registry.SPECS_BY_NAME[ROW.name] = ROW
         self.addCleanup(registry.SPECS_BY_NAME.pop, ROW.name)
@@ -306,7 +306,7 @@ class Restarts(SynchronousTestCase):
             self.assertEqual(first, sorted(first), seed)
 
 
-class Limits(SynchronousTestCase):
+class LimitTests(SynchronousTestCase):
     def setUp(self) -> None:
         registry.SPECS_BY_NAME[ROW.name] = ROW
         self.addCleanup(registry.SPECS_BY_NAME.pop, ROW.name)
@@ -358,7 +358,7 @@ class Limits(SynchronousTestCase):
         self.assertEqual(again.receive_lines(again.client()), ["hello known", "event 1 a one", "event 2 a two"])
 
 
-class OnSqlite(FileCase):
+class OnSqliteTests(FileCase):
     async def changed(self, store: SqliteStore, *changes: SessionChange) -> None:
         self.assertIsNone(await self.ask(store, store.sessions.change, changes))
 
@@ -403,7 +403,7 @@ class OnSqlite(FileCase):
         self.assertEqual(len(self.restarted(store).sessions.take()), 2)
 
 
-class LargeBatches(SynchronousTestCase):
+class LargeBatcheTests(SynchronousTestCase):
     """A broadcast has changed three offline sessions, and an iteration has time to collect only one of them."""
 
     def setUp(self):

@@ -27,7 +27,7 @@ def bodies(guest: FakeClient) -> list[bytes]:
     return [event.body for event in guest.receive(kinds.EVENT)]
 
 
-class Groups(SynchronousTestCase):
+class GroupTests(SynchronousTestCase):
     def test_one_member_gets_each(self) -> None:
         core = Core(Config(channels=RULES))
         ann = core.connect("ann")
@@ -121,7 +121,7 @@ class Groups(SynchronousTestCase):
         self.assertEqual(bodies(members[0]), [b"x"])
 
 
-class LastValuesOfNodes(SynchronousTestCase):
+class ClusterLastValueTests(SynchronousTestCase):
     def test_last_values_are_available_on_every_node(self) -> None:
         cluster = MessageCluster(3, Config(last_values=LastValues(kind="memory")))
         ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
@@ -134,7 +134,7 @@ class LastValuesOfNodes(SynchronousTestCase):
         self.assertEqual((event.body, event.get(kinds.FROM_USER)), (b"x", "ann"))
 
 
-class SkipOwn(SynchronousTestCase):
+class SkipOwnTests(SynchronousTestCase):
     def test_skip_own_omits_own_publications(self) -> None:
         core = Core(Config(channels=RULES))
         ann, bob = core.connect("ann"), core.connect("bob")
@@ -162,7 +162,7 @@ class SkipOwn(SynchronousTestCase):
         self.assertEqual(len(subscribe(core, other, "mem.1", skip_own=True, last=9)[1]), 1)
 
 
-class Tokens(SynchronousTestCase):
+class TokenTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.core = Core()
         self.core.permit = Permit(subscribe=("open",), publish=("**",))
@@ -210,7 +210,7 @@ class Tokens(SynchronousTestCase):
         self.assertEqual(self.ann.receive(kinds.UNSUBSCRIBE), [])
 
 
-class Wills(SynchronousTestCase):
+class WillTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.core = Core(Config(limits=Limits(will_bytes_max=1000)))
 

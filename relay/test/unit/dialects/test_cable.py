@@ -256,7 +256,7 @@ class TlsTests(TlsCase):
             self.assertEqual((client.tls.recv(len(head)), client.tls.recv(len(body))), (head, body))
 
 
-class FastPaths(SynchronousTestCase):
+class FastPathTests(SynchronousTestCase):
     """Compares the optimized parser with the general one."""
 
     @given(st.integers(0, 255), st.text(max_size=4), st.sampled_from((b"", b"hi", bytes(1024))), st.data())

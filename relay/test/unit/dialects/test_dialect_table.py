@@ -24,7 +24,7 @@ from relay.wire.message import Message
 from relay.wire.websocket import BINARY, PING, WebSocketMachine
 
 
-class Numbers(SynchronousTestCase):
+class SequencingTests(SynchronousTestCase):
     @given(st.lists(st.one_of(st.booleans(), st.integers(0, 5), st.none()), max_size=60), st.integers(1, 4))
     @runs(300)
     def test_frames_are_resent_until_acknowledged(self, steps: list[bool | int | None], in_flight_max: int) -> None:
@@ -94,7 +94,7 @@ class BuiltInProtocolTests(SynchronousTestCase):
         self.assertEqual(list(PROTOCOLS), sorted(registry.protocols()))
 
 
-class Asked(SynchronousTestCase):
+class SubprotocolTests(SynchronousTestCase):
     def setUp(self) -> None:
         def nothing(setting: object) -> Any:
             raise AssertionError("nobody connects")
@@ -166,7 +166,7 @@ class SizePrefixProtocol(DialectProtocol):
         self.line.write(b"%d:" % len(shared), shared.message.body, key, flags)
 
 
-class Lines(SynchronousTestCase):
+class OutputTests(SynchronousTestCase):
     def outbox(self) -> tuple[Outbox, list[bytes], list[str]]:
         """Return an outbox, and the lists that record its writes and overflows."""
         written: list[bytes] = []

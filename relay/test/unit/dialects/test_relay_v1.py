@@ -24,7 +24,7 @@ from relay.wire.text import encode_json
 from relay.wire.websocket import BINARY, TEXT, WebSocketMachine
 
 
-class Dialects(TestCase):
+class DialectTests(TestCase):
     def dialects(self) -> list[Dialect]:
         return [BinaryStream(), BinaryMessages(), JsonLines(), JsonMessages(), WebSocketBinary(), WebSocketJson()]
 

@@ -57,7 +57,7 @@ JSON_CALL = json_frame(
 )
 
 
-class Frames(FramedCase):
+class FrameTests(FramedCase):
     protocol = "teleport"
 
     def test_captured_frames_round_trip(self) -> None:
@@ -116,7 +116,7 @@ class Frames(FramedCase):
         self.assert_parses(lambda: (PULL_3, PUSH_3, NOT_FOUND_3), b"\x01\0\0\0")
 
 
-class FastPaths(SynchronousTestCase):
+class FastPathTests(SynchronousTestCase):
     """Compares the optimized codec with the general one."""
 
     @given(st.binary(max_size=3), st.text(max_size=3), st.integers(0, 255), st.binary(max_size=3), st.data())
@@ -135,7 +135,7 @@ class FastPaths(SynchronousTestCase):
         self.assertTrue(parsed is None or parsed == frames.read(V6, corrupted, 1000))
 
 
-class Peers(FramedCase):
+class PeerTests(FramedCase):
     protocol = "teleport"
 
     def test_call_is_answered_in_its_own_version(self) -> None:

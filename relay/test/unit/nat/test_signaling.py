@@ -219,7 +219,7 @@ class ExperienceTests(CallTestCase):
         self.assertEqual(self.plan(), ["birthday-callee", "predict"])
 
 
-class AcrossNodes(CallTestCase):
+class AcrossNodesTests(CallTestCase):
     """Ann is on node 1; Bob has a client on node 2 and one on node 3."""
 
     def setUp(self):

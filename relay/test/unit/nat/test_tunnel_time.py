@@ -37,7 +37,7 @@ class FakeSession:
         self.grants = None
 
 
-class Timed(SynchronousTestCase):
+class OutageTests(SynchronousTestCase):
     """One client with one tunnel. The test case also acts as the multiplexer's connection."""
 
     def open_tunnel(self, quota: Quota | None = None, **options: Any) -> None:

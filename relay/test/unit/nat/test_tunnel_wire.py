@@ -56,7 +56,7 @@ class Pair:
         return opener, self.client.sinks[-1]
 
 
-class Streams(SynchronousTestCase):
+class StreamTests(SynchronousTestCase):
     def test_half_closed_stream_still_reads(self) -> None:
         pair = Pair()
         local, remote = pair.stream()
@@ -136,7 +136,7 @@ class Streams(SynchronousTestCase):
                 local.stream.close()
 
 
-class Together(SynchronousTestCase):
+class MultiplexingTests(SynchronousTestCase):
     def test_a_slow_reader_stops_its_stream_alone(self) -> None:
         pair = Pair()
         (stuck, slow) = pair.stream()
@@ -209,7 +209,7 @@ class Together(SynchronousTestCase):
                 self.assertEqual([local.events, remote.events], [["ended", "closed"]] * 2, seed)
 
 
-class Lies(SynchronousTestCase):
+class InvalidFrameTests(SynchronousTestCase):
     """A peer that breaks the protocol is detected before it can exhaust memory."""
 
     def assert_rejected(self, data: bytes, words: str) -> None:
@@ -268,7 +268,7 @@ class Lies(SynchronousTestCase):
             self.assertEqual(pair.node.mux.turns, {})
 
 
-class Shortcuts(SynchronousTestCase):
+class DatagramPathTests(SynchronousTestCase):
     def setUp(self) -> None:
         secret = bytes(range(datagram_path.SECRET_BYTES))
         self.node = DatagramPath(secret, True)
@@ -296,7 +296,7 @@ class Shortcuts(SynchronousTestCase):
         self.assertEqual([self.client.unpack(packet), self.client.unpack(packet)], [(1, b"once"), None])
 
 
-class Announcing(SynchronousTestCase):
+class ProxyHeaderTests(SynchronousTestCase):
     def test_proxy_header_round_trips(self) -> None:
         cases = {("192.0.2.1", "192.0.2.2"): "192.0.2.1", ("2001:db8::1", "192.0.2.2"): "2001:db8::1", ("", ""): ""}
         for (host, to_host), expected_host in cases.items():

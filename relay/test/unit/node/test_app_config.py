@@ -20,7 +20,7 @@ from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 
 
-class Formats(SynchronousTestCase):
+class FormatTests(SynchronousTestCase):
     def test_all_formats_read_the_same(self):
         texts: tuple[tuple[Format, str], ...] = (
             ("json", '{"shop": {"tag": ["a", "b"]}}'),
@@ -48,7 +48,7 @@ class Formats(SynchronousTestCase):
             self.assertRaises(errors.BadBody, encode_entry, text, form)
 
 
-class Procedures(SynchronousTestCase):
+class ProcedureTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.core = Core()
         cluster = FakeCluster(self.core.clock, watches_max=1)

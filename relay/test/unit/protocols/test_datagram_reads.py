@@ -26,7 +26,7 @@ class FakeSocket:
         return self.size, [], 0, ("127.0.0.1", 1)
 
 
-class Reading(SynchronousTestCase):
+class ReadingTests(SynchronousTestCase):
     def read(self, size: int, left: int) -> list[int]:
         """Return the sizes of the datagrams that one ``doRead`` delivers."""
         batches: list[Batch] = []

@@ -24,7 +24,7 @@ from relay.wire import kinds
 SEEDS = ("kept.a", "room.*", "poll", "lines", "1-a", "1-a,,2-b", "0", "1e9", "-1", "true", "relay_x", "\x00", "é")
 
 
-class ServerSentEvents(SynchronousTestCase):
+class ServerSentEventTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = EventsNode()
 
@@ -156,7 +156,7 @@ class ServerSentEvents(SynchronousTestCase):
         )
 
 
-class OtherForms(SynchronousTestCase):
+class OtherFormatTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = EventsNode()
 
@@ -240,7 +240,7 @@ class OtherForms(SynchronousTestCase):
         return result
 
 
-class Requests(SynchronousTestCase):
+class RequestTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = EventsNode()
 

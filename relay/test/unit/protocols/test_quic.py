@@ -21,7 +21,7 @@ from relay.wire.quic_connection import ALPN, ALPN_MQTT, WINDOW_BYTES
 from relay.wire.quic_link import APART, first_frame_bytes
 
 
-class Session(SynchronousTestCase):
+class SessionTests(SynchronousTestCase):
     def test_both_encodings_work(self):
         world = QuicHarness()
         client = Client(world).connect()
@@ -188,7 +188,7 @@ class Session(SynchronousTestCase):
         self.assertFalse(transport._is_send_buffer_full)
 
 
-class Addresses(SynchronousTestCase):
+class AddressTests(SynchronousTestCase):
     def test_new_address_is_limited_until_validated(self):
         world = QuicHarness()
         client = Client(world).connect()
@@ -310,7 +310,7 @@ class Addresses(SynchronousTestCase):
         self.assertFalse(world.wire.open)
 
 
-class Garbage(SynchronousTestCase):
+class GarbageTests(SynchronousTestCase):
     def test_spoofed_datagrams_create_no_session(self):
         world = QuicHarness(retry_from=8)
         rng = random.Random(5)
@@ -375,7 +375,7 @@ class Garbage(SynchronousTestCase):
         self.assertEqual([message.name for message in client.frames], ["a", *map(str, range(20))])
 
 
-class Certificates(SynchronousTestCase):
+class CertificateTests(SynchronousTestCase):
     def test_reload_affects_only_new_connections(self):
         world = QuicHarness()
         old = Client(world).connect()

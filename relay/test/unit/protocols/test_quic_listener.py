@@ -55,7 +55,7 @@ class WithoutAioquic:
         self.patch.stop()
 
 
-class Listeners(SynchronousTestCase):
+class ListenerTests(SynchronousTestCase):
     def setUp(self) -> None:
         folder = self.mktemp()
         os.mkdir(folder)
@@ -144,7 +144,7 @@ class Listeners(SynchronousTestCase):
             key_log(f"{self.folder}/nowhere/keys.log")
 
 
-class ClientCertificates(SynchronousTestCase):
+class ClientCertificateTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.authority = Authority("ours")
 
@@ -189,7 +189,7 @@ class ClientCertificates(SynchronousTestCase):
         self.assertEqual(len(world.peers), 1)
 
 
-class ClientFiles(SynchronousTestCase):
+class ClientFileTests(SynchronousTestCase):
     def test_missing_file_is_reported(self):
         with self.assertRaisesRegex(ConfigError, "nowhere"):
             configuration_of(TlsFiles(ca="nowhere.pem"), "host")

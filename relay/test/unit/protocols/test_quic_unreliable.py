@@ -24,7 +24,7 @@ def independent(body: bytes = b"x") -> Message:
     return Message(kinds.PUBLISH, "room", body, flags=kinds.INDEPENDENT)
 
 
-class Apart(SynchronousTestCase):
+class OutOfBandTests(SynchronousTestCase):
     def open_session(self, **settings: Any) -> tuple[QuicHarness, Client]:
         world = QuicHarness(**settings)
         client = Client(world).connect()
@@ -162,7 +162,7 @@ class Apart(SynchronousTestCase):
         self.assertLessEqual(ahead, WINDOW_BYTES)
 
 
-class Resumption(SynchronousTestCase):
+class ResumptionTests(SynchronousTestCase):
     def client_with_ticket(self, world: QuicHarness) -> Client:
         client = Client(world).connect()
         client.send(publication("first"))

@@ -67,7 +67,7 @@ def framed(message: bytes) -> bytes:
     return len(message).to_bytes(2) + message
 
 
-class Channel(SynchronousTestCase):
+class ChannelTests(SynchronousTestCase):
     def test_echo_at_any_chunking(self):
         for step in (0, 1, 7):
             client = Client(secure_listener(), step=step)
@@ -179,7 +179,7 @@ class Channel(SynchronousTestCase):
         self.assertEqual(client.receive(), encode_stream(publication()))
 
 
-class Files(SynchronousTestCase):
+class FileTests(SynchronousTestCase):
     def setUp(self):
         self.folder = Path(self.mktemp())
 
@@ -214,7 +214,7 @@ class Files(SynchronousTestCase):
         self.assertEqual(json.loads(file.read_text()), [])
 
 
-class Users(SynchronousTestCase):
+class UserTests(SynchronousTestCase):
     def peer(self, key: str) -> Any:
         peer = FakePeer()
         peer.key = key

@@ -22,7 +22,7 @@ from relay.wire.secure_records import OVERHEAD_BYTES
 from relay.wire.udp_link import CHALLENGE, CONTENT, CONTENT_BYTES, RELIABLE
 
 
-class Opening(SynchronousTestCase):
+class HandshakeTests(SynchronousTestCase):
     def test_hello_without_cookie_gets_stateless_retry(self):
         harness = UdpHarness()
         hello = packets.encode_hello(packets.Hello(b"nonce 01"), packets.HELLO_BYTES_MIN)
@@ -116,7 +116,7 @@ class Opening(SynchronousTestCase):
         )
 
 
-class Talking(SynchronousTestCase):
+class MessagingTests(SynchronousTestCase):
     def test_frames_are_received_in_order_and_answered(self):
         for secure in (False, True):
             harness = UdpHarness(secure=secure)
@@ -273,7 +273,7 @@ class Talking(SynchronousTestCase):
         self.assertEqual(client.frames, [publication()])
 
 
-class Ending(SynchronousTestCase):
+class CloseTests(SynchronousTestCase):
     def test_client_close_ends_connection_immediately(self):
         harness = UdpHarness()
         client = Client(harness)

@@ -9,7 +9,7 @@ from relay.test.support.fixtures.udp import AWAY, HOME, Client, UdpHarness
 from relay.wire.binary import encode_frame, encode_stream
 
 
-class Moving(SynchronousTestCase):
+class MigrationTests(SynchronousTestCase):
     def test_connection_continues_from_new_address(self):
         for secure in (False, True):
             harness = UdpHarness(secure=secure)

@@ -49,7 +49,7 @@ class PastTests(SynchronousTestCase):
         self.assertEqual(age_clock.cutoff_ms(DAY_MS), 9 * DAY_MS)
 
 
-class SetClock(Contract):
+class ClockJumpTests(Contract):
     """Tests of a store whose system clock jumps."""
 
     ahead_ms: int
@@ -91,9 +91,9 @@ class SetClock(Contract):
             self.assertEqual((await self.append(store, again), again.repeated), ([1], True))
 
 
-class MemoryTests(SetClock, InMemory, TestCase):
+class MemoryTests(ClockJumpTests, InMemory, TestCase):
     """In memory."""
 
 
-class FileTests(SetClock, InFile):
+class FileTests(ClockJumpTests, InFile):
     """In a file."""

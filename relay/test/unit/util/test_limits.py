@@ -10,7 +10,7 @@ from relay.util.addresses import NetworkFilter, is_loopback
 from relay.util.token_bucket import TokenBucket
 
 
-class Buckets(SynchronousTestCase):
+class BucketTests(SynchronousTestCase):
     @given(st.lists(st.tuples(st.floats(0, 0.5), st.integers(1, 20)), min_size=1, max_size=200))
     @settings(max_examples=60, deadline=None)
     def test_waiting_as_advised_keeps_the_rate(self, steps):
@@ -29,7 +29,7 @@ class Buckets(SynchronousTestCase):
         self.assertEqual(bucket.take(0, 0.5), 0.0)
 
 
-class Lists(SynchronousTestCase):
+class AddressListTests(SynchronousTestCase):
     def test_deny_counts_over_allow(self):
         network_filter = NetworkFilter(["10.0.0.0/8", "2001:db8::/32"], ["10.1.0.0/16"])
         self.assertTrue(network_filter.admits("10.2.3.4"))

@@ -15,7 +15,7 @@ from relay.util.scheduler import SLICE_S
 from relay.util.timer_wheel import TICK_S, TimerWheel
 
 
-class Deadlines(SynchronousTestCase):
+class DeadlineTests(SynchronousTestCase):
     def setUp(self):
         self.clock = Clock()
         self.wheel = TimerWheel(self.clock)
@@ -72,7 +72,7 @@ class Deadlines(SynchronousTestCase):
         self.assertEqual(fired, [1, 2, 3])
 
 
-class SlowDeadlines(SynchronousTestCase):
+class SlowDeadlineTests(SynchronousTestCase):
     """Three deadlines are due together, and each takes longer than a time slice."""
 
     def setUp(self):

@@ -30,7 +30,7 @@ class Subscriber(msgspec.Struct):
         return Identity(self.user, "default", permissions_for(EVERYTHING, self.user), "test", authrole=self.own_role)
 
 
-class WampOptions(SynchronousTestCase):
+class WampOptionTests(SynchronousTestCase):
     def test_exclude_and_eligible_lists_combine(self) -> None:
         """A subscriber must be on every ``eligible`` list and on no ``exclude`` list."""
         ann = Subscriber("s1", "ann")
@@ -69,7 +69,7 @@ class WampOptions(SynchronousTestCase):
             self.assertFalse(Audience((AudienceList(77, wanted, frozenset((1,))),))(Subscriber("s1", "ann")))
 
 
-class AudienceInCluster(MessageTestCase):
+class AudienceInClusterTests(MessageTestCase):
     def test_audience_applies_across_nodes(self) -> None:
         cluster = self.cluster(3, HISTORY_CONFIG)
         ann, bob, eve = (cluster.connect(node, user) for node, user in enumerate(("ann", "bob", "eve"), 1))

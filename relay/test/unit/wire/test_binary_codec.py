@@ -53,7 +53,7 @@ def reference_decode(data: bytes, limit: int) -> tuple[list[Message], str]:
 streams = st.lists(messages().map(encode_stream), max_size=4).map(b"".join)
 
 
-class Frames(TestCase):
+class FrameTests(TestCase):
     @given(messages(), st.booleans(), st.booleans())
     def test_header_alone_shows_if_frame_is_droppable(self, message: Message, is_unreliable: bool, has_seq: bool):
         message.flags = message.flags | kinds.UNRELIABLE if is_unreliable else message.flags & ~kinds.UNRELIABLE
@@ -152,7 +152,7 @@ class Frames(TestCase):
             self.assertRaises(error, encode_stream, message)
 
 
-class Streams(TestCase):
+class StreamTests(TestCase):
     @given(streams, cut_places, st.booleans())
     @runs(150)
     def test_any_chunking_gives_the_same_messages(self, data: bytes, cuts: list[int], preface: bool) -> None:

@@ -22,7 +22,7 @@ class Point(msgspec.Struct):
     y: int = 0
 
 
-class Bodies(TestCase):
+class BodyTests(TestCase):
     def test_values_round_trip(self) -> None:
         values: list[tuple[Any, int]] = [
             (b"\x00\xff", kinds.RAW),

@@ -37,7 +37,7 @@ class Backwards:
         return body[::-1]
 
 
-class Filters(TestCase):
+class FilterTests(TestCase):
     @given(st.binary(max_size=300), st.lists(st.sampled_from(BUILT_IN), max_size=8))
     @runs(150)
     def test_what_was_wrapped_comes_back(self, body: bytes, numbers: list[int]) -> None:

@@ -87,7 +87,7 @@ def objects(draw: st.DrawFn) -> bytes:
     return ("{" + ",".join(pairs) + "}").encode()
 
 
-class Objects(TestCase):
+class ObjectTests(TestCase):
     @given(messages())
     @runs(150)
     def test_an_object_comes_back_as_the_same_message(self, message: Message) -> None:
@@ -205,7 +205,7 @@ class Objects(TestCase):
             self.assertRaises(error, encode_line, message)
 
 
-class Lines(TestCase):
+class LineTests(TestCase):
     streams = st.lists(st.one_of(messages().map(encode_line), st.sampled_from([b"\n", b"\r\n", b" \n"])), max_size=4)
 
     @given(streams.map(b"".join), cut_places)

@@ -35,7 +35,7 @@ def halves(rows: list[list[str]], width: int) -> list[list[str]]:
     return [row for row in left + right if row[0]]
 
 
-class Tables(TestCase):
+class TableTests(TestCase):
     def test_kinds_match_documentation(self) -> None:
         documented = {int(row[0]): row[1] for row in table("## 3. Kinds") if row[0].isdigit()}
         self.assertEqual(documented, kinds.KINDS)

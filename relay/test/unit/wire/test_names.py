@@ -56,7 +56,7 @@ def record_lookups(table: PatternTable[str]) -> list[str]:
     return visits
 
 
-class Grammar(TestCase):
+class GrammarTests(TestCase):
     """docs/reference/protocol.md section 4."""
 
     def test_names_are_validated(self) -> None:
@@ -167,7 +167,7 @@ class Grammar(TestCase):
                 self.assertEqual(matches(pattern, name), expected, (pattern, name))
 
 
-class Table(TestCase):
+class TableTests(TestCase):
     patterns = dotted.filter(lambda text: passes(check_pattern, text))
     plain_names = dotted.filter(lambda text: passes(check_name, text))
     changes = st.lists(st.tuples(st.booleans(), patterns, st.integers(0, 2)), max_size=20)

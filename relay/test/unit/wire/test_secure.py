@@ -60,7 +60,7 @@ def tampered_handshake(which: str, bit: int) -> None:
     server.finish(transmit("finish", client.receive(transmit("answer", answer))))
 
 
-class Vectors(SynchronousTestCase):
+class VectorTests(SynchronousTestCase):
     def test_handshake_matches_vectors(self):
         for vector in VECTORS:
             values = {name: bytes.fromhex(value) for name, value in vector.items() if isinstance(value, str)}
@@ -100,7 +100,7 @@ class Vectors(SynchronousTestCase):
             self.assertEqual([receiver.open(chunk, b"cid") for chunk in datagrams], [plain[0], plain[1], plain[0]])
 
 
-class Attacks(SynchronousTestCase):
+class AttackTests(SynchronousTestCase):
     def test_man_in_the_middle_is_rejected(self):
         client = ClientHandshake(key("c"), trusting(SERVER), CLIENT)
         mallory = ServerHandshake(MALLORY, key("m"))
@@ -155,7 +155,7 @@ class Attacks(SynchronousTestCase):
         self.assertRaises(RemoteProtocolError, ServerHandshake(SERVER, key("s")).receive, fits + b"\0")
 
 
-class Streams(SynchronousTestCase):
+class StreamTests(SynchronousTestCase):
     @given(
         st.lists(st.binary(max_size=300), max_size=12), st.integers(1, 5), st.integers(1, 400), st.sampled_from((1, 2))
     )
@@ -217,7 +217,7 @@ class Streams(SynchronousTestCase):
         self.assertLess(len(opener._partial_record), RECORD_BYTES_MAX + OVERHEAD_BYTES)
 
 
-class Datagrams(SynchronousTestCase):
+class DatagramTests(SynchronousTestCase):
     @given(st.data())
     def test_each_datagram_opens_once_in_any_order(self, data: Any):
         count = data.draw(st.integers(1, 40))

@@ -66,7 +66,7 @@ class Network:
                 link.timer(self.now)
 
 
-class Links(SynchronousTestCase):
+class LinkTests(SynchronousTestCase):
     @given(st.integers(0, 2**32), st.sampled_from((0.0, 0.05, 0.3)), st.sampled_from((0.0, 0.05)), st.integers(1, 200))
     @settings(max_examples=60, deadline=None)
     def test_reliable_frames_arrive_once_in_order(self, seed: int, loss: float, jitter_s: float, count: int):
@@ -295,7 +295,7 @@ class Links(SynchronousTestCase):
             self.assertRaises(RemoteProtocolError, link.receive, bad, 0.0)
 
 
-class Datagrams(SynchronousTestCase):
+class DatagramTests(SynchronousTestCase):
     @given(st.binary(min_size=8, max_size=8), st.binary(min_size=24, max_size=24), st.binary(max_size=100))
     def test_round_trip(self, nonce: bytes, cookie: bytes, secure: bytes):
         hello = udp_packets.Hello(nonce, cookie, secure)

@@ -204,7 +204,7 @@ def conversation(server: bool) -> st.SearchStrategy[bytes]:
     return st.lists(message(masks), min_size=1, max_size=5).map(b"".join)
 
 
-class Against(TestCase):
+class AutobahnComparisonTests(TestCase):
     """The machine and Autobahn get the same chunks, and must agree after each one."""
 
     def assert_matches_autobahn(self, server: bool, pieces: list[bytes]) -> None:
@@ -276,7 +276,7 @@ class Against(TestCase):
             self.assert_matches_autobahn(True, [client_frame(CLOSE, payload, b"abcd")])
 
 
-class Frames(TestCase):
+class FrameTests(TestCase):
     @given(st.binary(max_size=3000), st.binary(min_size=4, max_size=4))
     @runs(200)
     def test_the_mask_is_applied_as_the_rfc_says(self, payload: bytes, mask: bytes) -> None:

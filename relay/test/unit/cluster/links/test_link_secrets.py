@@ -45,7 +45,7 @@ LOW_ORDER = (
 """The points of low order and their other encodings: https://cr.yp.to/ecdh.html#validate."""
 
 
-class Openings(SynchronousTestCase):
+class HandshakeTests(SynchronousTestCase):
     def assert_refused(self, code: int, receive: Any, *frames: bytes) -> str:
         """Assert that the last of ``frames`` is refused with ``code``, and return the reason."""
         for frame in frames[:-1]:

@@ -16,7 +16,7 @@ from relay.test.support.clusters.group_cluster import STEP_S
 from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
 
 
-class Failover(SynchronousTestCase):
+class FailoverTests(SynchronousTestCase):
     """Node ``a`` publishes to a channel that ``leader`` orders."""
 
     def setUp(self) -> None:
@@ -91,7 +91,7 @@ class Failover(SynchronousTestCase):
         self.assertEqual([write.frame for write in reported], [b"2", b"0", b"0", b"1"])
 
 
-class OverTheLimit(SynchronousTestCase):
+class RealmLimitTests(SynchronousTestCase):
     """Capacity is checked before a command is proposed, so commands in flight can exceed a store's limit."""
 
     def assert_recovers_when_drained(self, store: Store) -> None:
@@ -130,7 +130,7 @@ class OverTheLimit(SynchronousTestCase):
         self.assert_recovers_when_drained(Store(file_bytes_max=1 << 20))
 
 
-class Keys(SynchronousTestCase):
+class KeyTests(SynchronousTestCase):
     """A group gets one entry with one key each second; keys last for a day, and 600 may be kept."""
 
     def setUp(self) -> None:

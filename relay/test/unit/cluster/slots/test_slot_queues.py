@@ -140,7 +140,7 @@ class NodeTests(QueueClusterCase):
         self.assertEqual(self.deliveries(bob), [(1, b"hello", 1)])
 
 
-class RefusedElsewhere(SynchronousTestCase):
+class RemoteRefusalTests(SynchronousTestCase):
     def test_ack_of_unheld_message_is_refused(self):
         cluster = Cluster(2, QueueRule(pattern="**"), leader=1)
         refusals = RejectionLog(lambda: 0.0, 10)
@@ -153,7 +153,7 @@ class RefusedElsewhere(SynchronousTestCase):
         self.assertEqual((guest.reply_to(seq).kind, [refusal.user for refusal in refusals]), (kinds.ERROR, ["ann"]))
 
 
-class SettledLate(SynchronousTestCase):
+class LateAcknowledgementTests(SynchronousTestCase):
     """The store completes a write after the queue has moved to another leader."""
 
     def test_late_ack_prevents_redelivery(self):

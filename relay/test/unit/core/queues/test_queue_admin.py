@@ -20,7 +20,7 @@ from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
 
-class Commands(SynchronousTestCase):
+class CommandTests(SynchronousTestCase):
     def setUp(self):
         self.core = QueueCore(QueueRule(pattern="jobs", backoff_s_min=0, deliveries_max=1))
         self.ann = self.core.connect("ann")
@@ -179,7 +179,7 @@ class Commands(SynchronousTestCase):
             self.assertEqual(answer.get(kinds.ERROR_CODE), errors.Unsupported.code)
 
 
-class Targets(SynchronousTestCase):
+class TargetTests(SynchronousTestCase):
     def test_level_decides_whether_push_is_stored(self):
         """Level 0 is delivered directly. Higher levels go to an inbox, which only users have."""
         core = QueueCore()

@@ -24,7 +24,7 @@ from relay.wire import kinds
 PAST_CLAIMS_S = CLAIMS_S + 0.3
 
 
-class Failover(QueueClusterCase):
+class FailoverTests(QueueClusterCase):
     """Node 1 leads at first. Ann enqueues on node 2, and Bob consumes on node 3."""
 
     def setUp(self) -> None:
@@ -446,7 +446,7 @@ class Failover(QueueClusterCase):
         self.assertFalse(node.clients.requests.has_pending(session))
 
 
-class SeveralGroups(SynchronousTestCase):
+class SeveralGroupsTests(SynchronousTestCase):
     def test_puts_complete_in_order_across_groups(self):
         cluster = SlotCluster(self.mktemp())
         self.addCleanup(cluster.close)

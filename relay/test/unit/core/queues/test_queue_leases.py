@@ -15,7 +15,7 @@ from relay.wire import kinds
 JOBS = QueueRule(pattern="jobs", lease_s=10, backoff_s_min=1, backoff_s_max=4)
 
 
-class Renewing(SynchronousTestCase):
+class RenewalTests(SynchronousTestCase):
     def make_core(self, **rule_options):
         return QueueCore(msgspec.structs.replace(JOBS, **rule_options))
 
@@ -72,6 +72,6 @@ class Renewing(SynchronousTestCase):
             self.assertEqual(FakeClient(self.core).hello(features=requested).features, negotiated)
 
 
-class SharedLeases(Renewing):
+class SharedLeases(RenewalTests):
     def make_core(self, **rule_options):
         return as_cluster_node(super().make_core(**rule_options))

@@ -19,7 +19,7 @@ from relay.wire.message import Message
 JOBS = QueueRule(pattern="jobs", lease_s=10, deliveries_max=3, backoff_s_min=1, backoff_s_max=4)
 
 
-class Local(SynchronousTestCase):
+class LocalTests(SynchronousTestCase):
     def test_node_service_uses_queues_without_session(self):
         core = QueueCore()
         deliveries: list[Delivery] = []
@@ -68,7 +68,7 @@ class Local(SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 3)
 
 
-class Limits(SynchronousTestCase):
+class LimitTests(SynchronousTestCase):
     def error(self, guest, kind, name="jobs", body=None, **more):
         """Send a request, and return the error code of its reply."""
         seq = guest.send(kind, name, body, **more)

@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.test.support.models.queue_model import STEPS, run
 
 
-class Histories(SynchronousTestCase):
+class QueueModelTests(SynchronousTestCase):
     @given(st.lists(STEPS, min_size=5, max_size=60))
     @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
     def test_queue_guarantees_hold(self, steps):

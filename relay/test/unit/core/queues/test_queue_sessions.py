@@ -11,7 +11,7 @@ from relay.test.support.fixtures.jobs_queue import jobs_core
 from relay.wire import kinds
 
 
-class Sessions(SynchronousTestCase):
+class SessionTests(SynchronousTestCase):
     def make_core(self, **rule_options):
         return jobs_core(**rule_options)
 
@@ -169,6 +169,6 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(self.core.command(again, "info", "$inbox")["leased"], 2)
 
 
-class SharedSessions(Sessions):
+class SharedSessions(SessionTests):
     def make_core(self, **rule_options):
         return as_cluster_node(super().make_core(**rule_options))

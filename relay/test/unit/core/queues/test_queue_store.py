@@ -14,7 +14,7 @@ from relay.wire import kinds
 JOBS = QueueRule(pattern="jobs", lease_s=10, deliveries_max=3, backoff_s_min=1, backoff_s_max=4)
 
 
-class Store(SynchronousTestCase):
+class StoreTests(SynchronousTestCase):
     def test_put_keeps_sessions_message_order(self):
         """Pushes and publications wait for the session's earlier puts, but consecutive puts are batched."""
         disk = ChannelRule(pattern="disk.*", history=ChannelHistory(kind="durable"))

@@ -14,7 +14,7 @@ from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
 
-class Delivering(SynchronousTestCase):
+class DeliveryTests(SynchronousTestCase):
     def make_core(self, **rule_options):
         return jobs_core(**rule_options)
 
@@ -162,7 +162,7 @@ class Delivering(SynchronousTestCase):
         self.assertTrue(dead["reason"].startswith("it cannot be delivered: "), dead["reason"])
 
 
-class Settling(SynchronousTestCase):
+class AcknowledgementTests(SynchronousTestCase):
     def make_core(self, **rule_options):
         return jobs_core(**rule_options)
 
@@ -343,7 +343,7 @@ class Settling(SynchronousTestCase):
         self.assertEqual(self.core.command(self.ann, "info")["leased"], 1)
 
 
-class Restarts(SynchronousTestCase):
+class RestartTests(SynchronousTestCase):
     def test_unsettled_messages_survive_restart(self):
         """Leases are lost, and the delivery counts are those that reached the store."""
         first = jobs_core(backoff_s_min=0)
@@ -392,14 +392,14 @@ class Restarts(SynchronousTestCase):
         self.assertEqual((early.router.sequencer.backlogs, ann.peer.pauses), ({}, set()))
 
 
-class SharedDelivering(Delivering):
+class SharedDelivering(DeliveryTests):
     """The same guarantees hold in a cluster."""
 
     def make_core(self, **rule_options):
         return as_cluster_node(super().make_core(**rule_options))
 
 
-class SharedSettling(Settling):
+class SharedSettling(AcknowledgementTests):
     """The same guarantees hold in a cluster."""
 
     def make_core(self, **rule_options):

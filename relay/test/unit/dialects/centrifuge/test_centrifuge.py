@@ -49,7 +49,7 @@ def token(**claims: object) -> str:
     return f"e30.{base64.urlsafe_b64encode(json.dumps(claims).encode()).decode().rstrip('=')}.x"
 
 
-class Parsing(SynchronousTestCase):
+class ParsingTests(SynchronousTestCase):
     @given(st.lists(st.sampled_from(SEEDS), max_size=8), st.integers(0, 8))
     @runs(100)
     def test_commands_are_independent_of_framing(self, sent: list[object], at: int) -> None:
@@ -77,7 +77,7 @@ class Parsing(SynchronousTestCase):
         self.assertEqual(channel_of(name_of(channel)), channel)
 
 
-class Sessions(SynchronousTestCase):
+class SessionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = CentrifugeNode()
 

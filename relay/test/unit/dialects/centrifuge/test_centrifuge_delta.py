@@ -54,7 +54,7 @@ def apply_delta(old: bytes, patch: bytes) -> bytes:
             return result
 
 
-class Deltas(SynchronousTestCase):
+class DeltaTests(SynchronousTestCase):
     @given(st.sampled_from(ALPHABETS), st.data())
     @runs(300)
     def test_delta_reproduces_new_payload(self, alphabet: str, data: st.DataObject) -> None:
@@ -77,7 +77,7 @@ class Deltas(SynchronousTestCase):
         self.assertLess(len(patch), 100)
 
 
-class Subscriptions(SynchronousTestCase):
+class SubscriptionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = CentrifugeNode(delta=("kept.**", "news.**"))
         self.native = self.node.core.connect("ann")
@@ -126,7 +126,7 @@ class Subscriptions(SynchronousTestCase):
         self.assertEqual(client.receive()[0]["push"]["pub"]["data"], {"n": 1})
 
 
-class UserChannels(SynchronousTestCase):
+class UserChannelTests(SynchronousTestCase):
     def test_user_channels_exclude_other_users(self) -> None:
         node = CentrifugeNode(user_channels=True)
         token = "e30.eyJzdWIiOiAiam9lIn0.x"  # {"sub": "joe"}

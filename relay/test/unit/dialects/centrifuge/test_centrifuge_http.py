@@ -90,7 +90,7 @@ class Stream:
 CONNECT: Json = {"id": 1, "connect": {"name": "test"}}
 
 
-class TwoWays(SynchronousTestCase):
+class BidirectionalTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = Node()
 
@@ -219,7 +219,7 @@ class TwoWays(SynchronousTestCase):
         self.assertEqual((answer.status, answer.headers[b"access-control-allow-origin"]), (204, page.encode()))
 
 
-class OneWay(SynchronousTestCase):
+class UnidirectionalTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = Node()
         claims = "e30.eyJjaGFubmVscyI6WyJrZXB0OmEiXX0.x"  # {"channels": ["kept:a"]}

@@ -48,7 +48,7 @@ REPLIES: tuple[Json, ...] = (
 )
 
 
-class Parsing(SynchronousTestCase):
+class ParsingTests(SynchronousTestCase):
     @given(st.lists(st.sampled_from(SEEDS), max_size=6))
     @runs(100)
     def test_commands_match_json_meaning(self, sent: list[Json]) -> None:
@@ -87,7 +87,7 @@ class Parsing(SynchronousTestCase):
             self.assertTrue(str(error))
 
 
-class Listening(SynchronousTestCase):
+class ListenerTests(SynchronousTestCase):
     def test_mutated_commands_do_not_affect_others(self) -> None:
         node = CentrifugeNode()
         witness = node.client()

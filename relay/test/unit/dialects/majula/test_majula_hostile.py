@@ -14,7 +14,7 @@ from relay.wire import kinds
 DEEP = "[" * 100_000
 
 
-class SharedLink(MajulaCase):
+class SharedLinkTests(MajulaCase):
     """Each test must leave the link and the session of ``n1`` intact."""
 
     def setUp(self) -> None:
@@ -67,7 +67,7 @@ class SharedLink(MajulaCase):
         self.assertEqual((self.member._seq_by_invoke_id, self.member._invoke_id_by_seq), ({}, {}))
 
 
-class Bounds(MajulaCase):
+class BoundTests(MajulaCase):
     def test_overlong_topic_is_not_stored(self) -> None:
         self.use(topics_max=1)
         for topic in ("x" * 256, "t"):

@@ -23,7 +23,7 @@ from relay.wire import kinds
 MS = 1_000_000
 
 
-class Routing(MajulaCase):
+class RoutingTests(MajulaCase):
     """relay is linked to the peers ``n1`` and ``n2``."""
 
     def setUp(self) -> None:
@@ -190,7 +190,7 @@ class UnreachableRuntime(TwistedRuntime):
         return Deferred().addErrback(lambda failure: None)
 
 
-class Dialling(MajulaCase):
+class DiallingTests(MajulaCase):
     def test_dialling_times_out_and_backs_off(self) -> None:
         clock = self.relay.door.clock
         runtime = UnreachableRuntime(clock)
@@ -204,7 +204,7 @@ class Dialling(MajulaCase):
         self.assert_logged("no link to tcp://127.0.0.1:1, dialling again: no connection in time")
 
 
-class Topics(MajulaCase):
+class TopicTests(MajulaCase):
     def announced(self) -> list[str]:
         """Advance one second, and return the topics that relay announces."""
         self.n1.take(frames.TOPICS)
@@ -293,7 +293,7 @@ class Topics(MajulaCase):
         self.assertEqual(self.n1.result("init", "whoami"), {"id": "relay"})
 
 
-class Functions(MajulaCase):
+class FunctionTests(MajulaCase):
     def test_relay_procedures_are_announced_and_answered(self) -> None:
         self.eve.send(kinds.REGISTER, "calc.add")
         self.relay.second()

@@ -31,7 +31,7 @@ def pending_calls(hub: Hub) -> int:
     return len(hub.signaling)
 
 
-class Requests(SignalingCase):
+class RequestTests(SignalingCase):
     def test_response_reaches_requesting_node(self) -> None:
         a = self.node("a")
         b = self.node("b")
@@ -99,7 +99,7 @@ class Requests(SignalingCase):
         self.assertEqual(pending_calls(self.core.hub), 0)
 
 
-class Nodes(SignalingCase):
+class NodeTests(SignalingCase):
     def test_node_list_is_bounded_and_shows_offline_nodes(self) -> None:
         self.use({"majula_signaling": MajulaSignaling(nodes_max=2, offline_s=3)})
         self.assertEqual(self.ask("/api/nodes"), (200, {"nodes": None, "count": 0}))
@@ -166,7 +166,7 @@ class Nodes(SignalingCase):
             self.assertIn(words, "".join(problems(Config(listeners=(listener,)))))
 
 
-class Addresses(SignalingCase):
+class AddressTests(SignalingCase):
     def udp_replies(self, question: bytes, host: str) -> list[Any]:
         port = StunPort(self.door.factory, self.door.clock)
         sent: list[Any] = []

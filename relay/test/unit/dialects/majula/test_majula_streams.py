@@ -50,7 +50,7 @@ class StreamCase(MajulaCase):
             self.relay.second()
 
 
-class Streams(StreamCase):
+class StreamTests(StreamCase):
     def accept(self, peer: str = "stub-1") -> tuple[Stub, RecordingEnd]:
         end = RecordingEnd()
         return self.relay.network.streams.accept("n1", peer, end), end
@@ -172,7 +172,7 @@ class Streams(StreamCase):
         self.assertEqual((self.n1.take(frames.REQUEST), self.relay.network.streams.stubs), ([], {}))
 
 
-class Files(StreamCase):
+class FileTests(StreamCase):
     """The shared directory contains one file, named ``there``."""
 
     def setUp(self) -> None:

@@ -43,7 +43,7 @@ JSON = st.recursive(
 )
 
 
-class Names(SynchronousTestCase):
+class NameTests(SynchronousTestCase):
     """The mapping is a bijection between Majula's names and those of relay that have one."""
 
     def test_names_match_manual_examples(self) -> None:
@@ -81,7 +81,7 @@ class Names(SynchronousTestCase):
         self.assertRaises(BadName, check_name, names.channel_of(""))
 
 
-class Frames(MajulaCase):
+class FrameTests(MajulaCase):
     def test_captured_frames_round_trip(self) -> None:
         self.assertEqual(frames.write(frames.build_registration("py1", TOKEN, 1_700_000_000, 42), 4096), REGISTER)
         self.assertEqual(frames.verify_registration(frames.read(REGISTER[4:]), TOKEN), 1_700_000_000)
@@ -183,7 +183,7 @@ class Frames(MajulaCase):
             self.assertEqual(early.ended, "half")
 
 
-class Registers(MajulaCase):
+class RegistrationTests(MajulaCase):
     def refusal(self, frame: Frame, certificate: str = "") -> str:
         """Open a link with ``frame``, and return why it was closed, or "" if it stays open."""
         transport: WireTransport = self.relay.door.connect()

@@ -39,7 +39,7 @@ from relay.wire import kinds
 from relay.wire.websocket import BINARY, TEXT, WebSocketMachine, client_frame
 
 
-class Publishing(SynchronousTestCase):
+class PublishingTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
@@ -425,7 +425,7 @@ class Publishing(SynchronousTestCase):
         self.assertEqual((delivery.topic, delivery.payload, delivery.qos), ("home/x/temp", b"7", 1))
 
 
-class Wills(SynchronousTestCase):
+class WillTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
         self.witness = self.node.connected("w", V5)
@@ -483,7 +483,7 @@ class Wills(SynchronousTestCase):
         )
 
 
-class LastValues(SynchronousTestCase):
+class LastValueTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
         self.sender = self.node.connected("s", V5)
@@ -540,7 +540,7 @@ class LastValues(SynchronousTestCase):
         self.assertEqual([packet.payload for packet in self.client.subscribe("gone")], [b"bye"])
 
 
-class Shared(SynchronousTestCase):
+class SharedSubscriptionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
@@ -592,7 +592,7 @@ class Shared(SynchronousTestCase):
         )
 
 
-class System(SynchronousTestCase):
+class SystemTopicTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
         hub = self.node.core.hub

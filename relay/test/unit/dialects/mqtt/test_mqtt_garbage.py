@@ -79,7 +79,7 @@ def parse_packets(data: bytes, level: int, step: int = 0, bytes_max: int = 10_00
     return parsed
 
 
-class Parsing(SynchronousTestCase):
+class ParsingTests(SynchronousTestCase):
     @given(
         TOPICS, st.binary(max_size=300), st.integers(0, 2), U16, st.booleans(), PROPERTIES, LEVELS, st.integers(1, 9)
     )
@@ -180,7 +180,7 @@ class Parsing(SynchronousTestCase):
             self.assertEqual(Reader(codec.length(size)).length(), size)
 
 
-class Behind(SynchronousTestCase):
+class IsolationTests(SynchronousTestCase):
     def test_mutated_packets_do_not_affect_others(self) -> None:
         node = MqttNode()
         witness = node.connected("witness", V5)
@@ -204,7 +204,7 @@ class Behind(SynchronousTestCase):
         self.assertLess(len(node.core.hub.sessions), 12)
 
 
-class Broken5(SynchronousTestCase):
+class ReasonCodeTests(SynchronousTestCase):
     def test_only_mqtt5_clients_get_reason_codes(self) -> None:
         node = MqttNode()
         for data, code in (

@@ -45,7 +45,7 @@ from relay.test.support.samples.mqtt_codes import (
 from relay.wire.handshake import Hello
 
 
-class Connecting(SynchronousTestCase):
+class ConnectingTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
@@ -158,7 +158,7 @@ class Connecting(SynchronousTestCase):
         self.assertEqual(len(self.node.core.hub.sessions), 0)
 
 
-class Authenticating(SynchronousTestCase):
+class AuthenticatingTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
         secret = "pbkdf2$1000$32$pepper$" + challenge_auth.salted_key("pencil", "pepper", 1000, 32)

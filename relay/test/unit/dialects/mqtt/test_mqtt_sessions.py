@@ -28,7 +28,7 @@ from relay.test.support.samples.mqtt_codes import (
 )
 
 
-class Sessions(SynchronousTestCase):
+class SessionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
 
@@ -228,7 +228,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual(short.exchange(b"\xe0\x07\0\x05\x11\0\0\0\x0a")[0][:2], (DISCONNECT, PROTOCOL_ERROR))
 
 
-class Limits(SynchronousTestCase):
+class LimitTests(SynchronousTestCase):
     def test_limits_are_announced_to_mqtt5_clients(self) -> None:
         node = MqttNode(
             levels_max=3, topic_aliases_max=2, receive_max=7, keep_alive_s_max=20, in_flight_max=2, session_s_max=9
@@ -279,7 +279,7 @@ class Limits(SynchronousTestCase):
         )
 
 
-class Restarts(SynchronousTestCase):
+class RestartTests(SynchronousTestCase):
     """A node crashes and restarts with the same store."""
 
     def test_sessions_survive_restart_without_loss_or_duplicates(self) -> None:

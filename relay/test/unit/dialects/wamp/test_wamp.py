@@ -42,38 +42,38 @@ ACKNOWLEDGED = {"acknowledge": True}
 
 FEATURES = {
     "broker": {
-        "event_history": "test_wamp_session_procedures.Kept.test_history_is_paged_by_publication",
-        "event_retention": "test_wamp_session_procedures.Kept.test_retained_event_follows_subscribed",
-        "pattern_based_subscription": "test_wamp_patterns.Topics.test_each_matching_subscription_gets_event",
-        "payload_passthru_mode": "test_wamp_parts.SealedPayloads.test_passthru_payload_is_forwarded",
-        "payload_transparency": "test_wamp_parts.SealedPayloads.test_autobahn_encrypted_payload_is_forwarded",
-        "publisher_exclusion": "test_wamp.Events.test_events_share_one_id_and_skip_publisher",
-        "publisher_identification": "test_wamp.Events.test_publisher_is_disclosed_on_request",
-        "session_meta_api": "test_wamp_meta.Meta.test_session_joins_and_leaves_are_published",
-        "subscriber_blackwhite_listing": "test_wamp.Events.test_exclude_and_eligible_select_receivers",
-        "subscription_meta_api": "test_wamp_meta.Told.test_subscription_meta_events_are_published",
-        "subscription_revocation": "test_wamp_meta.Told.test_forced_removal_notifies_clients",
+        "event_history": "test_wamp_session_procedures.RetainedEventTests.test_history_is_paged_by_publication",
+        "event_retention": "test_wamp_session_procedures.RetainedEventTests.test_retained_event_follows_subscribed",
+        "pattern_based_subscription": "test_wamp_patterns.TopicTests.test_each_matching_subscription_gets_event",
+        "payload_passthru_mode": "test_wamp_parts.SealedPayloadTests.test_passthru_payload_is_forwarded",
+        "payload_transparency": "test_wamp_parts.SealedPayloadTests.test_autobahn_encrypted_payload_is_forwarded",
+        "publisher_exclusion": "test_wamp.EventTests.test_events_share_one_id_and_skip_publisher",
+        "publisher_identification": "test_wamp.EventTests.test_publisher_is_disclosed_on_request",
+        "session_meta_api": "test_wamp_meta.MetaTests.test_session_joins_and_leaves_are_published",
+        "subscriber_blackwhite_listing": "test_wamp.EventTests.test_exclude_and_eligible_select_receivers",
+        "subscription_meta_api": "test_wamp_meta.MetaEventTests.test_subscription_meta_events_are_published",
+        "subscription_revocation": "test_wamp_meta.MetaEventTests.test_forced_removal_notifies_clients",
     },
     "dealer": {
-        "call_canceling": "test_wamp.Calls.test_cancel_interrupts_callee",
-        "call_timeout": "test_wamp.Calls.test_call_times_out_in_milliseconds",
-        "caller_identification": "test_wamp.Calls.test_results_reach_caller",
-        "pattern_based_registration": "test_wamp_patterns.Procedures.test_narrowest_registration_wins",
-        "payload_passthru_mode": "test_wamp_parts.SealedPayloads.test_passthru_payload_is_forwarded",
-        "payload_transparency": "test_wamp_parts.SealedPayloads.test_autobahn_encrypted_payload_is_forwarded",
-        "progressive_call_invocations": "test_wamp_parts.Parts.test_parts_share_one_invocation",
-        "progressive_call_results": "test_wamp.Calls.test_progress_reaches_only_callers_that_accept_it",
-        "registration_meta_api": "test_wamp_meta.Told.test_registration_meta_events_are_published",
-        "registration_revocation": "test_wamp_patterns.Procedures.test_forced_registration_replaces_callee",
-        "session_meta_api": "test_wamp_meta.Meta.test_kill_needs_permission_and_spares_caller",
-        "shared_registration": "test_wamp_patterns.Procedures.test_shared_registration_uses_first_callees_policy",
-        "testament_meta_api": "test_wamp_session_procedures.Testaments.test_testaments_are_published_unless_flushed",
+        "call_canceling": "test_wamp.CallTests.test_cancel_interrupts_callee",
+        "call_timeout": "test_wamp.CallTests.test_call_times_out_in_milliseconds",
+        "caller_identification": "test_wamp.CallTests.test_results_reach_caller",
+        "pattern_based_registration": "test_wamp_patterns.ProcedureTests.test_narrowest_registration_wins",
+        "payload_passthru_mode": "test_wamp_parts.SealedPayloadTests.test_passthru_payload_is_forwarded",
+        "payload_transparency": "test_wamp_parts.SealedPayloadTests.test_autobahn_encrypted_payload_is_forwarded",
+        "progressive_call_invocations": "test_wamp_parts.ProgressiveCallTests.test_parts_share_one_invocation",
+        "progressive_call_results": "test_wamp.CallTests.test_progress_reaches_only_callers_that_accept_it",
+        "registration_meta_api": "test_wamp_meta.MetaEventTests.test_registration_meta_events_are_published",
+        "registration_revocation": "test_wamp_patterns.ProcedureTests.test_forced_registration_replaces_callee",
+        "session_meta_api": "test_wamp_meta.MetaTests.test_kill_needs_permission_and_spares_caller",
+        "shared_registration": "test_wamp_patterns.ProcedureTests.test_shared_registration_uses_first_callees_policy",
+        "testament_meta_api": "test_wamp_session_procedures.TestamentTests.test_testaments_are_published_unless_flushed",
     },
 }
 """The features that WELCOME announces, and the test for each."""
 
 
-class Announced(SynchronousTestCase):
+class FeatureAnnouncementTests(SynchronousTestCase):
     def test_every_announced_feature_has_a_test(self) -> None:
         roles = WampNode().client().welcome["roles"]
         announced = {role: list(roles[role]["features"]) for role in roles}
@@ -83,7 +83,7 @@ class Announced(SynchronousTestCase):
                 self.assertTrue(callable(namedAny(qualified(test))), test)
 
 
-class Sessions(SynchronousTestCase):
+class SessionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
 
@@ -157,7 +157,7 @@ class Sessions(SynchronousTestCase):
         self.assertEqual([message[0] for message in client.receive()], [SUBSCRIBED, PUBLISHED])
 
 
-class Events(SynchronousTestCase):
+class EventTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.one = self.node.client()
@@ -291,7 +291,7 @@ class Events(SynchronousTestCase):
         self.assertEqual((answer.kind, answer.get(kinds.OFFSET), answer.get(kinds.REACHED)), (kinds.REPLY, 2, 0))
 
 
-class Calls(SynchronousTestCase):
+class CallTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.callee = self.node.client()

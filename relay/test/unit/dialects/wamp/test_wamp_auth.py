@@ -32,7 +32,7 @@ SIGNED = (
 ERIN = "argon2id$2$512$AAECAwQFBgcICQoLDA0ODw==$%s$%s"
 
 
-class Vectors(SynchronousTestCase):
+class VectorTests(SynchronousTestCase):
     def test_cra_matches_vectors(self) -> None:
         self.assertEqual(
             challenge_auth.cra_signature("secret1", CRA_CHALLENGE), "t1JwnxmHjfztk639D1TWs6oR51Qgkyr8z0CnLCwlVVc="
@@ -67,7 +67,7 @@ class Vectors(SynchronousTestCase):
             self.assertIsNone(challenge_auth.verify_scram_proof(credentials, "erin", one, both, wrong))
 
 
-class Signing(SynchronousTestCase):
+class SigningTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.patch(wamp, "ARGON2_KIB", 64)
         self.key = Ed25519PrivateKey.generate()

@@ -37,7 +37,7 @@ VALUES = st.recursive(
 FORMS = st.sampled_from(list(wamp_garbage.FORMS.values()))
 
 
-class Parsing(SynchronousTestCase):
+class ParsingTests(SynchronousTestCase):
     @given(st.lists(VALUES, max_size=3), st.dictionaries(st.text(max_size=4), VALUES, max_size=2), FORMS, FORMS)
     @runs(400)
     def test_round_trip(
@@ -69,7 +69,7 @@ class Parsing(SynchronousTestCase):
             self.assertTrue(str(error))
 
 
-class Again(SynchronousTestCase):
+class ReencodingTests(SynchronousTestCase):
     def test_arguments_are_rebuilt_from_body(self) -> None:
         """The serializer caches the latest arguments. The output must be the same once they are evicted."""
         for args, kwargs in (
@@ -89,7 +89,7 @@ class Again(SynchronousTestCase):
             self.assertEqual(msgspec.json.decode(cached), msgspec.json.decode(rebuilt))
 
 
-class Keys(SynchronousTestCase):
+class KeyTests(SynchronousTestCase):
     def test_non_string_map_keys_become_json_text(self) -> None:
         """JSON receivers get such a key as text, and the original is kept for MessagePack receivers."""
         args = msgspec.msgpack.encode([{(1, 2): 3}])
@@ -97,7 +97,7 @@ class Keys(SynchronousTestCase):
         self.assertEqual((body, original), (b'{"[1,2]":3}', b"\x91" + args))
 
 
-class Behind(SynchronousTestCase):
+class IsolationTests(SynchronousTestCase):
     def test_mutated_messages_do_not_affect_others(self) -> None:
         node = WampNode()
         witness = node.client()

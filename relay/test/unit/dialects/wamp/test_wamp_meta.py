@@ -25,7 +25,7 @@ from relay.test.support.samples.wamp_codes import (
 from relay.wire import kinds
 
 
-class Meta(SynchronousTestCase):
+class MetaTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.one = self.node.client()
@@ -100,7 +100,7 @@ class Meta(SynchronousTestCase):
             self.assertEqual(self.call_meta(f"{kind}.get", 5), f"wamp.error.no_such_{kind}")
 
 
-class Told(SynchronousTestCase):
+class MetaEventTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.one, self.two, self.three = (self.node.client() for _ in range(3))

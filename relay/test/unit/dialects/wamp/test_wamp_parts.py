@@ -20,7 +20,7 @@ def roles_with(feature: str) -> dict[str, Any]:
     return {role: {"features": {feature: True}} for role in ("callee", "caller", "publisher", "subscriber")}
 
 
-class Parts(SynchronousTestCase):
+class ProgressiveCallTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.callee = self.node.client(PARTS)
@@ -86,7 +86,7 @@ class Parts(SynchronousTestCase):
         self.assertEqual(self.caller.receive(), [])
 
 
-class SealedPayloads(SynchronousTestCase):
+class SealedPayloadTests(SynchronousTestCase):
     """Encrypted payloads pass through unchanged, but only to clients that announce the feature."""
 
     def setUp(self) -> None:

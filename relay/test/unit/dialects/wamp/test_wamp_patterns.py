@@ -23,7 +23,7 @@ from relay.test.support.samples.wamp_codes import (
 from relay.wire import kinds
 
 
-class Topics(SynchronousTestCase):
+class TopicTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.one = self.node.client()
@@ -95,7 +95,7 @@ class Topics(SynchronousTestCase):
             self.assertEqual(self.two.ask(code, {"match": "prefix"}, "a." + "b" * 1000)[4], "wamp.error.invalid_uri")
 
 
-class Procedures(SynchronousTestCase):
+class ProcedureTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.caller = self.node.client(agent="test")
@@ -207,7 +207,7 @@ class Procedures(SynchronousTestCase):
         self.assertEqual(answer[4], "wamp.error.procedure_already_exists")
 
 
-class Cancelling(SynchronousTestCase):
+class CancellingTests(SynchronousTestCase):
     def test_cancel_works_without_callee_support(self) -> None:
         node = WampNode()
         caller = node.client(agent="test")

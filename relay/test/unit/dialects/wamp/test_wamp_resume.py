@@ -10,7 +10,7 @@ from relay.test.support.fixtures.wamp import ROLES, WampClient, WampNode
 from relay.test.support.samples.wamp_codes import CALL, HELLO, INVOCATION, PUBLISH, RESULT, WELCOME, YIELD
 
 
-class Resuming(SynchronousTestCase):
+class ResumeTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.one = self.node.client(resumable=True)

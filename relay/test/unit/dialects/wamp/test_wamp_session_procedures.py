@@ -9,7 +9,7 @@ from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, EVENT, GOODBYE, PUBLISH, RESULT, SUBSCRIBE, SUBSCRIBED
 
 
-class Kept(SynchronousTestCase):
+class RetainedEventTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
         self.one = self.node.client()
@@ -102,7 +102,7 @@ class Kept(SynchronousTestCase):
             self.assertEqual(events(**wrong), "wamp.error.invalid_argument")
 
 
-class Testaments(SynchronousTestCase):
+class TestamentTests(SynchronousTestCase):
     def test_testaments_are_published_unless_flushed(self) -> None:
         node = WampNode()
         watcher = node.client()

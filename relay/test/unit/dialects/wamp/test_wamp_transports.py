@@ -26,7 +26,7 @@ def frame(payload: bytes, type_: int = 0) -> bytes:
     return bytes((type_,)) + len(payload).to_bytes(3) + payload
 
 
-class RawSockets(SynchronousTestCase):
+class RawSocketTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = WampNode()
 
@@ -112,7 +112,7 @@ class RawSockets(SynchronousTestCase):
         self.assertEqual(received, [WELCOME, SUBSCRIBED, pong, ERROR])
 
 
-class Batches(SynchronousTestCase):
+class BatchTests(SynchronousTestCase):
     def test_json_batch_keeps_its_separator(self) -> None:
         for separator in (b"\x18", b"\x1e"):
             node = WampNode()
