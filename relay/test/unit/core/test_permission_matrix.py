@@ -54,6 +54,7 @@ from relay.http.site import Site
 from relay.nat.ice.strategies import StrategyStats
 from relay.nat.procedures import DirectProcedures
 from relay.nat.signaling import SignalingService
+from relay.nat.tunnels.endpoints import Ingress
 from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.protocols.listener_context import ListenerContext
@@ -260,19 +261,21 @@ def tunnel(**wanted):
     def perform(world):
         core = world.core
         hub = world.core.hub
-        ingress = SimpleNamespace(port=1, url="", changed=tuple, close=tuple, secret_for=lambda tunnel: b"")
         tunnels = TunnelRegistry(
             Tunnels(domain="example.org"),
             core.node,
             hub.wheel,
             lambda call: None,
-            lambda name, ports: ingress,
+            lambda *arguments: Ingress(),
             os.urandom,
             bool,
         )
 
+        async def open_tunnel(session, number, request):
+            return tunnels.open_authorized(session, number, request)
+
         application = Application(core.node, hub.config.handlers, core.clock, hub.metrics)
-        application.add(TunnelProcedures(tunnels), own=True)
+        application.add(TunnelProcedures(tunnels, open_tunnel, remote=None), own=True)
         hub.add_local_providers(application.providers())
         hub.system_procedure_guards["$tunnel"] = lambda session, name: None
         world.case.addCleanup(application.stop)
