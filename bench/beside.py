@@ -17,8 +17,8 @@ import attrs
 import report
 
 from relay.bench import load as generator
-from relay.bench.server import Server, node
-from relay.bench.workloads import loads
+from relay.bench.server import Server, benchmark_node
+from relay.bench.workloads import loads_for_workload
 from relay.errors import ConfigError
 
 ROOT = Path(__file__).parent.parent
@@ -58,7 +58,7 @@ def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tup
     found = {row: [[0.0, 0.0, 0.0] for _ in range(rounds)] for row in wanted}
     for number in range(rounds):
         with contextlib.ExitStack() as stack:
-            nodes = [stack.enter_context(node("uv", source=each)) for each in (ROOT, folder, folder)]
+            nodes = [stack.enter_context(benchmark_node("uv", source=each)) for each in (ROOT, folder, folder)]
             for row in wanted:
                 for place in range(3):
                     which = (number + place) % 3
@@ -71,7 +71,9 @@ def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tup
 
 def cpu_us(row: str, server: Server, seconds: float) -> float:
     """Run one workload, and return the server's CPU time per message."""
-    asked = attrs.evolve(loads(row, server.addresses["tcp"], dialect="relay")[0], seconds=seconds, warmup=0.5)
+    asked = attrs.evolve(
+        loads_for_workload(row, server.addresses["tcp"], dialect="relay")[0], seconds=seconds, warmup=0.5
+    )
     result = generator.run(asked, server.pid)
     if result.errors or not result.cpu_us:
         raise SystemExit(f"bench/compare: {row}: {result.first_error or 'nothing arrived'}")

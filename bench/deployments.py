@@ -30,7 +30,7 @@ import peers
 from relay.bench.certificates import make_certificate
 from relay.bench.load import LoadFailed
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, process, temp_directory
+from relay.bench.server import START_S, Server, running_process, temp_directory
 from relay.test.support.servers import npm
 
 ROOT = Path(__file__).parent.parent
@@ -340,7 +340,7 @@ def redis_server() -> Iterator[Deployment]:
     port = free_port()
     command = [program, "--bind", LOCAL, "--port", str(port), "--save", ""]
     command += ["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"]
-    with process(command, {"tcp": f"tcp://{LOCAL}:{port}"}) as server:
+    with running_process(command, {"tcp": f"tcp://{LOCAL}:{port}"}) as server:
         yield Deployment("Redis", version, [server], dialects={})
 
 

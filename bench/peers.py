@@ -17,7 +17,7 @@ import attrs
 
 from relay.bench import load
 from relay.bench.ports import free_port
-from relay.bench.server import Server, bare_echo, node, process, temp_directory
+from relay.bench.server import Server, bare_echo, benchmark_node, running_process, temp_directory
 from relay.errors import RelayError
 
 HERE = Path(__file__).parent
@@ -83,7 +83,9 @@ def nats() -> Iterator[Peer]:
     """Run nats-server, built from its Go module."""
     program = go_program("github.com/nats-io/nats-server/v2", NATS)
     port = free_port()
-    with process([str(program), "-a", "127.0.0.1", "-p", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}) as server:
+    with running_process(
+        [str(program), "-a", "127.0.0.1", "-p", str(port)], {"tcp": f"tcp://127.0.0.1:{port}"}
+    ) as server:
         yield Peer("nats-server", NATS, server, "nats")
 
 
@@ -186,7 +188,7 @@ def socketify() -> Iterator[Peer]:
         raise Missing("socketify cannot be imported: " + output(str(python), "-c", "import socketify")[-FAILED_MAX:])
     port = free_port()
     argv = [str(python), str(HERE / "peers" / "topics_server.py"), str(port)]
-    with process(argv, {"ws": f"ws://127.0.0.1:{port}/ws"}) as server:
+    with running_process(argv, {"ws": f"ws://127.0.0.1:{port}/ws"}) as server:
         yield Peer("uWebSockets (socketify)", package("socketify"), server, "topics", "ws")
 
 
@@ -204,7 +206,7 @@ def socket_io() -> Iterator[Peer]:
     port = free_port()
     os.environ["SOCKETIO"] = str(NPM)
     argv = [program, str(HERE / "peers" / "socketio_server.js"), str(port)]
-    with process(argv, {"ws": f"ws://127.0.0.1:{port}/socket.io/?EIO=4&transport=websocket"}) as server:
+    with running_process(argv, {"ws": f"ws://127.0.0.1:{port}/socket.io/?EIO=4&transport=websocket"}) as server:
         version = json.loads((NPM / "package.json").read_text())["version"]
         yield Peer("socket.io", f"{version} on node {output(program, '--version')}", server, "socketio", "ws")
 
@@ -212,7 +214,7 @@ def socket_io() -> Iterator[Peer]:
 @contextlib.contextmanager
 def relay(reactor: str, transport: str = "tcp", jwt: bool = False) -> Iterator[Peer]:
     """Run a node from this checkout."""
-    with node(reactor, jwt) as server:
+    with benchmark_node(reactor, jwt) as server:
         yield Peer(f"relay ({reactor}, {transport})", commit(), server, SDK, transport)
 
 
@@ -228,7 +230,7 @@ def autobahn() -> Iterator[Peer]:
     """Run a server that only performs Autobahn's WebSocket handshake, on relay's reactor."""
     port = free_port()
     argv = [sys.executable, str(HERE / "peers" / "handshake_server.py"), "uv", str(port)]
-    with process(argv, {"ws": f"ws://127.0.0.1:{port}/ws"}) as server:
+    with running_process(argv, {"ws": f"ws://127.0.0.1:{port}/ws"}) as server:
         version = output(sys.executable, "-c", "import importlib.metadata as m; print(m.version('autobahn'))")
         yield Peer("Autobahn's handshake (uv)", version, server, "websocket", "ws")
 

@@ -23,8 +23,8 @@ from targets import Durable, Figures, middle, p, per_core, rate, ratios, short
 from relay.bench import durable
 from relay.bench import load as generator
 from relay.bench.load import Load, LoadFailed, Result
-from relay.bench.server import JWT_SECRET, Server, node, resident_bytes
-from relay.bench.workloads import loads
+from relay.bench.server import JWT_SECRET, Server, benchmark_node, resident_bytes
+from relay.bench.workloads import loads_for_workload
 from relay.core.fastpath import extension as compiled
 
 EVERYBODY = (
@@ -69,16 +69,16 @@ class Row:
 
 def one(workload: str, **given: object) -> Callable[[Peer], Load]:
     """Return a function that builds a ``relay bench`` workload for any server."""
-    return lambda peer: loads(workload, peer.address, dialect=peer.dialect, **given)[0]
+    return lambda peer: loads_for_workload(workload, peer.address, dialect=peer.dialect, **given)[0]
 
 
 def sessions(peer: Peer) -> Load:
     """Return a workload that opens sessions as fast as possible, with a token if the server is relay."""
     if peer.dialect != peers.SDK:
-        return loads("connect", peer.address, dialect=peer.dialect)[0]
+        return loads_for_workload("connect", peer.address, dialect=peer.dialect)[0]
     # Disable resumption, or the node would keep the session of every dropped connection.
     token = jwt.encode({"sub": "u", "exp": int(time.time()) + 3600}, JWT_SECRET)
-    return loads("connect", peer.address, dialect="relay", token=token)[0]
+    return loads_for_workload("connect", peer.address, dialect="relay", token=token)[0]
 
 
 def one_way(peer: Peer) -> Load:
@@ -223,9 +223,9 @@ def idle(there: dict[str, Peer], rounds: int) -> dict[str, list[float]]:
     """Return each server's resident bytes per idle connection. relay gets a fresh node in each round."""
     found: dict[str, list[float]] = {}
     for _ in range(min(rounds, 3)):
-        with node("uv") as server:
+        with benchmark_node("uv") as server:
             found.setdefault("relay", []).append(idle_bytes(server, "ws", peers.SDK))
-        with node("uv") as server:
+        with benchmark_node("uv") as server:
             found.setdefault("relay-centrifuge", []).append(idle_bytes(server, "centrifuge", "centrifuge"))
     for name in ("nats", "mosquitto", "centrifugo", "socketify", "socket.io"):
         if name in there:
@@ -242,14 +242,14 @@ def starts(rounds: int) -> list[float]:
     """Return the seconds from starting a node to its first accepted connection, for each round."""
     found = []
     for _ in range(rounds):
-        with node("uv") as server:
+        with benchmark_node("uv") as server:
             found.append(server.start_s)
     return found
 
 
 def durable_publish(rounds: int) -> Durable:
     """Compare durable 200-byte publications with bare SQLite commits of the same size."""
-    with node("uv") as server:
+    with benchmark_node("uv") as server:
         found = durable.measure(server, "tcp", rounds * durable.ROUND_S, 200)
     by_name = {each.name: each for each in found}
     return by_name[durable.MANY], by_name[durable.ONE]

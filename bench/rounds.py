@@ -16,7 +16,7 @@ from deployments import Deployment
 
 from relay.bench import load
 from relay.bench.load import LoadFailed
-from relay.bench.server import cores, cpu_s, pin, temp_directory
+from relay.bench.server import cpu_s, divide_cores, pin_to_cores, temp_directory
 
 TIMEOUT_S = 120.0
 """How long a generator may take to connect, to finish a round or to disconnect."""
@@ -99,9 +99,15 @@ def connected(
             flags["ca"] = deployment.ca
         if deployment.issue is not None:
             flags["logins"] = credentials.write_logins(Path(directory, "logins"), deployment.issue, users)
-        argv = [*(command or load.generator()[0]), "-rounds", *(f"-{name}={value}" for name, value in flags.items())]
-        core, pipe = cores()[1], subprocess.PIPE
-        process = subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True, preexec_fn=lambda: pin(core))
+        argv = [
+            *(command or load.choose_generator()[0]),
+            "-rounds",
+            *(f"-{name}={value}" for name, value in flags.items()),
+        ]
+        core, pipe = divide_cores()[1], subprocess.PIPE
+        process = subprocess.Popen(
+            argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True, preexec_fn=lambda: pin_to_cores(core)
+        )
         try:
             generator = Generator(process, [server.pid for server in (*deployment.servers, *deployment.stores)])
             generator.wait_for("open")

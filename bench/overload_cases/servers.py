@@ -28,11 +28,11 @@ from overload_cases.case import poll
 from relay.bench.certificates import make_certificate
 from relay.bench.load import LoadFailed
 from relay.bench.ports import free_port
-from relay.bench.server import JWT_SECRET, cores, cpu_s, is_open, pin, temp_directory
+from relay.bench.server import JWT_SECRET, cpu_s, divide_cores, is_open, pin_to_cores, temp_directory
 
 API_KEY = "relay_" + "m" * 43
 TIMEOUT_S = 120
-SERVER_CORES, CLIENT_CORES = cores()
+SERVER_CORES, CLIENT_CORES = divide_cores()
 
 
 class Testbed(contextlib.ExitStack):
@@ -53,7 +53,7 @@ class Testbed(contextlib.ExitStack):
 
     def spawn(self, argv: Sequence[object], on_cores: set[int], **options: Any) -> subprocess.Popen[Any]:
         """Start a process that is killed when the case ends."""
-        process = subprocess.Popen(list(map(str, argv)), preexec_fn=lambda: pin(on_cores), **options)
+        process = subprocess.Popen(list(map(str, argv)), preexec_fn=lambda: pin_to_cores(on_cores), **options)
         self.callback(process.wait)
         self.callback(process.kill)
         return process

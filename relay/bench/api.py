@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from relay.bench.measurement import Measurement
-from relay.bench.server import Server, cores, cpu_s, node, pin
+from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, pin_to_cores
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.dialects.relay_v1 import BinaryStream
 from relay.errors import RelayError
@@ -42,8 +42,8 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     os.environ["RELAY_API__THIS_MACHINE"] = "publish"
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     try:
-        with node(reactor, transport="grpc" if GRPC_INSTALLED else "tcp") as server:
-            pin(cores()[1])
+        with benchmark_node(reactor, transport="grpc" if GRPC_INSTALLED else "tcp") as server:
+            pin_to_cores(divide_cores()[1])
             publishers = {
                 "http": _http_publisher(server, b"publish/bench.http", BODY, 1),
                 "batch": _http_publisher(server, b"batch", _batch(), BATCH),
@@ -53,7 +53,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
             }
             cost_us = _cost_us(server, publishers, seconds / ROUNDS)
     finally:
-        pin(usable)
+        pin_to_cores(usable)
         del os.environ["RELAY_API__THIS_MACHINE"]
 
     batch = cost_us["batch"] / cost_us["relay, batch"]

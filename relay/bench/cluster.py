@@ -27,10 +27,10 @@ from typing import Any, Final
 
 import attrs
 
-from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, generator, go_program, run_all
+from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, choose_generator, go_program, run_all
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import START_S, Server, node, node_config, process, temp_directory
+from relay.bench.server import START_S, Server, benchmark_node, node_config, running_process, temp_directory
 from relay.client.aio import connect
 from relay.cluster.routing.codec import interest_record, iter_records, join_records, read_interest
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
@@ -55,12 +55,15 @@ Servers = Sequence[Server]
 
 def measure(reactor: str, seconds: float, rounds: int) -> list[Measurement]:
     """Run all cluster benchmarks, for ``seconds`` per measurement. Raises ``LoadFailed``."""
-    reason = generator()[1]
+    reason = choose_generator()[1]
     if reason:
         raise LoadFailed(f"this benchmark needs the compiled generator: {reason}")
     with contextlib.ExitStack() as stack:
         setups = _start_nats(stack)
-        setups |= {"one node": [stack.enter_context(node(reactor))], "two nodes": stack.enter_context(nodes(reactor))}
+        setups |= {
+            "one node": [stack.enter_context(benchmark_node(reactor))],
+            "two nodes": stack.enter_context(nodes(reactor)),
+        }
         return [
             *_measure_pushes(setups, seconds, rounds),
             *_measure_durable(setups, seconds, rounds),
@@ -121,7 +124,7 @@ def _start_nats(stack: contextlib.ExitStack) -> dict[str, Servers]:
     def start(*more: str) -> Server:
         port = free_port()
         argv = [program, "-a", "127.0.0.1", "-p", str(port), *more]
-        return stack.enter_context(process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}))
+        return stack.enter_context(running_process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}))
 
     pair = [start("--cluster_name", "bench", "--cluster", own, "--routes", ",".join(routes)) for own in routes]
     return {"one nats-server": [start()], "two nats-server": pair}

@@ -21,7 +21,7 @@ import attrs
 
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import Server, cores, cpu_s, node, pin
+from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, pin_to_cores
 from relay.compat.cable.protocol import packets
 from relay.compat.due.protocol.frames import FrameLayout
 from relay.compat.teleport.protocol import frames
@@ -110,7 +110,7 @@ def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNEC
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     measurements = []
     with serving(reactor) as compiled, serving(reactor, pure=True) as pure:
-        pin(cores()[1])
+        pin_to_cores(divide_cores()[1])
         try:
             for window in WINDOWS:
                 for name, dialect, native, size, minimum in COMPARED:
@@ -121,7 +121,7 @@ def measure(reactor: str, seconds: float, rounds: int, connections: int = CONNEC
                     ]
                     measurements += _measurements(f"{name}, {size} B, {window} in flight", costs, minimum)
         finally:
-            pin(usable)
+            pin_to_cores(usable)
     return measurements
 
 
@@ -134,7 +134,7 @@ def serving(reactor: str, pure: bool = False) -> Iterator[Server]:
         for name, port in ports.items()
     ]
     urls = {name: f"tcp://127.0.0.1:{port}" for name, port in ports.items()}
-    with node(reactor, more={"listeners": listeners}, addresses=urls, pure=pure) as server:
+    with benchmark_node(reactor, more={"listeners": listeners}, addresses=urls, pure=pure) as server:
         yield server
 
 

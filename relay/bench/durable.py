@@ -31,8 +31,8 @@ import attrs
 
 from relay.bench.load import Result, run
 from relay.bench.measurement import Measurement
-from relay.bench.server import Server, cores, pin
-from relay.bench.workloads import loads
+from relay.bench.server import Server, divide_cores, pin_to_cores
+from relay.bench.workloads import loads_for_workload
 
 RATE_MIN: Final = 0.6
 P50_MAX: Final = 1.5
@@ -118,11 +118,11 @@ class BaselineStore:
 @contextmanager
 def _pinned() -> Iterator[None]:
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
-    pin(cores()[0])
+    pin_to_cores(divide_cores()[0])
     try:
         yield
     finally:
-        pin(usable)
+        pin_to_cores(usable)
 
 
 def read_commit_counts(server: Server) -> tuple[int, int]:
@@ -140,14 +140,14 @@ def one_round(server: Server, bare: BaselineStore, transport: str, seconds: floa
     """Run the four measurements of one round."""
     counts: list[tuple[int, int]] = []
     address = server.addresses[transport]
-    (load,) = loads("durable", address, **{**options, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
+    (load,) = loads_for_workload("durable", address, **{**options, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
     many = run(load, server.pid, marked=lambda _: counts.append(read_commit_counts(server)))
     (commits, messages), (commits_after, messages_after) = counts
     batch = (messages_after - messages) / max(1, commits_after - commits)
     baseline = bare.commits(max(1, round(batch)), BARE_S)
 
     single_options = {**options, "seconds": ONE_S, "warmup": 0.1, "connections": 1, "window": 1, "channels": 1}
-    (load,) = loads("durable", address, **single_options)  # type: ignore[arg-type]  # by name, as above
+    (load,) = loads_for_workload("durable", address, **single_options)  # type: ignore[arg-type]  # by name, as above
     one = run(load, server.pid)
     return Round(many, batch, baseline, one, bare.commits(1, BARE_S))
 

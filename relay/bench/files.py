@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.bench.measurement import Measurement
-from relay.bench.server import Server, cpu_s, node, temp_directory
+from relay.bench.server import Server, benchmark_node, cpu_s, temp_directory
 from relay.bench.tunnel import RELAY
 from relay.config import Slow
 from relay.errors import ConfigError
@@ -64,7 +64,7 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
     """
     with (
         temp_directory() as directory,
-        node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server,
+        benchmark_node(reactor, more={"slow": {"queue_bytes_max": Slow().queue_bytes_max}}) as server,
     ):
         if shutil.disk_usage(directory).free < 2.2 * size:
             raise ConfigError(f"this benchmark needs {2.2 * size / 1e9:.1f} GB in {directory.parent}")

@@ -21,7 +21,7 @@ from typing import Any, Final
 import attrs
 
 import relay
-from relay.bench.server import cores, cpu_s, pin, resident_bytes
+from relay.bench.server import cpu_s, divide_cores, pin_to_cores, resident_bytes
 from relay.errors import RelayError
 
 CHECKOUT: Final = Path(relay.__file__).parent.parent
@@ -107,7 +107,7 @@ class Result:
         return values
 
 
-def generator() -> tuple[list[str], str]:
+def choose_generator() -> tuple[list[str], str]:
     """Choose a generator, building the Go one if it is missing or out of date.
 
     Returns:
@@ -190,15 +190,15 @@ def run_all(
     """
     pids = [pid] if isinstance(pid, int) else list(pid or ())
     use_python = any(load.workload in PYTHON_ONLY or not compiled_for(load.address) for load in loads)
-    command = _python() if use_python else generator()[0]
-    own_cores = cores()[1]
+    command = _python() if use_python else choose_generator()[0]
+    own_cores = divide_cores()[1]
     processes = [
         subprocess.Popen(
             [*command, *load.arguments()],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
-            preexec_fn=lambda: pin(own_cores),
+            preexec_fn=lambda: pin_to_cores(own_cores),
         )
         for load in loads
     ]

@@ -58,7 +58,7 @@ def short(value: float) -> str:
     return f"{value:.3g}"
 
 
-def chart(
+def render_chart(
     title: str,
     x: str,
     y: str,

@@ -26,7 +26,7 @@ from typing import Final, NamedTuple
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, temp_directory
-from relay.bench.wrk import LARGE_BYTES, WrkResult, backend, start_wrk, wait_for_wrk
+from relay.bench.wrk import LARGE_BYTES, WrkResult, running_nginx, start_wrk, wait_for_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
 
@@ -63,7 +63,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light haproxy")
 
     ports, round_s = (free_port(), free_port()), ceil(seconds / ROUNDS)
-    with temp_directory() as directory, backend(directory, ports), contextlib.ExitStack() as stack:
+    with temp_directory() as directory, running_nginx(directory, ports), contextlib.ExitStack() as stack:
         nodes = {driver: stack.enter_context(_node(reactor, driver, ports[0])) for driver in DRIVERS}
         (directory / "varied.lua").write_text(VARIED)
         same = _measure_rounds(nodes, round_s, "/")

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, Final
 
-from relay.bench.load import Load, generator, run_all
+from relay.bench.load import Load, choose_generator, run_all
 from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, is_open, temp_directory
 from relay.client.aio import connect
@@ -166,7 +166,7 @@ def _sections(directory: Path) -> list[dict[str, Any]]:
 
 
 def _check_generator() -> None:
-    reason = generator()[1]
+    reason = choose_generator()[1]
     if reason:
         raise ToolNotInstalled(f"writing keys needs the compiled generator: {reason}")
 

@@ -25,7 +25,7 @@ import attrs
 from relay.bench.load import Load
 from relay.bench.measurement import Measurement
 from relay.bench.python_load import Client, Run
-from relay.bench.server import Server, cores, cpu_s, node, pin, resident_bytes
+from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, pin_to_cores, resident_bytes
 from relay.config.store import Store
 from relay.errors import RelayError
 from relay.interfaces.records import QueuePut
@@ -52,11 +52,11 @@ def _driven(address: str, drive: Callable[[Run], Awaitable[Any]]) -> Any:
     """
     run = Run(argparse.Namespace(**attrs.asdict(Load("recovery", address, payload=PAYLOAD))))
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
-    pin(cores()[1])
+    pin_to_cores(divide_cores()[1])
     try:
         result = asyncio.run(asyncio.wait_for(_awaited(drive, run), WAIT_S))
     finally:
-        pin(usable)
+        pin_to_cores(usable)
     if run.errors:
         raise RelayError(run.first_error)
     return result
@@ -190,7 +190,7 @@ async def _consume(run: Run) -> None:
 
 def queues(reactor: str) -> list[Measurement]:
     """Measure start-up with many stored queues, compared with an empty store."""
-    with node(reactor) as server:
+    with benchmark_node(reactor) as server:
         empty = {"start_s": server.start_s, "cpu_s": cpu_s(server.pid), "mb": resident_bytes(server.pid) / 2**20}
     started_at = 0.0
 
@@ -199,7 +199,7 @@ def queues(reactor: str) -> list[Measurement]:
         fill(data)
         started_at = time.monotonic()
 
-    with node(reactor, prepare=prepared) as server:
+    with benchmark_node(reactor, prepare=prepared) as server:
         _driven(server.addresses["tcp"], _consume)
         elapsed_s = time.monotonic() - started_at
         cpu = cpu_s(server.pid)

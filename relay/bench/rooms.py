@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from relay.bench.measurement import Measurement
-from relay.bench.server import Server, cores, cpu_s, node, pin
+from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, pin_to_cores
 from relay.client.aio import connect
 from relay.client.rooms import JoinedRoom
 from relay.wire.rooms import State
@@ -43,12 +43,12 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
     usable = set(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else set()
     measurements = []
     for transport in ("ws", "udp", "kcp-game"):
-        with node(reactor, transport=transport, more=SETTINGS) as server:
-            pin(cores()[1])
+        with benchmark_node(reactor, transport=transport, more=SETTINGS) as server:
+            pin_to_cores(divide_cores()[1])
             try:
                 measurements += asyncio.run(_measurements(server, transport, seconds))
             finally:
-                pin(usable)
+                pin_to_cores(usable)
     return measurements
 
 

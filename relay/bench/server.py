@@ -29,7 +29,7 @@ It is named by the module's former path, so that older revisions of relay can al
 """
 
 
-def cores() -> tuple[set[int], set[int]]:
+def divide_cores() -> tuple[set[int], set[int]]:
     """Return the set of CPU cores for the server and the set for the load generator.
 
     If the machine has at least two cores, each gets a different one.
@@ -40,7 +40,7 @@ def cores() -> tuple[set[int], set[int]]:
     return ({usable[0]}, {usable[1]}) if len(usable) > 1 else (set(usable), set(usable))
 
 
-def pin(to: set[int]) -> None:
+def pin_to_cores(to: set[int]) -> None:
     """Pin this process to the given cores. An empty set does nothing."""
     if to:
         os.sched_setaffinity(0, to)
@@ -105,7 +105,7 @@ class Server:
         return (self.directory / "log").read_text("utf-8", "replace")
 
     def __enter__(self) -> Server:
-        own_cores = cores()[0]
+        own_cores = divide_cores()[0]
         started_at = time.monotonic()
         with (self.directory / "log").open("wb") as log:
             self._process = subprocess.Popen(
@@ -114,7 +114,7 @@ class Server:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                preexec_fn=(lambda: pin(own_cores)) if self._pinned else None,
+                preexec_fn=(lambda: pin_to_cores(own_cores)) if self._pinned else None,
             )
 
         for address in self.addresses.values():
@@ -217,7 +217,7 @@ def add_transport(config: dict[str, Any], urls: dict[str, str], at: Path, name: 
 
 
 @contextlib.contextmanager
-def node(
+def benchmark_node(
     reactor: str = "auto",
     jwt: bool = False,
     prepare: Callable[[Path], None] | None = None,
@@ -273,7 +273,7 @@ def _ready(websocket: str) -> bool:
 
 
 @contextlib.contextmanager
-def process(argv: Iterable[str], addresses: dict[str, str]) -> Iterator[Server]:
+def running_process(argv: Iterable[str], addresses: dict[str, str]) -> Iterator[Server]:
     """Run an arbitrary server program in a temporary directory."""
     with temp_directory() as directory, Server(list(argv), addresses, directory) as server:
         yield server
@@ -284,5 +284,5 @@ def bare_echo(reactor: str = "uv") -> Iterator[Server]:
     """Run the bare TCP echo server from ``relay.bench.echo_server``."""
     port = free_port()
     argv = [sys.executable, "-m", "relay.bench.echo_server", reactor, str(port)]
-    with process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}) as server:
+    with running_process(argv, {"tcp": f"tcp://127.0.0.1:{port}"}) as server:
         yield server

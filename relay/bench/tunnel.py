@@ -25,8 +25,8 @@ from typing import Final, NamedTuple
 
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import Server, cores, cpu_s, node, temp_directory
-from relay.bench.wrk import LARGE_BYTES, backend, start_wrk, wait_for_wrk
+from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, temp_directory
+from relay.bench.wrk import LARGE_BYTES, running_nginx, start_wrk, wait_for_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
 
@@ -65,7 +65,7 @@ def measure(reactor: str, seconds: float) -> list[Measurement]:
         raise ConfigError(f"this benchmark needs {', '.join(missing)}: apt install wrk nginx-light")
 
     ports = (free_port(), free_port())
-    with temp_directory() as directory, backend(directory, ports), contextlib.ExitStack() as stack:
+    with temp_directory() as directory, running_nginx(directory, ports), contextlib.ExitStack() as stack:
         setups = {"relay": stack.enter_context(_relay(reactor, ports[0])), "no tunnel": TunnelSetup(ports[0])}
         if find_executable("frps") and find_executable("frpc"):
             setups["frp"] = stack.enter_context(_frp(ports[0]))
@@ -106,16 +106,18 @@ def _client(argv: list[str], port: int) -> Iterator[Server]:
         temp_directory() as directory,
         Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, directory, pinned=False) as client,
     ):
-        if cores()[1]:
+        if divide_cores()[1]:
             for thread in os.listdir(f"/proc/{client.pid}/task"):
-                os.sched_setaffinity(int(thread), cores()[1])
+                os.sched_setaffinity(int(thread), divide_cores()[1])
         yield client
 
 
 @contextlib.contextmanager
 def _relay(reactor: str, service: int) -> Iterator[TunnelSetup]:
     port = free_port()
-    with node(reactor, transport="tls", more={"tunnels": {"quota": {"ports": [port]}, "drain_s": 0}}) as server:
+    with benchmark_node(
+        reactor, transport="tls", more={"tunnels": {"quota": {"ports": [port]}, "drain_s": 0}}
+    ) as server:
         words = ["expose", "tcp", str(service), "--quiet", "--drain", "0", "--url", server.addresses["tls"]]
         with _client([*RELAY, *words], port) as client:
             yield TunnelSetup(port, (server.pid, client.pid))

@@ -26,7 +26,7 @@ from typing import Any, Final
 
 from relay.bench.measurement import Measurement
 from relay.bench.ports import free_port
-from relay.bench.server import Server, cores, cpu_s, pin, resident_bytes, temp_directory
+from relay.bench.server import Server, cpu_s, divide_cores, pin_to_cores, resident_bytes, temp_directory
 from relay.errors import Unavailable
 from relay.nat.ice import stun
 from relay.nat.ice.stun import HostPort, StunMessage
@@ -200,7 +200,7 @@ def measure(reactor: str, seconds: float, payload: int | None, allocations: int 
     """Measure relay, and coturn if it is installed."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 65_536), hard))
-    pin(cores()[1])
+    pin_to_cores(divide_cores()[1])
     names = ["relay", "coturn"] if shutil.which("turnserver") else ["relay"]
     sizes = payload or PAYLOAD_BYTES, allocations or ALLOCATIONS
     return [measurement for name in names for measurement in _measure(name, reactor, seconds, *sizes)]

@@ -54,7 +54,7 @@ SPLIT: Final = ("echo", "fan-out-paced", "one-to-one")
 MIXED_CONNECTIONS: Final = 300
 
 
-def loads(name: str, address: str, processes: int = 1, **options: object) -> list[Load]:
+def loads_for_workload(name: str, address: str, processes: int = 1, **options: object) -> list[Load]:
     """Return one ``Load`` per generator process. Values in ``options`` that are not None override the defaults.
 
     With several processes, the connections are divided among them and each process uses its own user and channel names.
@@ -62,7 +62,11 @@ def loads(name: str, address: str, processes: int = 1, **options: object) -> lis
     overrides = {key: value for key, value in options.items() if value is not None}
     if name == MIXED:
         count = int(str(overrides.pop("connections", MIXED_CONNECTIONS))) // len(SPLIT)
-        return [load for part in SPLIT for load in loads(part, address, 1, connections=max(1, count), **overrides)]
+        return [
+            load
+            for part in SPLIT
+            for load in loads_for_workload(part, address, 1, connections=max(1, count), **overrides)
+        ]
     base = Load(address=address, **{**WORKLOADS[name], **overrides})  # type: ignore[arg-type]  # a table of keywords
     if processes == 1:
         return [base]

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from relay.bench.server import Server, cores, pin
+from relay.bench.server import Server, divide_cores, pin_to_cores
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
 
@@ -46,7 +46,7 @@ def start_wrk(port: int, seconds: int, path: str, *arguments: str) -> subprocess
         [*command, f"http://127.0.0.1:{port}{path}"],
         stdout=subprocess.PIPE,
         text=True,
-        preexec_fn=lambda: pin(cores()[1]),
+        preexec_fn=lambda: pin_to_cores(divide_cores()[1]),
     )
 
 
@@ -61,7 +61,7 @@ def wait_for_wrk(wrk: subprocess.Popen[str]) -> WrkResult:
 
 
 @contextlib.contextmanager
-def backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
+def running_nginx(at: Path, ports: tuple[int, int]) -> Iterator[None]:
     """Run nginx on the core for load generators.
 
     It serves ``LARGE_BYTES`` bytes at ``/large``, and 100 bytes at any other path.
@@ -70,6 +70,6 @@ def backend(at: Path, ports: tuple[int, int]) -> Iterator[None]:
     (at / "large").write_bytes(bytes(LARGE_BYTES))
     command = [str(find_executable("nginx")), "-p", f"{at}/", "-c", "nginx.conf", "-e", "stderr"]
     with Server(command, {"http": f"http://127.0.0.1:{ports[0]}"}, at, pinned=False) as server:
-        if cores()[1]:
-            os.sched_setaffinity(server.pid, cores()[1])
+        if divide_cores()[1]:
+            os.sched_setaffinity(server.pid, divide_cores()[1])
         yield

@@ -12,11 +12,11 @@ from typing import Any
 
 import click
 
-from relay.bench.load import QUANTILES, Result, compiled_for, generator, run_all
+from relay.bench.load import QUANTILES, Result, choose_generator, compiled_for, run_all
 from relay.bench.measurement import QUEUE_RATE_MIN, Measurement
-from relay.bench.plot import chart
-from relay.bench.server import Server, node, resident_bytes
-from relay.bench.workloads import NAMES, loads
+from relay.bench.plot import render_chart
+from relay.bench.server import Server, benchmark_node, resident_bytes
+from relay.bench.workloads import NAMES, loads_for_workload
 from relay.cli.param_types import FiniteRange
 from relay.client.protocol.reconnect import parse
 from relay.errors import ConfigError
@@ -145,13 +145,15 @@ def _run_with_generator(
     with contextlib.ExitStack() as stack:
         server = None
         if url is None:
-            server = stack.enter_context(node(reactor, transport=transport))
+            server = stack.enter_context(benchmark_node(reactor, transport=transport))
             address = server.addresses[transport]
         else:
             address = _validate_url(url)
 
-        requested_loads = loads(workload, address, processes, dialect=dialect, **parameters)
-        fallback_reason = generator()[1] if compiled_for(address) else "the compiled one does not speak this transport"
+        requested_loads = loads_for_workload(workload, address, processes, dialect=dialect, **parameters)
+        fallback_reason = (
+            choose_generator()[1] if compiled_for(address) else "the compiled one does not speak this transport"
+        )
         if fallback_reason:
             click.echo(f"relay: the load comes from Python and may be the limit: {fallback_reason}", err=True)
 
@@ -251,10 +253,10 @@ def _run_in_process(workload: str, transport: str, reactor: str, as_json: bool, 
     elif workload == "proxy":
         measurements = proxy.measure(reactor, seconds)
     elif workload == "recovery":
-        with node(reactor) as server:
+        with benchmark_node(reactor) as server:
             measurements = recovery.recovery(server)
     else:
-        with node(reactor) as server:
+        with benchmark_node(reactor) as server:
             measurements = _measure_durable(server, transport, parameters)
 
     if as_json:
@@ -347,7 +349,7 @@ def _plot_latencies(workload: str, result: Result) -> str:
         # The x value is 1 / (the fraction that is slower), so 10 is the 90th percentile and 100 the 99th.
         points.append((total / max(total - cumulative_count, 0.5), max(latency_ns, 1) / 1e6))
 
-    return chart(
+    return render_chart(
         f"relay bench {workload}",
         "percentile as 1 / (1 - q): 100 is p99",
         "ms",

@@ -92,10 +92,10 @@ class RemoteTunnel:
 class VisitorForwarder:
     """Connects the visitors of other nodes to local tunnels, and exchanges datagrams in batches."""
 
-    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, soon: Soon) -> None:
+    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, call_soon: Soon) -> None:
         self.streams = streams
         self._registry = registry
-        self._soon = soon
+        self._call_soon = call_soon
         self._batches: dict[NodeId, list[Datagram]] = {}
         self._bytes_in_flight: Counter[NodeId] = Counter()
         streams.requests.register(CONNECT, tuple[StreamAddress, ConnectRequest], self._accept_stream)
@@ -110,7 +110,7 @@ class VisitorForwarder:
         batch = self._batches.setdefault(node, [])
         batch.append(datagram)
         if len(batch) == 1:
-            self._soon(partial(self._send_batch, node))
+            self._call_soon(partial(self._send_batch, node))
 
     def _send_batch(self, node: NodeId) -> None:
         batch = self._batches.pop(node)

@@ -36,12 +36,14 @@ class HttpIngress(Ingress):
     ``Proxy.add_dynamic_route``.
     """
 
-    def __init__(self, endpoint: TunnelEndpoint, proxy: Proxy, url_template: str, soon: Soon, config: Tunnels) -> None:
+    def __init__(
+        self, endpoint: TunnelEndpoint, proxy: Proxy, url_template: str, call_soon: Soon, config: Tunnels
+    ) -> None:
         request = endpoint.request
         self.url = url_template.format(request.host) + request.path
         self._endpoint = endpoint
         self._proxy = proxy
-        self._soon = soon
+        self._call_soon = call_soon
         self._config = config
         self._backends: dict[AnyTunnel, DynamicBackend] = {}
         self._update_route()
@@ -58,7 +60,7 @@ class HttpIngress(Ingress):
         self._proxy.remove_dynamic_route(self._endpoint.request.name)
 
     def _backend_for(self, tunnel: AnyTunnel) -> DynamicBackend:
-        connector = _TunnelConnector(tunnel, self._soon)
+        connector = _TunnelConnector(tunnel, self._call_soon)
         return DynamicBackend(
             tunnel.label, connector, tunnel.request.weight, reuses_connections=not tunnel.request.announced
         )
@@ -78,24 +80,24 @@ class HttpIngress(Ingress):
 
 
 class _TunnelConnector:
-    def __init__(self, tunnel: AnyTunnel, soon: Soon) -> None:
+    def __init__(self, tunnel: AnyTunnel, call_soon: Soon) -> None:
         self._tunnel = tunnel
-        self._soon = soon
+        self._call_soon = call_soon
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         try:
-            transport = tunnel_transport(self._tunnel, protocol, client, self._soon)
+            transport = tunnel_transport(self._tunnel, protocol, client, self._call_soon)
         except Full as error:
             return fail(ConnectionRefusedError(string=str(error)))
         protocol.makeConnection(transport)  # type: ignore[arg-type]  # it has the methods that ``Connector`` requires
         return succeed(protocol)
 
 
-def tunnel_transport(tunnel: AnyTunnel, protocol: IProtocol, client: HttpPeer, soon: Soon) -> StreamTransport:
+def tunnel_transport(tunnel: AnyTunnel, protocol: IProtocol, client: HttpPeer, call_soon: Soon) -> StreamTransport:
     """Open a tunnel stream for ``client`` and return it as a transport for ``protocol``. Raises ``Full``."""
     port = getattr(client.address, "port", 0)
     unspecified_host = "::" if ":" in client.host else "0.0.0.0"
-    return StreamTransport(lambda sink: tunnel.open(sink, client.host, port, unspecified_host), protocol, soon)
+    return StreamTransport(lambda sink: tunnel.open(sink, client.host, port, unspecified_host), protocol, call_soon)
 
 
 class StreamTransport:
@@ -104,9 +106,11 @@ class StreamTransport:
     ``open_stream(sink)`` opens the stream. This object passes itself as the sink, which receives the stream's data.
     """
 
-    def __init__(self, open_stream: Callable[[StreamTransport], ByteStream], protocol: IProtocol, soon: Soon) -> None:
+    def __init__(
+        self, open_stream: Callable[[StreamTransport], ByteStream], protocol: IProtocol, call_soon: Soon
+    ) -> None:
         self._protocol: IProtocol | None = protocol
-        self._soon = soon
+        self._call_soon = call_soon
         self._producer: Any = None
         self._full = self._paused = False
         self._stream = open_stream(self)
@@ -122,7 +126,7 @@ class StreamTransport:
         # As with a socket, buffered data is delivered in a later reactor iteration.
         if self._paused:
             self._paused = False
-            self._soon(self._resume)
+            self._call_soon(self._resume)
 
     def loseConnection(self) -> None:
         self._stream.close()
@@ -159,7 +163,7 @@ class StreamTransport:
         protocol, self._protocol = self._protocol, None
         if protocol is not None:
             reason = Failure(ConnectionLost(cause) if cause else ConnectionDone())
-            self._soon(lambda: self._lost(protocol, reason))
+            self._call_soon(lambda: self._lost(protocol, reason))
 
     def writable(self, is_writable: bool) -> None:
         """Pause or resume the producer."""

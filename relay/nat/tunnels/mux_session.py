@@ -58,7 +58,7 @@ class ServerMuxSession:
         lease: Lease,
         session: CarrierSession,
         now: Callable[[], float],
-        soon: Soon,
+        call_soon: Soon,
         ended: Callable[[ServerMuxSession], None],
     ) -> None:
         self.lease = lease
@@ -67,7 +67,7 @@ class ServerMuxSession:
         self.label = blake2b(lease.ticket.encode(), digest_size=6).hexdigest()
         self.owner = (session.identity.realm, session.user or f"\0{self.label}")
         self.tunnels: dict[int, Tunnel] = {}
-        self.mux = Mux(self, lease.windows, now, soon)
+        self.mux = Mux(self, lease.windows, now, call_soon)
         self._now = now
         self._ended = ended
         self._connection: MuxConnection | None = None

@@ -53,11 +53,11 @@ class ListPage(msgspec.Struct, frozen=True):
 class PeerTunnels:
     """Exchanges tunnels with the other nodes. With workers, only the primary worker has this object."""
 
-    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, soon: Soon) -> None:
+    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, call_soon: Soon) -> None:
         self._registry = registry
         self._requests = streams.requests
-        self._forwarder = VisitorForwarder(registry, streams, soon)
-        self._soon = soon
+        self._forwarder = VisitorForwarder(registry, streams, call_soon)
+        self._call_soon = call_soon
         self._is_enabled = True
         self._is_announcement_due = False
         self._encoded_list: ListPage | None = None
@@ -95,7 +95,7 @@ class PeerTunnels:
         self._encoded_list = None
         if not self._is_announcement_due:
             self._is_announcement_due = True
-            self._soon(self._announce_if_due)
+            self._call_soon(self._announce_if_due)
 
     def poll(self) -> None:
         """Catch up with the other nodes, and retry the ports that were in use. Call this every second."""

@@ -60,7 +60,7 @@ class TunnelRegistry:
         config: Tunnels,
         node: INode,
         wheel: TimerWheel,
-        soon: Soon,
+        call_soon: Soon,
         make_ingress: MakeIngress,
         random_bytes: Callable[[int], bytes],
         stopping: Callable[[], bool],
@@ -73,7 +73,7 @@ class TunnelRegistry:
         self.mux_sessions: dict[str, ServerMuxSession] = {}
         self._node = node
         self._wheel = wheel
-        self._soon = soon
+        self._call_soon = call_soon
         self._make_ingress = make_ingress
         self._random_bytes = random_bytes
         self._stopping = stopping
@@ -107,7 +107,7 @@ class TunnelRegistry:
             windows = FlowWindows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
             lease = Lease(create_ticket(self._process, self._random_bytes), config.away_s, windows)
             mux_session = self.mux_sessions[lease.ticket] = ServerMuxSession(
-                lease, session, self._wheel.clock.seconds, self._soon, self._mux_session_ended
+                lease, session, self._wheel.clock.seconds, self._call_soon, self._mux_session_ended
             )
 
         if mux_session.session is not None:

@@ -25,9 +25,9 @@ from relay.bench import dialects, durable, echo_server, history, python_load, re
 from relay.bench import load as generator
 from relay.bench.load import Load, LoadFailed, percentile_us, run, run_all
 from relay.bench.measurement import Measurement
-from relay.bench.plot import chart, short
-from relay.bench.server import Server, bare_echo, cores, node, node_config
-from relay.bench.workloads import NAMES, loads
+from relay.bench.plot import render_chart, short
+from relay.bench.server import Server, bare_echo, benchmark_node, divide_cores, node_config
+from relay.bench.workloads import NAMES, loads_for_workload
 from relay.cli.bench import bench
 from relay.errors import ConfigError
 from relay.node.plugins import import_attribute
@@ -58,13 +58,13 @@ class QuickBenchTests(SynchronousTestCase):
         """Compares a push on relay's reactor with one on epoll, and a handler call with a server that only echoes."""
         by_reactor = []
         by_bare = []
-        with node("uv") as ours, node("epoll") as theirs, bare_echo("uv") as bare:
+        with benchmark_node("uv") as ours, benchmark_node("epoll") as theirs, bare_echo("uv") as bare:
             for _ in range(ROUNDS):
-                (on_uv,) = loads("one-to-one", ours.addresses["tcp"], **ONE_TO_ONE)
-                (on_epoll,) = loads("one-to-one", theirs.addresses["tcp"], **ONE_TO_ONE)
+                (on_uv,) = loads_for_workload("one-to-one", ours.addresses["tcp"], **ONE_TO_ONE)
+                (on_epoll,) = loads_for_workload("one-to-one", theirs.addresses["tcp"], **ONE_TO_ONE)
                 by_reactor.append(cpu_us(theirs, on_epoll) / cpu_us(ours, on_uv))
-                (call,) = loads("echo", ours.addresses["tcp"])
-                (echo,) = loads("echo", bare.addresses["tcp"], dialect="bare")
+                (call,) = loads_for_workload("echo", ours.addresses["tcp"])
+                (echo,) = loads_for_workload("echo", bare.addresses["tcp"], dialect="bare")
                 by_bare.append(cpu_us(bare, echo) / cpu_us(ours, call))
         # Use the best round, because other load on the host mostly makes a round look worse.
         self.assertGreaterEqual(max(by_reactor), EPOLL_RATIO, by_reactor)
@@ -76,7 +76,7 @@ class GeneratorTests(SynchronousTestCase):
         require("go")
         cases = [(name, "tcp", "relay") for name in NAMES]
         cases += [("one-to-one", "unix", "relay-json"), ("echo", "ws", "relay"), ("rpc", "ws", "relay-json")]
-        with node() as server:
+        with benchmark_node() as server:
             for name, transport, dialect in cases:
                 small: Any = {"connections": 6, "seconds": 0.05, "warmup": 0.02}
                 if name == "channels":
@@ -85,7 +85,9 @@ class GeneratorTests(SynchronousTestCase):
                     small["seconds"] = 1.0  # the first response waits for a commit
                 for longer in (1, 10, 6):  # a busy host may deliver nothing in the shorter runs
                     small["seconds"] *= longer
-                    result = run_all(loads(name, server.addresses[transport], dialect=dialect, **small), server.pid)
+                    result = run_all(
+                        loads_for_workload(name, server.addresses[transport], dialect=dialect, **small), server.pid
+                    )
                     delivered = result.count or name == "idle"
                     if delivered:
                         break
@@ -98,10 +100,12 @@ class GeneratorTests(SynchronousTestCase):
         self.assertEqual([generator.compiled_for(url) for url in python], [False] * 4)
 
     def test_python_generator_gives_same_result_format(self):
-        self.patch(generator, "generator", lambda: ([sys.executable, "-m", python_load.__name__], "asked for"))
-        with node() as server:
+        self.patch(generator, "choose_generator", lambda: ([sys.executable, "-m", python_load.__name__], "asked for"))
+        with benchmark_node() as server:
             for name in ("echo", "fan-out", "one-to-one", "queue", "durable"):
-                (load,) = loads(name, server.addresses["tcp"], connections=5, seconds=LONG_ENOUGH_S, warmup=0.05)
+                (load,) = loads_for_workload(
+                    name, server.addresses["tcp"], connections=5, seconds=LONG_ENOUGH_S, warmup=0.05
+                )
                 result = run(load, server.pid)
                 self.assertTrue(result.count and not result.errors and result.latency_us["p50"], (name, result))
             with self.assertRaises(LoadFailed):
@@ -109,7 +113,7 @@ class GeneratorTests(SynchronousTestCase):
 
     def test_bench_command_measures_running_node(self):
         with contextlib.ExitStack() as stack:
-            server = stack.enter_context(node())
+            server = stack.enter_context(benchmark_node())
             plot = self.mktemp()
             options = [
                 "--seconds",
@@ -141,7 +145,7 @@ class GeneratorTests(SynchronousTestCase):
         self.assertIsInstance(refused.exception, ConfigError)
 
     def test_load_is_divided_among_processes(self):
-        shares = loads("one-to-one", "tcp://x:1", processes=4, connections=100, rate=10.0)
+        shares = loads_for_workload("one-to-one", "tcp://x:1", processes=4, connections=100, rate=10.0)
         self.assertEqual([share.connections for share in shares], [25] * 4)
         self.assertEqual(sum(share.rate for share in shares), 10.0)
         self.assertEqual(len({share.user for share in shares}), 4)
@@ -224,7 +228,7 @@ class PercentileTests(SynchronousTestCase):
 
     def test_chart_is_well_formed(self):
         for log in (False, True):
-            svg = chart("a < b & c", "x", "y", {"<one>": [(1, 5), (1000, 70)], "two": [(3, 0.5)]}, log, log)
+            svg = render_chart("a < b & c", "x", "y", {"<one>": [(1, 5), (1000, 70)], "two": [(3, 0.5)]}, log, log)
             root = ElementTree.fromstring(svg)
             circles = root.findall("{http://www.w3.org/2000/svg}circle")
             self.assertEqual(len(circles), 3)
@@ -232,10 +236,10 @@ class PercentileTests(SynchronousTestCase):
                 self.assertTrue(0 < float(circle.attrib["cx"]) < 640 and 0 < float(circle.attrib["cy"]) < 400)
         self.assertEqual([short(number) for number in (0.5, 1500, 2e6)], ["0.5", "1.5k", "2M"])
         with self.assertRaises(ValueError):
-            chart("", "", "", {})
+            render_chart("", "", "", {})
 
     def test_server_and_load_get_separate_cores(self):
         usable = os.sched_getaffinity(0)
-        server, load = cores()
+        server, load = divide_cores()
         self.assertTrue(server <= usable and load <= usable)
         self.assertEqual(server.isdisjoint(load), len(usable) > 1)

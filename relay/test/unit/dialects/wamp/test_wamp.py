@@ -67,7 +67,7 @@ FEATURES = {
         "registration_revocation": "test_wamp_patterns.ProcedureTests.test_forced_registration_replaces_callee",
         "session_meta_api": "test_wamp_meta.MetaTests.test_kill_needs_permission_and_spares_caller",
         "shared_registration": "test_wamp_patterns.ProcedureTests.test_shared_registration_uses_first_callees_policy",
-        "testament_meta_api": "test_wamp_session_procedures.TestamentTests.test_testaments_are_published_unless_flushed",
+        "testament_meta_api": "test_wamp_session_procedures.TestamentTests.test_testament_is_published_unless_flushed",
     },
 }
 """The features that WELCOME announces, and the test for each."""

@@ -103,7 +103,7 @@ class RetainedEventTests(SynchronousTestCase):
 
 
 class TestamentTests(SynchronousTestCase):
-    def test_testaments_are_published_unless_flushed(self) -> None:
+    def test_testament_is_published_unless_flushed(self) -> None:
         node = WampNode()
         watcher = node.client()
         watcher.subscribe("gone")
