@@ -5,6 +5,8 @@ import contextlib
 import json
 import os
 import secrets
+import socket
+import struct
 import time
 import urllib.error
 import urllib.request
@@ -16,6 +18,14 @@ from relay.client.aio import connect
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.polling import until
 from relay.test.support.scenarios.workers import Values
+
+NETLINK_SOCK_DIAG = 4
+SOCK_DIAG_BY_FAMILY = 20
+NLM_F_REQUEST = 1
+TCP_LISTEN = 10
+ANY_COOKIE = b"\xff" * 8
+NETLINK_HEADER = struct.Struct("IHH8x")
+SOCKET_STATE_AND_INODE = struct.Struct("xB66xI")
 
 HOST = "127.0.0.1"
 RETRY_S = 0.5
@@ -183,12 +193,22 @@ async def _copy(reader, writer):
 
 
 def _accepted_inode(server_port, client_port):
-    """Return the inode of the server's end of a connection, or 0 if it has not been accepted."""
-    addresses = f"0100007F:{server_port:04X} 0100007F:{client_port:04X}"
-    for line in Path("/proc/net/tcp").read_text().splitlines():
-        if addresses in line:
-            return int(line.split()[9])
-    return 0
+    """Return the inode of the server's end of a connection, or 0 if it has not been accepted.
+
+    This uses sock_diag(7), because reading /proc/net/tcp for each attempt is so slow that clients time out.
+    """
+    address = socket.inet_aton(HOST)
+    socket_id = struct.pack("!HH16s16s4x8s", server_port, client_port, address, address, ANY_COOKIE)
+    query = struct.pack("BB6x", socket.AF_INET, socket.IPPROTO_TCP) + socket_id
+    header = NETLINK_HEADER.pack(NETLINK_HEADER.size + len(query), SOCK_DIAG_BY_FAMILY, NLM_F_REQUEST)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, NETLINK_SOCK_DIAG) as netlink:
+        netlink.send(header + query)
+        reply = netlink.recv(4096)
+
+    _, reply_type, _ = NETLINK_HEADER.unpack_from(reply)
+    assert reply_type == SOCK_DIAG_BY_FAMILY, f"the kernel reports no socket on port {server_port}"
+    state, inode = SOCKET_STATE_AND_INODE.unpack_from(reply, NETLINK_HEADER.size)
+    return 0 if state == TCP_LISTEN else inode
 
 
 def _has_socket(pid, inode):
