@@ -64,7 +64,8 @@ class Worker:
 
     Args:
         backend: Signs the worker's tokens, so it needs a ``secret``.
-        urls: The nodes' client addresses. The default is the WebSocket at ``/ws`` below the back end's URL.
+        urls: The nodes' client addresses, as further positional arguments. The default is the WebSocket at ``/ws``
+            below the back end's URL.
         user: The worker's user name. Choose one that none of your users can have.
         shutdown_s: How long running jobs may continue after ``stop``. Unfinished ones then return to their queues.
         settings: Other arguments of ``relay.client.connect``, such as ``options`` or a ``token`` of your own.
@@ -73,6 +74,9 @@ class Worker:
     def __init__(
         self, backend: Backend, *urls: str, user: str = "relay:worker", shutdown_s: float = 20.0, **settings: Any
     ) -> None:
+        if "urls" in settings:
+            raise ConfigError("give the URLs as positional arguments: Worker(backend, url, other_url)")
+
         self._backend = backend
         self._urls = urls or (backend._transport._websocket_url,)
         self._user = user

@@ -51,6 +51,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for integration in BUILTIN_INTEGRATIONS:
         for text in integration.warnings(config):
             yield text, True
+    for text in _unused_authenticator_warnings(config):
+        yield text, True
     for text in access_warnings(config):
         yield text, True
     for text in foreign_wildcards(config):
@@ -62,6 +64,15 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     has_anonymous_access = any(anonymous_settings_for(config, listener).enabled for listener in config.listeners)
     for text in _local_proxy_warnings(config):
         yield text, has_anonymous_access
+
+
+def _unused_authenticator_warnings(config: Config) -> Iterator[str]:
+    """Warn about token issuers and auth webhooks that ``auth.order`` leaves out."""
+    auth = config.auth
+    for kind, entries in (("jwt", auth.jwt), ("http", auth.http)):
+        for entry in entries:
+            if kind not in auth.order and entry.name not in auth.order:
+                yield f"auth.{kind} {entry.name!r} is not used for logins; add {kind} to auth.order"
 
 
 def _anonymous_disabled_warnings(config: Config) -> Iterator[str]:
