@@ -110,7 +110,7 @@ def import_(server: str, file: str) -> None:
         msgspec.convert(converted, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
-    comments = "".join(f"# {' '.join(note.split())}\n" for note in (*notes, *default_notes(converted)))
+    comments = "".join(f"# {' '.join(note.split())}\n" for note in (*notes, *default_notes(converted, notes)))
     click.echo(comments + dump_yaml(msgspec.to_builtins(converted)), nl=False)
 
 

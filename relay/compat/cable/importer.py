@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from relay.config.imports.defaults import UNLIMITED, differing_defaults
+from relay.config.imports.go_syntax import parse_integer
 from relay.config.imports.source_file import ForeignConfig, Json, hmac_issuer
 from relay.errors import ConfigError
 
@@ -17,6 +19,12 @@ KIND_MAX: Final = 63
 NO_ANONYMOUS_ACCESS: Final = {"anonymous": {"enabled": False}}
 USER_KIND, GROUP_KIND = 1, 2
 """The two kinds of message that are exchanged with Kafka in the earlier configuration format."""
+_ORIGINAL_DEFAULTS: Final = {
+    "limits.connections_max": UNLIMITED,
+    "limits.connections_per_address_max": UNLIMITED,
+    "limits.accepts_per_s_max": UNLIMITED,
+    "limits.sessions_per_user_max": UNLIMITED,
+}
 LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}
 
 
@@ -25,7 +33,7 @@ def convert_settings(old: ForeignConfig) -> Json:
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
 
-    is_legacy = not old.parts("messageRoute") and not old.parts("auth")
+    is_legacy = not old.has("messageRoute") and not old.has("auth")
     method = old.take("auth.method", "pass" if is_legacy else "")
     secret = old.take("auth.secret", "")
     routes, topics = _convert_routes(old)
@@ -65,6 +73,7 @@ def convert_settings(old: ForeignConfig) -> Json:
     )
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
     old.drop("metrics", "Prometheus reads them at /metrics")
+    old.notes += differing_defaults("Cable", _ORIGINAL_DEFAULTS, settings)
     return settings
 
 
@@ -105,16 +114,17 @@ def _convert_routes(old: ForeignConfig) -> tuple[list[Json], dict[int, str]]:
     """Return the rules for ``cable.kinds``, and the Kafka topic of each kind that has one."""
     rules = []
     topics = {}
-    for kind in old.parts("messageRoute"):
-        key = f"messageRoute.{kind}"
-        if not kind.isdecimal() or int(kind) > KIND_MAX:
+    for name in old.parts("messageRoute"):
+        key = f"messageRoute.{name}"
+        kind = parse_integer(name)
+        if kind is None or not 0 <= kind <= KIND_MAX:
             raise ConfigError(f"{key}: a kind must be a number from 0 to {KIND_MAX}")
         destination = old.take(f"{key}.resendType", "none")
         topic = old.take(f"{key}.kafkaTopic", "")
         enabled = old.take(f"{key}.enabled", False)
-        rules.append({"kind": int(kind), "to": destination if enabled else "none"})
+        rules.append({"kind": kind, "to": destination if enabled else "none"})
         if enabled and topic:
-            topics[int(kind)] = topic
+            topics[kind] = topic
     return rules, topics
 
 
@@ -249,7 +259,7 @@ def _convert_mesh(old: ForeignConfig) -> Json:
 
 def _convert_log(old: ForeignConfig) -> Json:
     level = old.take("logger.level", old.take("logLevel", ""))
-    is_json = old.take("logger.format", "") == "json"
+    is_json = old.take("logger.format", old.take("logFormat", "")) == "json"
     return _non_empty(level=LEVELS.get(level), format="json" if is_json else "")
 
 

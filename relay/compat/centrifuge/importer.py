@@ -19,6 +19,7 @@ from relay.compat.centrifuge.import_source import V6_SECTIONS as V6_SECTIONS
 from relay.compat.centrifuge.import_source import CentrifugoFile
 from relay.compat.centrifuge.protocol.channels import name_of
 from relay.config.centrifuge import TRANSPORTS
+from relay.config.imports.defaults import UNLIMITED, differing_defaults
 from relay.config.imports.source_file import CLOSED, PLACEHOLDER, Json, hmac_issuer, listen_address
 from relay.config.loader.parsers import read_file
 from relay.config.types import NAME_BYTES_MAX
@@ -50,6 +51,14 @@ UNRELATED_TO_ACCESS: Final = re.compile(
     r"|delta_publish|allow_tags_filter)"
 )
 """Matches the settings, in any version, that can be ignored without giving clients more access."""
+_ORIGINAL_DEFAULTS: Final = {
+    "limits.connections_max": UNLIMITED,
+    "limits.connections_per_address_max": UNLIMITED,
+    "limits.accepts_per_s_max": UNLIMITED,
+    "limits.sessions_per_user_max": UNLIMITED,
+    "limits.channel_members_max": UNLIMITED,
+    "limits.presence_list_max": UNLIMITED,
+}
 GENERAL_NOTES: Final = (
     "CENTRIFUGO_* environment variables and command-line flags were not read",
     "other protocols, if you enable them, can use wildcards, and ignore `centrifuge.namespaces` and the prefix $",
@@ -107,6 +116,7 @@ class _Importer:
         if unsupported:
             self._notes.append(f"the listeners are closed (see `deny`): {', '.join(unsupported)} may restrict access")
             listeners = [listener | CLOSED for listener in listeners]
+        self._notes += differing_defaults("Centrifugo", _ORIGINAL_DEFAULTS, settings)
         return {"listeners": listeners, **settings}
 
     def _unsupported_restrictions(self) -> list[str]:

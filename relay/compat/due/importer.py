@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
-from relay.config.imports.source_file import ForeignConfig, Json
+from relay.config.imports.defaults import UNLIMITED, differing_defaults
+from relay.config.imports.source_file import CLOSED, ForeignConfig, Json, listen_address, udp_listen_address
 from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "ws", "kcp")
+_CONNECTIONS_DEFAULT: Final = 5000
+_HEARTBEAT_S_DEFAULT: Final = 10
+_DAY_S: Final = 86_400
+_ORIGINAL_DEFAULTS: Final = {
+    "limits.connections_per_address_max": UNLIMITED,
+    "limits.accepts_per_s_max": UNLIMITED,
+    "limits.frame_bytes_max": "5000 for the payload",
+    "slow.queue_bytes_max": "1024 messages",
+    "slow.stalled_s_max": UNLIMITED,
+}
 PACKET_SETTINGS: Final = {
     "byteOrder": ("byte_order", "big"),
     "routeBytes": ("route_bytes", 2),
@@ -19,11 +31,12 @@ PACKET_SETTINGS: Final = {
 def convert_settings(old: ForeignConfig) -> Json:
     """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for a due gateway."""
     packet = {name: old.take(f"packet.{key}", default) for key, (name, default) in PACKET_SETTINGS.items()}
-    networks = [network for network in NETWORKS if old.parts(f"network.{network}.server")]
+    packet["byte_order"] = "little" if str(packet["byte_order"]).lower() == "little" else "big"
+    networks = [network for network in NETWORKS if old.has(f"network.{network}.server")]
     if not networks:
         raise ConfigError("there is no network.tcp.server, ws or kcp; is this the configuration of a gate of due?")
 
-    connections = sum(old.take(f"network.{network}.server.maxConnNum", 5000) for network in networks)
+    connections = sum(_connection_limit(old, network) for network in networks)
     listeners = {network: _convert_listener(old, network, packet) for network in networks}
     if "tcp" in listeners and "ws" in listeners and listeners["tcp"]["address"] == listeners["ws"]["address"]:
         del listeners["tcp"]
@@ -38,25 +51,65 @@ def convert_settings(old: ForeignConfig) -> Json:
     old.drop("crypto", "if the clients encrypt their payloads, set `due.encryptor` on the listeners")
 
     auth = {"allow_anonymous": True, "anonymous": {"names": False, "permissions": {"call": ["due.*"]}}}
-    return {"listeners": list(listeners.values()), "auth": auth, "limits": {"connections_max": connections}}
+    settings = {"listeners": list(listeners.values()), "auth": auth, "limits": {"connections_max": connections}}
+    old.notes += differing_defaults("due", _ORIGINAL_DEFAULTS, settings)
+    return settings
+
+
+def _connection_limit(old: ForeignConfig, network: str) -> int:
+    limit = old.take(f"network.{network}.server.maxConnNum", 0)
+    return limit if limit > 0 else _CONNECTIONS_DEFAULT
+
+
+def _convert_heartbeat(old: ForeignConfig, server_key: str) -> Json:
+    """Convert a server's heartbeat settings. Unlike Go's durations, due's may have capital letters and days."""
+    mechanism = old.take(f"{server_key}.heartbeatMechanism", "resp")
+    key = f"{server_key}.heartbeatInterval"
+    text = old.take(key, "").lower()
+    text = re.sub(r"([0-9]+(?:\.[0-9]+)?)d", lambda days: f"{float(days[1]) * _DAY_S:f}s", text)
+
+    interval_s: float = _HEARTBEAT_S_DEFAULT
+    if text and not text.startswith("-"):
+        interval_s = old.parse_duration(key, text)
+    if not interval_s:
+        old.notes.append(f"{key}: relay cannot turn heartbeats off, so the interval is one day")
+        interval_s = _DAY_S
+    return {"heartbeat": "tick" if mechanism == "tick" else "resp", "heartbeat_s": interval_s}
+
+
+def _convert_origins(old: ForeignConfig, key: str) -> list[str]:
+    """Return the allowed origins. In due, ``*`` is a wildcard only on its own, and an empty list allows nobody."""
+    if not old.has(key):
+        return ["*"]
+
+    origins = [origin for origin in old.texts(key) if origin == "*" or "*" not in origin]
+    if not origins:
+        old.notes.append(f"{key}: no origin can match, so the listener is closed (see `deny`)")
+    elif "*" not in origins:
+        old.notes.append(f"{key}: unlike due, relay also accepts its own origin, and clients that send none")
+    return origins
 
 
 def _convert_listener(old: ForeignConfig, network: str, packet: Json) -> Json:
     key = f"network.{network}.server"
     host, _, port = old.take(f"{key}.addr", ":3553").rpartition(":")
-    options = packet | {
-        "heartbeat": old.take(f"{key}.heartbeatMechanism", "resp"),
-        "heartbeat_s": old.seconds(f"{key}.heartbeatInterval", "10s"),
-    }
-    address = f"tcp:{port}:interface={host}" if host else f"tcp:{port}"
+    if not port.isdecimal():
+        raise ConfigError(f"{key}.addr: expected HOST:PORT")
+
+    options = packet | _convert_heartbeat(old, key)
+    old.drop(f"{key}.authorizeTimeout", "relay does not disconnect clients that no handler binds to a user")
+    make_address = udp_listen_address if network == "kcp" else listen_address
+    address = make_address(host, int(port), old.notes)
     listener: Json = {"name": network, "address": address, "protocols": ["due"], "due": options}
 
     if network == "kcp":
         kcp = {"cipher": "null", "smux": False, "error_correction": "off", "mtu": old.take(f"{key}.mtu", 1400)}
-        return listener | {"address": f"udp:{host or '0.0.0.0'}:{port}", "transport": "kcp", "kcp": kcp}
+        return listener | {"transport": "kcp", "kcp": kcp}
     if network == "ws":
-        websocket = {"path": old.take(f"{key}.path", "/"), "origins": old.texts(f"{key}.origins") or ["*"]}
+        websocket = {"path": old.take(f"{key}.path", "/"), "origins": _convert_origins(old, f"{key}.origins")}
         listener |= {"protocols": ["due", "websocket"], "websocket": websocket}
+        if not websocket["origins"]:
+            listener |= CLOSED
 
     tls = {"certificate": old.take(f"{key}.certFile", ""), "key": old.take(f"{key}.keyFile", "")}
     if any(tls.values()):

@@ -5,12 +5,17 @@ from __future__ import annotations
 from ipaddress import ip_network
 from typing import Final
 
-from relay.config.imports.source_file import ForeignConfig, Json
+from relay.config.imports.defaults import UNLIMITED, differing_defaults
+from relay.config.imports.source_file import ForeignConfig, Json, udp_listen_address
 from relay.errors import ConfigError
 
 KCP: Final = {"cipher": "null", "smux": False, "error_correction": "10/3"}
 """The kcp-go settings that Majula uses."""
 ACCESS_SETTINGS: Final = {"auth": {"anonymous": {"enabled": False}}, "api": {"this_machine": "operate"}}
+_ORIGINAL_DEFAULTS: Final = {
+    "limits.connections_max": UNLIMITED,
+    "limits.connections_per_address_max": UNLIMITED,
+}
 KEY_NOTE: Final = (
     "programs on this machine may operate the node without a key (api.this_machine); others need one now: "
     "`relay key api NAME --role operate`"
@@ -47,7 +52,9 @@ def convert_settings(old: ForeignConfig) -> Json:
         old.notes.append("signaling_server: these links use a random UDP port on all interfaces (`signaling.listen`)")
     old.drop("signaling_server")
     old.drop("raft", "relay cannot vote in these groups; join them as a learner, or keep its own keys in a `cluster`")
-    return {"listeners": listeners, "majula": {"node": node, "token": token, **options}, **ACCESS_SETTINGS}
+    settings = {"listeners": listeners, "majula": {"node": node, "token": token, **options}, **ACCESS_SETTINGS}
+    old.notes += differing_defaults("Majula", _ORIGINAL_DEFAULTS, settings)
+    return settings
 
 
 def _convert_channels(old: ForeignConfig) -> tuple[list[Json], Json]:
@@ -108,7 +115,7 @@ def _convert_listener(old: ForeignConfig, key: str, transport: str) -> Json:
     host, port = _host_and_port(old, f"{key}.listen_addr")
     listener: Json = {"address": _tcp_endpoint(host, port), "protocols": ["majula"]}
     if transport == "kcp":
-        listener |= {"address": f"udp:{host or '0.0.0.0'}:{port}", "transport": "kcp", "kcp": dict(KCP)}
+        listener |= {"address": udp_listen_address(host, port, old.notes), "transport": "kcp", "kcp": dict(KCP)}
     else:
         files = _tls_files(old, key, transport)
         if files:

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.source_file import ForeignConfig, Json, listen_address
+from relay.config.imports.defaults import UNLIMITED, differing_defaults
+from relay.config.imports.source_file import ForeignConfig, Json, listen_address, udp_listen_address
 from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "tcp4", "tcp6", "unix", "unixpacket", "kcp", "udp", "udp4", "udp6", "quic")
+_ORIGINAL_DEFAULTS: Final = {
+    "limits.connections_max": UNLIMITED,
+    "limits.connections_per_address_max": UNLIMITED,
+    "limits.accepts_per_s_max": UNLIMITED,
+    "limits.deadline_s_default": UNLIMITED,
+}
 ADDRESS_SETTINGS: Final = ("listen_address", "listen_port")
 """The settings that hold a server's listen address, in Teleport 3 and later. A peer without them is only a client."""
 
@@ -29,7 +36,9 @@ def convert_settings(old: ForeignConfig) -> Json:
     old.notes.append(
         "peers need no credentials; if your program checks them in a plugin, remove `anonymous` and set `teleport.auth`"
     )
-    return {"listeners": [_convert_listener(old, prefix) for prefix in dict.fromkeys(prefixes)]}
+    settings = {"listeners": [_convert_listener(old, prefix) for prefix in dict.fromkeys(prefixes)]}
+    old.notes += differing_defaults("Teleport", _ORIGINAL_DEFAULTS, settings)
+    return settings
 
 
 def _convert_listener(old: ForeignConfig, prefix: str) -> Json:
@@ -41,6 +50,8 @@ def _convert_listener(old: ForeignConfig, prefix: str) -> Json:
     listen_port = old.take(f"{prefix}listen_port", 0)
     old_address = old.take(f"{prefix}listen_address", f"{host}:{listen_port}")
     host, _, port = old_address.rpartition(":")
+    if network in ("tcp6", "udp6") and host in ("", "0.0.0.0"):
+        host = "::"
 
     anonymous = {"access": "public", "permissions": {"call": ["**"], "push": ["**"]}}
     listener: Json = {"protocols": ["teleport"], "anonymous": anonymous}
@@ -51,10 +62,7 @@ def _convert_listener(old: ForeignConfig, prefix: str) -> Json:
     elif network.startswith("tcp"):
         address = listen_address(host, int(port), old.notes)
     else:
-        if ":" in host:
-            address = f"udp:[{host.strip('[]')}]:{port}"
-        else:
-            address = f"udp:{host or '0.0.0.0'}:{port}"
+        address = udp_listen_address(host, int(port), old.notes)
         if network == "quic":
             listener["transport"] = "quic"
         else:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from relay.config import Config
+from relay.config.mqtt import Mqtt
 
 CLIENT_VISIBLE: Final = {
     "limits": (
@@ -23,13 +24,36 @@ CLIENT_VISIBLE: Final = {
     "timing": ("handshake_timeout_s", "heartbeat_s"),
 }
 """The settings, by section, whose defaults can reject or disconnect a client that worked with another server."""
+UNLIMITED: Final = "no limit"
 
 
-def default_notes(converted: dict[str, Any]) -> Iterator[str]:
-    """Yield a note for each such setting that an import's result leaves at its default."""
+def differing_defaults(server: str, original: Mapping[str, object], converted: dict[str, Any]) -> Iterator[str]:
+    """Yield a note with both values for each default of ``server`` that an import's result replaces with relay's.
+
+    Args:
+        original: The server's defaults, by the ``section.name`` of relay's corresponding setting.
+    """
+    defaults = Config()
+    for setting, original_value in original.items():
+        section, name = setting.split(".")
+        if section == "mqtt":  # Each listener has its own.
+            value = getattr(Mqtt(), name)
+            parents = converted["listeners"]
+        else:
+            value = getattr(getattr(defaults, section), name)
+            parents = [converted]
+
+        is_set = all(name in parent.get(section, {}) for parent in parents)
+        if not is_set and value != original_value:
+            yield f"{setting}: relay's default of {value} applies; {server}'s default is {original_value}"
+
+
+def default_notes(converted: dict[str, Any], notes: Sequence[str] = ()) -> Iterator[str]:
+    """Yield a note for each setting in ``CLIENT_VISIBLE`` that is left at its default and is not yet in ``notes``."""
+    mentioned = {note.partition(":")[0] for note in notes}
     defaults = Config()
     for section, names in CLIENT_VISIBLE.items():
         for name in names:
             value = getattr(getattr(defaults, section), name)
-            if value and name not in converted.get(section, {}):
+            if value and name not in converted.get(section, {}) and f"{section}.{name}" not in mentioned:
                 yield f"{section}.{name}: relay's default of {value} applies"

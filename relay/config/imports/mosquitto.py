@@ -14,10 +14,10 @@ from typing import Final
 
 import attrs
 
+from relay.config.imports.defaults import UNLIMITED, differing_defaults
 from relay.config.imports.mosquitto_acl import UNRESTRICTED, Acl, Permissions, intersect_permissions
 from relay.config.imports.source_file import CLOSED, Json, listen_address
 from relay.config.loader.parsers import FILE_BYTES_MAX, read_text
-from relay.config.mqtt import Mqtt
 from relay.config.types import SECONDS_MAX
 from relay.core.auth.grant import check_user
 from relay.core.auth.passwords import parse
@@ -25,6 +25,22 @@ from relay.errors import BadName, ConfigError
 
 U16: Final = 65_535
 FRAME_BYTES_MIN: Final = 1024
+_ORIGINAL_DEFAULTS: Final = {
+    "limits.connections_max": UNLIMITED,
+    "limits.connections_per_address_max": UNLIMITED,
+    "limits.accepts_per_s_max": UNLIMITED,
+    "limits.sessions_per_user_max": UNLIMITED,
+    "limits.subscriptions_max": UNLIMITED,
+    "limits.patterns_max": UNLIMITED,
+    "limits.channel_members_max": UNLIMITED,
+    "limits.frame_bytes_max": "256 MiB in version 2.0",
+    "mqtt.session_s_max": UNLIMITED,
+    "mqtt.in_flight_max": 20,
+    "mqtt.in_flight_bytes_max": UNLIMITED,
+    "mqtt.waiting_max": 1000,
+    "mqtt.waiting_bytes_max": UNLIMITED,
+    "mqtt.topic_aliases_max": 10,
+}
 PERIODS_S: Final = {"h": 3600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 31_536_000}
 
 _LISTENER_DIRECTIVES: Final = re.compile(
@@ -95,7 +111,9 @@ class _Access:
 def convert(path: str) -> tuple[Json, list[str]]:
     """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``."""
     importer = _Importer(os.path.dirname(path))
-    return importer.convert(path), list(dict.fromkeys(importer.notes))
+    settings = importer.convert(path)
+    importer.notes += differing_defaults("Mosquitto", _ORIGINAL_DEFAULTS, settings)
+    return settings, list(dict.fromkeys(importer.notes))
 
 
 class _Importer:
@@ -122,8 +140,6 @@ class _Importer:
             raise ConfigError("\n".join(self.notes))
 
         self.notes.append("persistence: relay always stores sessions and retained messages; see `stored_sessions`")
-        if any("session_s_max" not in listener.get("mqtt", {}) for listener in listeners):
-            self.notes.append(f"mqtt.session_s_max: unused sessions expire after {Mqtt().session_s_max:.0f} seconds")
 
         auth = {"anonymous": {"enabled": False}, "local_sys_topics": False, "static": list(self._users())}
         return {"listeners": listeners, "channels": [], "limits": self._limits, "auth": auth}

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from relay.config.endpoints import endpoint_for
-from relay.config.loader.parsers import read_file
+from relay.config.imports.go_syntax import parse_integer, read_go_file
 from relay.core.auth.jwt_keys import SECRET_BYTES_MIN
 from relay.errors import ConfigError
 
@@ -25,7 +25,7 @@ UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms"
 _NUMBER: Final = r"\d+(?:\.\d*)?|\.\d+"
 _TIME: Final = f"({_NUMBER})({'|'.join(UNITS_S)})"
 PLACEHOLDER: Final = re.compile(r"\$\{(\w+)\}")
-_SHORT_BOOLEANS: Final = {"t": True, "f": False}
+_SHORT_BOOLEANS: Final = dict.fromkeys(("t", "y", "yes", "on"), True) | dict.fromkeys(("f", "n", "no", "off"), False)
 
 
 class ForeignConfig:
@@ -36,8 +36,14 @@ class ForeignConfig:
     """
 
     def __init__(self, tree: object) -> None:
-        self._unconverted = dict(_flatten(tree, ""))
+        values = dict(_flatten(tree, ""))
+        self._keys = tuple(values)
+        self._unconverted = {key: value for key, value in values.items() if value not in ("", [], {})}
         self.notes: list[str] = []
+
+    def has(self, key: str) -> bool:
+        """Return whether the file contains ``key``, even if it is empty or has been consumed."""
+        return any(name == key or name.startswith(f"{key}.") for name in self._keys)
 
     def take(self, key: str, default: T) -> T:
         """Consume the setting ``key``, such as ``redis.db``, as the type of ``default``. Raises ``ConfigError``."""
@@ -46,6 +52,12 @@ class ForeignConfig:
             return default
         if isinstance(default, bool):
             value = _SHORT_BOOLEANS.get(str(value).lower(), value)
+        elif isinstance(default, str) and isinstance(value, bool):
+            value = str(value).lower()
+        elif isinstance(default, int) and isinstance(value, str):
+            number = parse_integer(value)
+            if number is not None:
+                value = number
         try:
             converted: T = msgspec.convert(
                 str(value) if isinstance(default, str) else value, type(default), strict=False
@@ -56,7 +68,11 @@ class ForeignConfig:
 
     def seconds(self, key: str, default: str) -> float:
         """Consume a Go duration such as ``1m30s``, and return it in seconds. Raises ``ConfigError``."""
-        text = self.take(key, default).removeprefix("+")
+        return self.parse_duration(key, self.take(key, default))
+
+    def parse_duration(self, key: str, text: str) -> float:
+        """Return the seconds in ``text``, the Go duration that was read from ``key``. Raises ``ConfigError``."""
+        text = text.removeprefix("+")
         if text != "0" and re.fullmatch(_NUMBER, text):
             self.notes.append(f"{key}: a number without a unit is read as nanoseconds, as in Go")
             text += "ns"
@@ -103,7 +119,7 @@ class ForeignConfig:
 
 def convert_file(path: str, imported: Callable[[ForeignConfig], Json]) -> tuple[Json, list[str]]:
     """Read a file and convert it with ``imported``. Return the result and the notes. Raises ``ConfigError``."""
-    old = ForeignConfig(read_file(path, settings=None)[0])
+    old = ForeignConfig(read_go_file(path))
     try:
         return imported(old), old.remarks()
     except ConfigError as error:
@@ -141,9 +157,20 @@ def listen_address(host: str, port: int, notes: list[str]) -> str:
     return f"tcp:{port}:interface=127.0.0.1"
 
 
+def udp_listen_address(host: str, port: int, notes: list[str]) -> str:
+    """Return the address of a UDP listener. A host name is replaced as in ``listen_address``."""
+    host = host.strip("[]") or "0.0.0.0"
+    if ":" in host:
+        return f"udp:[{host}]:{port}"
+    if not re.fullmatch(r"[0-9.]+", host):
+        notes.append(f"{host}: a listener needs an IP address, so port {port} listens on 127.0.0.1")
+        host = "127.0.0.1"
+    return f"udp:{host}:{port}"
+
+
 def _flatten(tree: object, key: str) -> Iterator[tuple[str, object]]:
-    if isinstance(tree, dict | list):
+    if isinstance(tree, dict | list) and tree:
         for name, subtree in tree.items() if isinstance(tree, dict) else enumerate(tree):
             yield from _flatten(subtree, f"{key}.{name}" if key else str(name))
-    elif tree not in (None, ""):
+    elif tree is not None:
         yield key, tree

@@ -229,6 +229,62 @@ class ImportTests(CommandCase):
         self.assertEqual((web.majula_signaling.nodes_max, web.majula_signaling.offline_s), (50, 600))
         self.assertIn("# advanced.enable_debug: ", notes)
 
+    def test_unquoted_secret_keeps_its_spelling(self) -> None:
+        for token in ("0123", "1.50", "true", "no", "12:30", "0x1F", "2024-13-45"):
+            config, _ = self.imported("majula", "node.yaml", MAJULA.replace("hidden", token))
+            self.assertEqual(config.majula.token, token)
+
+    def test_go_yaml_syntax_is_accepted(self) -> None:
+        text = "listeners: [{<<: {network: tcp}, port: 0x1000, autoStart: y}]\n---\nignored: true"
+        config, _ = self.imported("cable", "cable.conf", text)
+        self.assertEqual(config.listeners[0].address, "tcp:4096")
+
+    def test_cable_empty_routes_do_not_select_the_open_earlier_format(self) -> None:
+        text = "listeners: [{network: tcp, autoStart: true}]\nmessageRoute: {}"
+        config, _ = self.imported("cable", "config.yaml", text)
+        self.assertIsNone(config.listeners[0].anonymous)
+
+    def test_teleport_ini_file_is_converted(self) -> None:
+        text = 'network = "udp6"\n  listen_port = 9090 ; public\n[client]\nlisten_port = 0'
+        config, _ = self.imported("teleport", "peer.ini", text)
+        self.assertEqual([listener.address for listener in config.listeners], ["udp:[::]:9090"])
+
+    def test_due_origins_that_match_nothing_close_the_listener(self) -> None:
+        for origins in ("[]", '["https://*.example.com"]'):
+            config, _ = self.imported("due", "etc.toml", f"[network.ws.server]\norigins = {origins}")
+            self.assertEqual(config.listeners[0].deny, ("0.0.0.0/0", "::/0"))
+
+    def test_due_durations_are_accepted(self) -> None:
+        for text, seconds in (("5S", 5), ("0.5d1s", 43_201), ("-1s", 10), ("0s", 86_400)):
+            config, _ = self.imported("due", "etc.toml", DUE.replace("1m30s", text))
+            self.assertEqual(config.listeners[0].due.heartbeat_s, seconds)
+
+    def test_due_byte_order_ignores_case(self) -> None:
+        config, _ = self.imported("due", "etc.toml", DUE.replace("little", "Little"))
+        self.assertEqual(config.listeners[0].due.byte_order, "little")
+
+    def test_due_ipv6_address_is_converted(self) -> None:
+        config, _ = self.imported("due", "etc.toml", DUE.replace("127.0.0.1", "[::1]"))
+        self.assertEqual(config.listeners[0].address, r"tcp6:3554:interface=\:\:1")
+
+    def test_differing_default_is_named_once_with_both_values(self) -> None:
+        for server, name, text in (
+            ("Cable", "a.yaml", CABLE),
+            ("due", "a.toml", DUE),
+            ("Majula", "a.yaml", MAJULA),
+            ("Teleport", "a.yaml", TELEPORT),
+            ("Mosquitto", "a.conf", ""),
+            ("Centrifugo", "a.json", '{"client": {"insecure": true}}'),
+        ):
+            _, notes = self.imported(server.lower(), name, text)
+            self.assertIn(f"per_address_max: relay's default of 1000 applies; {server}'s default is no limit", notes)
+            self.assertEqual(notes.count("per_address_max"), 1)
+
+    def test_converted_setting_gets_no_note_about_defaults(self) -> None:
+        _, notes = self.imported("mosquitto", "a.conf", "max_inflight_messages 5")
+        self.assertNotIn("mqtt.in_flight_max", notes)
+        self.assertIn("mqtt.topic_aliases_max: relay's default of 100 applies; Mosquitto's default is 10", notes)
+
     def test_errors_name_file_and_setting(self) -> None:
         for server, name, text, pattern in (
             ("due", "a.yaml", CABLE, "is this the configuration of a gate of due"),
