@@ -370,6 +370,7 @@ class SessionManager:
         session.unacked_bytes = sum(map(buffered_bytes, unacked))
 
         hub.sessions[session.id] = session
+        _emit_event(hub, "session_started", session)  # It has a new ID. The former ID gets its own ``session_ended``.
         realm.add_session(session)
         self.detached_count += 1
         session.resume_timer = ResumeWindow(

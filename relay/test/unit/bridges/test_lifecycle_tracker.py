@@ -13,6 +13,8 @@ from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fakes_app import FakeAgent
+from relay.test.support.fixtures.mqtt import MqttNode
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.webhook import memory, webhook
 from relay.wire import kinds
 
@@ -41,7 +43,7 @@ class CounterpartTests(SynchronousTestCase):
         for node in range(1, nodes + 1):
             self.start_node(node)
 
-    def start_node(self, node):
+    def start_node(self, node, session_store=None):
         self.cluster.begin(node)
         core = self.cluster.cores[node]
         requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
@@ -62,6 +64,8 @@ class CounterpartTests(SynchronousTestCase):
         )
         tracker = LifecycleTracker(core.hub, finder, dispatcher)
         core.hub.on_lifecycle_event = tracker.report
+        if session_store is not None:  # A real node also restores its sessions before it starts its webhooks.
+            core.sessions.persistence.load(session_store)
         dispatcher.startService()
         tracker.start()
         self.cluster.join(node)
@@ -99,6 +103,41 @@ class CounterpartTests(SynchronousTestCase):
 
         joined, left = [event for event in self.received() if event["event"] in ("joined", "left")]
         self.assertEqual(left, joined | {"event": "left", "id": joined["id"] + "-end", "at": left["at"]})
+
+    def connect_device(self, node):
+        MqttNode(core=self.cluster.cores[node]).connected("sensor", clean=False)
+        self.cluster.settle(AUDITS_S)
+
+    def assert_restored_session_is_paired(self, node):
+        core = self.cluster.cores[node]
+        (session,) = core.hub.sessions.values()
+        core.sessions.end(session, "logged out")
+        self.cluster.settle(1)
+
+        started = [event for event in self.received() if event["event"] == "session_started"]
+        ended = [event for event in self.received() if event["event"] == "session_ended"]
+        self.assertEqual([event["id"] for event in ended], [event["id"] + "-end" for event in started])
+        self.assertEqual([event["reason"] for event in ended], ["its node stopped or was lost", "logged out"])
+
+    def test_session_restored_after_a_restart_is_paired(self):
+        session_store = FakeSessionStore()
+        self.start_cluster(0)
+        self.start_node(1, session_store)
+        self.connect_device(1)
+        self.kill(1)
+        self.start_node(1, session_store)
+        self.connect_device(1)
+        self.assert_restored_session_is_paired(1)
+
+    def test_session_restored_by_another_node_is_paired(self):
+        session_store = FakeSessionStore()
+        self.start_cluster(1)
+        self.start_node(2, session_store)
+        self.connect_device(2)
+        self.kill(2)
+        self.cluster.cores[1].sessions.persistence.load(session_store)
+        self.connect_device(1)
+        self.assert_restored_session_is_paired(1)
 
     def test_closed_events_leave_the_store(self):
         self.start_cluster(1)
