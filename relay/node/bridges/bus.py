@@ -63,7 +63,8 @@ class BusService(LeaderlessStatus, NodeService):
     def describe_cluster(self) -> ClusterShown:
         """Describe the nodes on the bus for the admin API."""
         this_node = NodeSeen(node=str(self._bus.links.node), up=self._bus.up, here=True)
-        return ClusterShown(by="bus", name=self._group, nodes=(this_node, *describe_peers(self._exchange)))
+        peers = describe_peers(self._exchange, omit_expired=True)
+        return ClusterShown(by="bus", name=self._group, nodes=(this_node, *peers))
 
     # --- IService -----------------------------------------------------------------------------------------------------
 

@@ -189,7 +189,8 @@ class RedisService(LeaderlessStatus, NodeService):
         if self._exchange is None or self._links is None:
             return ClusterShown(by="alone")
         this_node = NodeSeen(node=str(node_of(self._links.node)), up=self._stores.client.up, here=True)
-        return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *describe_peers(self._exchange)))
+        peers = describe_peers(self._exchange, omit_expired=True)
+        return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *peers))
 
     def problems(self) -> Iterator[Problem]:
         """Report nodes that disagree about the store, too many nodes, and a subscription that Redis rejects."""

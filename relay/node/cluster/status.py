@@ -23,8 +23,15 @@ if TYPE_CHECKING:
     from relay.cluster.service import ClusterService
 
 
-def describe_peers(exchange: MessageExchange, routes: MultiHopRouter | None = None) -> list[NodeSeen]:
-    """Describe the peer nodes and the state of their message links."""
+def describe_peers(
+    exchange: MessageExchange, routes: MultiHopRouter | None = None, *, omit_expired: bool = False
+) -> list[NodeSeen]:
+    """Describe the peer nodes and the state of their message links.
+
+    Args:
+        omit_expired: Whether to leave out all nodes that have been lost for longer than ``forget_s``. Use it where a
+            node gets a new number at each start, because its former number would stay listed as down.
+    """
     peers = exchange.peers
     descriptions = [
         NodeSeen(
@@ -37,7 +44,7 @@ def describe_peers(exchange: MessageExchange, routes: MultiHopRouter | None = No
         )
         for peer in peers.all
         if not worker_of(peer.node)
-        if not (peer.is_expired and peer.node in MEMBERS)
+        if not (peer.is_expired and (omit_expired or peer.node in MEMBERS))
     ]
     if routes is None:
         return descriptions
