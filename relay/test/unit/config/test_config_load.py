@@ -135,7 +135,8 @@ class SentenceTests(ConfigCase):
         """The valid names are listed instead of a suggestion."""
         self.assertEqual(
             self.load_error("slow: {xyzzy: 1}"),
-            "FILE:1: slow.xyzzy: there is no such setting; the valid names are policy, queue_bytes_max, stalled_s_max",
+            "FILE:1: slow.xyzzy: there is no such setting; "
+            "the valid names are burst_bytes_max, policy, queue_bytes_max, stalled_s_max",
         )
 
     def test_wrong_type_names_expected_type(self):
