@@ -114,10 +114,16 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual(receiver.accepted, [])
         receiver.status = 200
         node.start()
-        receiver.wait(lambda: len([event for event in receiver.accepted if event["channel"] in "ab"]) >= 16)
+
+        def events_of(channel):
+            # A counterpart from the last second before a crash is sent again, with the same ID.
+            by_id = {event["id"]: event["event"] for event in list(receiver.accepted) if event["channel"] == channel}
+            return list(by_id.values())
+
+        receiver.wait(lambda: len(events_of("a") + events_of("b")) >= 16)
         for channel in ("a", "b"):
-            events = [event["event"] for event in receiver.accepted if event["channel"] == channel]
-            self.assertEqual(events, ["occupied", "joined", "left", "vacated"] * 2)
+            self.assertEqual(events_of(channel), ["occupied", "joined", "left", "vacated"] * 2)
+
         bob = JsonClient(node, "bob")
         self.addCleanup(bob.close)
         state = bob.request({"kind": "presence", "seq": 1, "user": "ann"})["body"]
