@@ -14,9 +14,9 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
-from relay.config.auth import EVERYTHING
+from relay.config.auth import EVERYTHING, Permit
 from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
+from relay.core.permissions import Permissions, permissions_for
 from relay.errors import RelayError, Unsupported
 from relay.interfaces import INode, IPeer, IResponder
 from relay.wire.binary import encode_frame
@@ -87,6 +87,7 @@ class FakeSession:
     device: str = ""
     sender: Sender = attrs.field(factory=lambda: Sender("default", "ann", "s-1"))
     peer: FakePeer | None = attrs.Factory(FakePeer)
+    identity: Identity = attrs.field(factory=lambda: Identity("ann", "default", Permissions(Permit()), "anonymous"))
 
 
 @implementer(IResponder)

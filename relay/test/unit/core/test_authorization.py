@@ -131,7 +131,7 @@ class ExternalAuthorizerTests(SynchronousTestCase):
         signaling = SignalingService(hub, core.node, hub.config.direct, None, None)
         for procedures in (
             RoomProcedures(hub, None, None, None),
-            TunnelProcedures(None),
+            TunnelProcedures(registry=None, open_tunnel=None, remote=None),
             FileProcedures(None),
             DirectProcedures(signaling, None),
             AppConfig(None, None),
@@ -159,7 +159,8 @@ class ExternalAuthorizerTests(SynchronousTestCase):
         session = self.eve.connection.session
         tunnels = TunnelRegistry(Tunnels(domain="example.org"), None, hub.wheel, None, None, None, bool)
         wanted = TunnelRequest(kind="http", name="demo", host="shop.example.org")
-        opening = Deferred.fromCoroutine(TunnelProcedures(tunnels).open(SimpleNamespace(session=session), 1, wanted))
+        procedures = TunnelProcedures(tunnels, open_tunnel=None, remote=None)
+        opening = Deferred.fromCoroutine(procedures.open(SimpleNamespace(session=session), 1, wanted))
         self.assertEqual([uri for uri, *_ in self.authorizer.answer(lambda uri: uri == "demo")], ["demo", "shop"])
         self.failureResultOf(opening, errors.Denied)
 

@@ -270,5 +270,7 @@ class FixedKeys:
     def find(self, kid: str, algorithm: str) -> list[VerifyKey]:
         return self.keys
 
+    cached = find
+
     def stop(self) -> None:
         return None
