@@ -6,10 +6,11 @@ The extended suite is defined as everything else, so no module can be missed by 
 from relay.test.support.paths import TESTS
 from relay.test.tools.discovery import find_test_files, module_name
 
-QUICK_DIRECTORIES = ("unit", "sim", "integration", "project")
+QUICK_DIRECTORIES = ("unit", "integration", "project")
 EXTENDED_MODULES = frozenset(
     (
         "test_admin_listener",
+        "test_application_endpoints",
         "test_backend_application",
         "test_bench",
         "test_bench_compare",
@@ -29,13 +30,17 @@ EXTENDED_MODULES = frozenset(
         "test_direct_client",
         "test_doc_samples",
         "test_dynamic_members",
+        "test_file_transfers",
         "test_linters",
         "test_listener_control",
         "test_majula_node",
         "test_migration_nodes",
+        "test_mqtt_garbage",
         "test_packaging",
         "test_platforms",
+        "test_power_cut",
         "test_production",
+        "test_protocol_integration",
         "test_queue_node",
         "test_raft_processes",
         "test_recovery_model",
@@ -50,11 +55,14 @@ EXTENDED_MODULES = frozenset(
         "test_tracing_process",
         "test_tunnels",
         "test_vectors",
+        "test_wal_crash",
+        "test_wamp_garbage",
+        "test_webhooks_process",
         "test_workers",
         "test_workers_cluster",
     )
 )
-"""The modules in those directories that need other programs, or that spend long on starting many nodes."""
+"""The modules in those directories that need other programs, start many nodes, or try many crashes or random inputs."""
 
 
 def suite_of(path):
