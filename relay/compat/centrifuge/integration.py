@@ -92,12 +92,12 @@ class CentrifugeIntegration(BuiltinIntegration):
         from relay.node.core import CoreService
 
         core = node[CoreService]
+        label = listener.label
 
         def current_namespaces() -> tuple[CentrifugeNamespace, ...]:
             # A reload can change the listener's settings, or remove it while a request is in flight.
-            context = core.listener_contexts.get(listener.label)
-            current = listener if context is None else context.listener
-            return current.centrifuge.namespaces
+            context = core.listener_contexts.get(label)
+            return () if context is None else context.listener.centrifuge.namespaces
 
         yield from http_transports.routes(core.hub)
         if listener.http.api:

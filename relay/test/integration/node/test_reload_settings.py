@@ -76,6 +76,7 @@ A listener that is named after a section, such as ``kcp``, is the one on which t
 NEED_OTHER_SETTINGS = {
     "auth.janus",
     "auth.jwt.jwks_url",
+    "auth.jwt.public_key",
     "auth.jwt.public_key_file",
     "auth.static",
     "auth.wamp",
