@@ -77,6 +77,8 @@ class ConsoleTests(SynchronousTestCase):
         hello = {"kind": "hello", "body": {"user": user, "device": device}}
         client.sendall(json.dumps(hello).encode() + b"\n")
         client.settimeout(browsers.WAIT_S)
+        # Wait for the welcome, because a busy node may otherwise start the sessions in another order.
+        client.recv(1, socket.MSG_PEEK)
         return client
 
     def wait_for(self, css: str, text: str) -> None:
