@@ -3,7 +3,8 @@
 A node's fair share is the number of groups divided by the number of reachable nodes, rounded up. At each check, a node
 that leads more than its share hands some groups over. It gives them to voters that have replicated the whole log and
 that lead fewer groups than their share. If a voter received a group earlier but did not remain its leader, that voter's
-disk may be full, so it is chosen last.
+disk may be full, so it is chosen last. A node hands over the groups that it has led longest, so that it keeps one that
+an operator has just transferred to it.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ class LeaderBalancer:
         "_failed_targets",
         "_groups",
         "_host",
+        "_leading_since",
         "_on_retired",
         "_replicas",
         "_transfer_targets",
@@ -45,6 +47,7 @@ class LeaderBalancer:
         self._deadline = 0
         self._transfer_targets: dict[int, int] = {}  # the target of each transfer at the last check
         self._failed_targets: set[int] = set()
+        self._leading_since: dict[int, int] = {}  # for each group that this node leads, the tick of the first check
         self.transfer_count = 0
 
     def tick(self) -> None:
@@ -107,6 +110,10 @@ class LeaderBalancer:
                 for node in raft.configuration.incoming:
                     if self._host.outbound.is_linked_to(node):
                         leader_counts.setdefault(node, 0)
+
+        self._leading_since = {number: self._leading_since.get(number, self._host.ticks) for number in led_here}
+        # Among equals, the first group goes last: it is the one that commands address by default.
+        led_here.sort(key=lambda number: (self._leading_since[number], -number))
 
         fair_share = math.ceil(len(self._replicas) / len(leader_counts))
         excess = max(0, len(led_here) - fair_share)

@@ -117,7 +117,8 @@ class ClusterTests(SynchronousTestCase):
     """Runs three voters, and a fourth node that joins later."""
 
     def setUp(self) -> None:
-        self.processes = ClusterProcesses(3, 1)
+        # The checks name the leader, so a pause on a busy machine must not cause an election.
+        self.processes = ClusterProcesses(3, 1, cluster={"profile": "wan"})
         self.addCleanup(self.processes.close)
         for node in (1, 2, 3):
             self.processes.nodes[node].start()

@@ -351,6 +351,20 @@ class LeaderTests(SynchronousTestCase):
         led = [sum(member.group(number).leading for number in range(1, 13)) for member in cluster.running()]
         self.assertEqual(led, [4, 4, 4])
 
+    def test_balancing_does_not_undo_a_transfer(self):
+        numbers = range(1, 7)
+        cluster = GroupCluster(numbers=numbers, balance_ticks=10)
+        cluster.run(4.0)
+        for transferred in (1, 6):
+            leader = cluster.elect(transferred)
+            target = others(cluster, leader)[0]
+            cluster.call(leader.group(transferred).transfer, target.node)
+            cluster.run(2.0)
+
+            led = [number for number in numbers if target.group(number).leading]
+            self.assertIn(transferred, led)
+            self.assertEqual(len(led), 2)
+
     def test_retry_does_not_interrupt_a_slow_election(self):
         """The first candidate wins even if its votes take longer than the interval between attempts."""
         cluster = GroupCluster(election_ticks=100)
