@@ -22,7 +22,14 @@ import (
 )
 
 var be = binary.BigEndian
-var tlsConfig = &tls.Config{ServerName: "localhost", RootCAs: x509.NewCertPool()}
+
+// The key exchanges are those that browsers offer. Without the first, the cost of a handshake depends on the host's
+// OpenSSL settings, which may ask for a second hello with P-384.
+var tlsConfig = &tls.Config{
+	ServerName:       "localhost",
+	RootCAs:          x509.NewCertPool(),
+	CurvePreferences: []tls.CurveID{tls.X25519MLKEM768, tls.X25519, tls.CurveP256, tls.CurveP384},
+}
 
 type channel struct {
 	name, epoch string

@@ -14,6 +14,8 @@ from relay.interfaces.problems import Problem
 
 INPUT_DELAY_S_MAX: Final = 0.5
 """A node whose input waits longer than this is overloaded."""
+SATURATED_SHARE: Final = 0.75
+"""An event loop that wants a processor for this share of the time is saturated. It also waits for other threads."""
 REPORT_S: Final = 60.0
 """How long after its last occurrence an action is still reported as a problem."""
 
@@ -38,19 +40,26 @@ class OverloadMonitor:
         self.counts = dict.fromkeys(OverloadAction, 0)
         self.is_delaying_input = False
         self.busy_s = 0.0
-        """The total time for which input has been delayed. It does not count against resume windows."""
+        """The total time for which the node was behind or saturated. It does not count against resume windows."""
 
     def record(self, action: OverloadAction, count: int = 1) -> None:
         """Record that the node has just taken ``action``, ``count`` times."""
         self.counts[action] += count
         self._last_seen_s[action] = self._seconds()
 
-    def record_input_delay(self, delay_s: float, period_s: float) -> None:
-        """Record how long the oldest input has been waiting. ``period_s`` is the time since the previous call."""
+    def record_input_delay(self, delay_s: float, period_s: float, runnable_s: float = 0.0) -> None:
+        """Record how long the oldest input has been waiting.
+
+        Args:
+            period_s: The time since the previous call.
+            runnable_s: How much of it the event loop spent running or waiting for a processor. Clients of a saturated
+                host may be waiting where the node cannot see them, such as in a proxy.
+        """
         self.is_delaying_input = delay_s > INPUT_DELAY_S_MAX
         if self.is_delaying_input:
-            self.busy_s += period_s
             self.record(OverloadAction.DELAYED)
+        if self.is_delaying_input or runnable_s > SATURATED_SHARE * period_s:
+            self.busy_s += period_s
 
     def problems(self) -> Iterator[Problem]:
         """Yield one problem that lists the recent actions, if there are any.

@@ -8,6 +8,7 @@ reactor ─▶ flusher ─▶ hub ─▶ router ─▶ sessions ─▶ access �
 from __future__ import annotations
 
 import base64
+import math
 import os
 import random
 import time
@@ -47,6 +48,7 @@ from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
 from relay.util.monotonic_clock import monotonic_with_suspend
+from relay.util.platforms import runnable_seconds
 from relay.util.scheduler import Scheduler
 from relay.util.version import installed_version
 
@@ -76,6 +78,7 @@ class CoreService(NodeService):
         self._reactor = reactor
         self._storage = node[StorageService]
         self._agent: IAgent | None = None
+        self._runnable_s = math.inf  # The work of starting up does not count as saturation.
         self._next_tick_at: float | None = None
         self._heap = HeapTrimmer(load_trim_function())
         self._owns_data = node.owns_data
@@ -218,7 +221,11 @@ class CoreService(NodeService):
         self._next_tick_at = now_s + TICK_S
         iteration = getattr(self._reactor, "turn", None)  # Only relay's own reactor queues input.
         if iteration is not None:
-            self.hub.overload.record_input_delay(iteration.read_queue.delay_s(), TICK_S + metrics.lag_s)
+            previous_runnable_s = self._runnable_s
+            self._runnable_s = runnable_seconds()
+            self.hub.overload.record_input_delay(
+                iteration.read_queue.delay_s(), TICK_S + metrics.lag_s, self._runnable_s - previous_runnable_s
+            )
 
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()

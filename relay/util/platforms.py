@@ -14,6 +14,7 @@ import select
 import signal
 import subprocess
 import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -142,6 +143,15 @@ def add_signal_handler(number: int, callback: Callable[[], object]) -> None:
         loop.add_signal_handler(number, callback)
     else:
         signal.signal(number, lambda number, frame: loop.call_soon_threadsafe(callback))
+
+
+def runnable_seconds() -> float:
+    """Return how long this thread has been running or waiting for a processor. Only Linux reports the waiting."""
+    try:
+        _, waited_ns, _ = Path("/proc/thread-self/schedstat").read_bytes().split()
+    except OSError:
+        return time.thread_time()
+    return time.thread_time() + int(waited_ns) / 1e9
 
 
 def kill_process_tree(pid: int) -> None:

@@ -13,9 +13,9 @@ class BusyNodeTests(SynchronousTestCase):
         self.core = Core(Config(timing=Timing(resume_window_s=5)))
         self.client = self.core.connect("ann", features=["resume"], heartbeat_ms=10_000)
 
-    def pass_time(self, seconds, input_delay_s):
+    def pass_time(self, seconds, input_delay_s, runnable_s=0.1):
         for _ in range(int(seconds)):
-            self.core.hub.overload.record_input_delay(input_delay_s, period_s=1.0)
+            self.core.hub.overload.record_input_delay(input_delay_s, period_s=1.0, runnable_s=runnable_s)
             self.core.pass_time(1)
 
     def test_busy_time_does_not_count_against_the_resume_window(self):
@@ -24,6 +24,13 @@ class BusyNodeTests(SynchronousTestCase):
         self.pass_time(4, input_delay_s=0)
         self.assertEqual(len(self.core.hub.sessions), 1)
         self.pass_time(2, input_delay_s=0)
+        self.assertEqual(self.core.hub.sessions, {})
+
+    def test_saturation_extends_the_window_even_if_no_input_waits(self):
+        self.client.disconnect()
+        self.pass_time(20, input_delay_s=0, runnable_s=0.95)
+        self.assertEqual(len(self.core.hub.sessions), 1)
+        self.pass_time(6, input_delay_s=0)
         self.assertEqual(self.core.hub.sessions, {})
 
     def test_earlier_overload_does_not_extend_the_window(self):
