@@ -1,8 +1,9 @@
-"""Compares the CPU time per message of this checkout with that of another revision, in interleaved rounds.
+"""Compares the CPU time per message of this checkout with that of another revision.
 
-Each round starts three nodes, one from this checkout and two from the revision, and runs every workload on each in
-turn. The order rotates between rounds. The processes are new in each round, because memory layout alone makes one
-process a few percent faster than the next. The difference between the revision's two nodes shows the level of noise.
+Each round starts three nodes, one from this checkout and two from the revision, and runs every workload on all three at
+once. They share a core, so a change in its speed affects them equally. The processes are new in each round, because
+memory layout alone makes one process a few percent faster than the next. The difference between the revision's two
+nodes shows the level of noise.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import contextlib
 import statistics
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import attrs
@@ -55,18 +57,20 @@ def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tup
     """Run the ``wanted`` workloads, and return the results as a Markdown table."""
     name, folder = sources(revision, build)
     _build_extensions(ROOT)
-    found = {row: [[0.0, 0.0, 0.0] for _ in range(rounds)] for row in wanted}
+    times_by_row: dict[str, list[list[float]]] = {row: [] for row in wanted}
     for number in range(rounds):
         with contextlib.ExitStack() as stack:
-            nodes = [stack.enter_context(benchmark_node("uv", source=each)) for each in (ROOT, folder, folder)]
+            nodes = [stack.enter_context(benchmark_node("uv", source=source)) for source in (ROOT, folder, folder)]
+            pool = stack.enter_context(ThreadPoolExecutor(len(nodes)))
             for row in wanted:
-                for place in range(3):
-                    which = (number + place) % 3
-                    found[row][number][which] = cpu_us(row, nodes[which], seconds)
-                now, then, again = found[row][number]
+                # The load that starts first has the core to itself for a moment, so the order rotates.
+                order = [(number + place) % len(nodes) for place in range(len(nodes))]
+                futures = {index: pool.submit(cpu_us, row, nodes[index], seconds) for index in order}
+                now, then, again = (futures[index].result() for index in sorted(futures))
+                times_by_row[row].append([now, then, again])
                 print(f"{row:12} {number + 1}/{rounds}  now {now:7.2f} µs  {name} {then:7.2f} {again:7.2f}", flush=True)
     head = ("workload", "µs of CPU each, now", name, "now ÷ it", f"{name} ÷ itself", f"at most {MOST} ×")  # noqa: RUF001
-    return report.table(head, [_line(row, each) for row, each in found.items()])
+    return report.table(head, [_line(row, times) for row, times in times_by_row.items()])
 
 
 def cpu_us(row: str, server: Server, seconds: float) -> float:
