@@ -42,6 +42,8 @@ log = Logger()
 
 _ANY_SIZE: Final = 2**30 - 1
 """Larger than any read, and small enough for CPython's fast comparison of integers."""
+_PORTION_VALID_S: Final = 0.5
+"""How long a connection relies on its portion size, which shrinks as its realm grows."""
 
 
 @implementer(IProtocol)
@@ -122,8 +124,15 @@ class StreamProtocol:
             return True
 
         session = getattr(self.connection, "session", None)
-        if session is None or len(data) <= portion_bytes_for(session):
+        if session is None:
             return False
+        portion_bytes = portion_bytes_for(session)
+        if len(data) <= portion_bytes:
+            # Working this out for every read would add several percent to the cost of a call.
+            self.direct_bytes_max = portion_bytes
+            self.after(_PORTION_VALID_S, self._forget_portion_size)
+            return False
+
         flushes = session.hub.flusher.backlog
         if flushes is None:
             return False
@@ -143,6 +152,9 @@ class StreamProtocol:
         self.direct_bytes_max = _ANY_SIZE
         data_received(portion)
         self.direct_bytes_max = 0
+
+    def _forget_portion_size(self) -> None:
+        self.direct_bytes_max = min(self.direct_bytes_max, PORTION_BYTES_MIN)
 
     def _remove_backlog(self) -> None:
         self._backlog = None

@@ -24,8 +24,9 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
     from relay.core.sessions.connection import Connection
 
-POLL_S: Final = 0.0
-"""The resident memory is read at every tick of the timer wheel."""
+POLL_S_MAX: Final = 1.0
+GROWTH_BYTES_PER_S: Final = 2 << 30
+"""The resident memory is read again by the time that it could reach the budget, if it grew at this rate."""
 GROWTH_SHARE: Final = 1 / 16
 """The buffers are measured whenever the process has grown by this fraction of the budget."""
 INTERVAL_S: Final = 10.0
@@ -80,12 +81,14 @@ class MemoryBudget:
 
     def start(self) -> None:
         """Start polling. It ends when the hub's timers stop."""
-        self._hub.wheel.call_later(POLL_S, self._poll)
+        self._hub.wheel.call_later(0, self._poll)
 
     def _poll(self) -> None:
         hub = self._hub
-        hub.wheel.call_later(POLL_S, self._poll)
         resident = self._resident_bytes()
+        headroom = max(0, hub.buffer_bytes_max - resident)
+        hub.wheel.call_later(min(headroom / GROWTH_BYTES_PER_S, POLL_S_MAX), self._poll)
+
         growth = resident - self._last_resident_bytes
         self._last_resident_bytes = resident
         if resident <= hub.buffer_bytes_max:
