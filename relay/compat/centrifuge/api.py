@@ -9,6 +9,7 @@ Channel names are translated as for Centrifuge clients (``protocol.channels``): 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from functools import partial
 from http import HTTPStatus
@@ -91,6 +92,14 @@ class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
     commands: tuple[dict[str, Raw], ...] = ()
 
 
+class _PlainPublication(msgspec.Struct, forbid_unknown_fields=True):
+    """The most common parameters, which need none of the conversions in ``_decode_params``."""
+
+    channel: str
+    data: Raw
+    idempotency_key: str = ""
+
+
 class Disconnect(msgspec.Struct, frozen=True):
     """The close code and reason to send to a client."""
 
@@ -108,6 +117,7 @@ class StreamPosition(msgspec.Struct, frozen=True):
 _decode_object: Final = msgspec.json.Decoder(dict[str, Raw] | tuple[()] | None).decode
 """Decodes a JSON object. It also accepts ``[]`` and ``null``, which PHP and Go send for an empty object."""
 _Commands = Annotated[list[Raw], msgspec.Meta(max_length=messages.MANY_MAX)]
+_decode_plain_publication: Final = msgspec.json.Decoder(_PlainPublication).decode
 _PAYLOADS: Final = ("data", "params", "commands")
 _ALIASES: Final = {"clientwhitelist": "whitelist", "session": "client"}
 """Maps alternative parameter names to the usual ones.
@@ -452,6 +462,10 @@ class CentrifugoApi:
 
 def _decode_params(data: bytes) -> ApiParams:
     """Decode parameters as leniently as Centrifugo does: ignore the case of names, and treat null as absent."""
+    with suppress(msgspec.ValidationError):  # Any other shape is converted below.
+        plain = _decode_plain_publication(data)
+        return ApiParams(channel=plain.channel, data=plain.data, idempotency_key=plain.idempotency_key)
+
     payloads: Json = {}
     options: Json = {}
     for key, raw in dict(_decode_object(data) or {}).items():
