@@ -38,14 +38,18 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
             succeeded = False
             break
     steps = txn.then if succeeded else txn.otherwise
-    _check_steps(state, steps)
+    keys_under_prefix = _check_steps(state, steps)
 
     # Reads run first, so that they see the state from before the transaction.
     get = state.keys.get
     outputs: list[Pair | int | None] = [get(step.key) if isinstance(step, Get) else None for step in steps]
     for position, step in enumerate(steps):
-        if not isinstance(step, Get):
-            outputs[position] = _write(state, step)
+        if isinstance(step, Put):
+            outputs[position] = state.put(step.key, step.value, step.lease)
+        elif isinstance(step, Delete):
+            outputs[position] = state.delete((step.key,))
+        elif isinstance(step, DeletePrefix):
+            outputs[position] = state.delete(keys_under_prefix)
     return Result(0, succeeded=succeeded, outputs=tuple(outputs))
 
 
@@ -77,12 +81,13 @@ def _evaluate(state: KeyValueState, compare: Compare) -> bool:
             return actual is not None and actual > compare.operand  # type: ignore[operator]  # checked above
 
 
-def _check_steps(state: KeyValueState, steps: tuple[Step, ...]) -> None:
-    """Raise ``CommandRejected`` unless all steps can succeed."""
+def _check_steps(state: KeyValueState, steps: tuple[Step, ...]) -> list[str]:
+    """Raise ``CommandRejected`` unless all steps can succeed. Return the keys that they delete by prefix."""
     limits = state.limits
     get = state.keys.get
     written: set[str] = set()
     prefix: str | None = None
+    keys_under_prefix: list[str] = []
     key_count = len(state.keys)
     stored_bytes = state.keys.bytes
     result_bytes = 0
@@ -90,8 +95,8 @@ def _check_steps(state: KeyValueState, steps: tuple[Step, ...]) -> None:
     for step in steps:
         if isinstance(step, DeletePrefix):
             _check_not_reserved(step.prefix)
-            count = sum(1 for _ in islice(_deleted_by(state, step), limits.delete_keys_max + 1))
-            if prefix is not None or count > limits.delete_keys_max:
+            keys_under_prefix = list(islice(_deleted_by(state, step), limits.delete_keys_max + 1))
+            if prefix is not None or len(keys_under_prefix) > limits.delete_keys_max:
                 raise CommandRejected("limit", f"one prefix with at most {limits.delete_keys_max} keys is deleted")
             prefix = step.prefix
             continue
@@ -125,6 +130,7 @@ def _check_steps(state: KeyValueState, steps: tuple[Step, ...]) -> None:
     if prefix is not None and any(key.startswith(prefix) for key in written):
         raise CommandRejected("invalid", "a key is written twice")
     _check_totals(state, key_count, stored_bytes, result_bytes)
+    return keys_under_prefix
 
 
 def _check_totals(state: KeyValueState, key_count: int, stored_bytes: int, result_bytes: int) -> None:
@@ -154,14 +160,6 @@ def read_bytes(state: KeyValueState, steps: Iterable[Step]) -> int:
             if pair is not None:
                 size += pair_bytes(pair)
     return size
-
-
-def _write(state: KeyValueState, step: Put | Delete | DeletePrefix) -> int:
-    if isinstance(step, Put):
-        return state.put(step.key, step.value, step.lease)
-    if isinstance(step, Delete):
-        return state.delete((step.key,))
-    return state.delete(list(_deleted_by(state, step)))
 
 
 def _check_not_reserved(key: str) -> None:
