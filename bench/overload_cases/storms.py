@@ -52,7 +52,7 @@ def reconnect(nodes: list[Relay], count: int) -> Iterator[Figure]:
     with nodes[0].measure() as cost:
         clients.command("cut", 1)
         poll(lambda: clients.stats()["closed"] >= count, timeout_s=10)
-        clients.wait_until_connected(timeout_s=70)
+        clients.wait_until_connected(timeout_s=TIMEOUT_S)
     yield Figure("time, s", cost.seconds, most=25)
     yield Figure("CPU of the nodes, s", sum(cpu_s(node.process.pid) for node in nodes) - cpu_before_s)
     yield Figure("longest stall of one node, ms", cost.stall_ms)
