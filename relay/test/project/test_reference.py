@@ -10,6 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 from relay.test.tools.reference import COMMAND, PAGES, metrics
+from relay.test.tools.reference.markdown import anchor
 
 GENERATE_ALL = """
 import json
@@ -27,6 +28,14 @@ class ReferenceTests(SynchronousTestCase):
         pages = json.loads(output)
         stale = [name for name in PAGES if (DOCS / "reference" / name).read_text("utf-8") != pages[name]]
         self.assertEqual(stale, [], f"these pages are out of date; run {COMMAND}")
+
+    def test_links_within_pages_lead_to_headings(self):
+        require("checkout")
+        for name in PAGES:
+            page = (DOCS / "reference" / name).read_text("utf-8")
+            anchors = {anchor(heading) for heading in re.findall(r"^#+ (.+)", page, re.MULTILINE)}
+            links = set(re.findall(r"\]\((#[\w-]+)\)", page))
+            self.assertEqual(links - anchors, set(), name)
 
     def test_manual_names_only_existing_metrics(self):
         """The monitoring guide mentions no metric that the collectors lack."""

@@ -12,9 +12,10 @@ import yaml
 from click.testing import CliRunner
 
 from relay.cli import main
-from relay.cli.config_docs import page, sections, unit
+from relay.cli.config_docs import describe_default, page, sections, unit
 from relay.config import Config
 from relay.config.loader import load as config_load
+from relay.config.quantities import parse_quantity
 from relay.core.auth.passwords import parse
 from relay.errors import ConfigError, DeadlineExceeded, Denied, RelayError
 from relay.test.support.scenarios.config_commands import CommandCase
@@ -125,6 +126,16 @@ class DocumentationTests(CommandCase):
         links = {part.partition(")")[0] for part in text.split("](#")[1:]}
         self.assertEqual(links - anchors, set())
         self.assertGreater(len(links), 10)
+
+    def test_numeric_defaults_can_be_copied_into_a_configuration(self):
+        for _, shape in sections().values():
+            for field in shape.fields:
+                if type(field.default) in (int, float):
+                    text = describe_default(field).strip("`")
+                    self.assertEqual(parse_quantity(field.encode_name, text), field.default, field.name)
+
+    def test_limit_per_session_is_not_a_rate(self):
+        self.assertEqual(unit("calls_per_session_max"), "")
 
     def test_unit_is_derived_from_setting_name(self):
         self.assertEqual(

@@ -1,104 +1,81 @@
 """Generates the HTTP API reference from the catalog of operations.
 
-Examples are built from the declared types and sample values, and are validated against those types.
+Each type is described where it first occurs, and linked to afterwards. Examples are validated against their types.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import inspect
 
 from relay.admin.rest.openapi import EXAMPLES
-from relay.admin.schema.base import Operation
+from relay.admin.schema import drain, messages, sessions, users
+from relay.admin.schema.base import FromNodes, Operation, Request
 from relay.admin.schema.catalog import OPERATIONS
-from relay.test.tools.reference.markdown import docstring, fenced, join, table
+from relay.config.loader.schema import description, strip_metadata
+from relay.test.tools.reference.markdown import anchor, docstring, fenced, join, table
 
-WIDTH: Final = 96
 INTRODUCTION: Final = """\
 # HTTP API reference
 
-Every operation of the HTTP API, with an example request and response. The [guide](../guides/http-api.md) explains keys,
-roles and errors. A node serves the same definitions, with their constraints, at `/api/v1/openapi.json`.
+Every operation of the HTTP API. The [guide](../guides/http-api.md) explains keys, roles and errors. A node serves the
+same definitions, with their constraints, at `/api/v1/openapi.json`.
 
-The examples use these variables. Their responses show the structure; the values are illustrative.
+To run an operation, post its request fields as a JSON object:
 
     API=http://localhost:8080/api/v1
     AUTH="Authorization: Bearer $RELAY_API_KEY"
+    curl -H "$AUTH" $API/node.show -d '{}'
+
+Operations with the role `read` also accept `GET`. An operation is safe to retry unless its description says otherwise.
 
 ## Operations
 """
-NOW_MS: Final = 1_800_000_000_000
+
+
+class SharedFields(NamedTuple):
+    """Fields that many types have in common: all those of ``struct``, or only ``names``."""
+
+    title: str
+    struct: type
+    names: tuple[str, ...] = ()
+
+
+SHARED_FIELDS: Final = (
+    SharedFields("Message content", messages.Content),
+    SharedFields("Returned content", messages.Called),
+    SharedFields("Session filters", sessions.Sessions),
+    SharedFields("Paging", users.ListUsers, ("limit", "after")),
+    SharedFields("Next page", users.UserPage, ("next",)),
+    SharedFields("Name search", users.ListUsers, ("search",)),
+    SharedFields("Node filter", users.ListUsers, ("node",)),
+    SharedFields("Target node", drain.ShowDrain, ("node",)),
+    SharedFields("Responding nodes", FromNodes),
+    SharedFields("Node of an item", sessions.SessionShown, ("node",)),
+    SharedFields("Nodes of an item", users.UserShown, ("nodes",)),
+)
 SAMPLES: Final[dict[str, Any]] = {
-    "address": "203.0.113.7",
-    "answered": 1,
     "backend": "10.0.0.5:8000",
-    "body": {"text": "hi"},
-    "caller": "ann",
     "channel": "room.1",
-    "channels": "room.1",
-    "codec": "json",
-    "device": "phone",
-    "dialect": "json",
-    "driver": "builtin",
-    "epoch": "5f3a9c1e",
-    "file": "relay.yaml",
-    "first": 1,
-    "id": "9c1e5f3a",
-    "last": 1,
-    "leader": "1",
     "listener": "web",
-    "logger": "relay.core",
-    "method": "jwt",
-    "node": "1",
-    "nodes": "1",
-    "offset": 1,
     "pool": "shop",
-    "port": 8080,
     "procedure": "price.of",
-    "procedures": "price.of",
-    "protocols": "http",
     "queue": "jobs",
-    "reached": 1,
-    "realm": "default",
     "session": "3fa9-1",
-    "sessions": 1,
-    "addressed": 1,
     "target": "127.0.0.1:22",
     "token": "eyJhbGci…",
-    "transport": "websocket",
     "tunnel": "ssh",
     "user": "ann",
-    "valid": True,
-    "online": True,
-    "well": True,
-    "changed": True,
     "version": 1,
-    "voters": "1",
     "webhook": "audit",
-    "count": 1,
-    "members": 1,
-    "messages": 1,
-    "connected": True,
-    "here": True,
-    "up": True,
-    "begun": True,
-    "leads": True,
-    "member": "voter",
-    "weight": 1,
-    "level": "debug",
-    "configured": "info",
-    "time": NOW_MS // 1000,
-    "number": 1,
-    "policy": "round_robin",
-    "url": "https://app.example/",
-    "term": 1,
 }
-"""The value of a field, or of its items, by field name. Other fields are empty, zero or false."""
+"""The values of required fields in example requests, by field name."""
 REQUESTS: Final[dict[str, dict[str, Any]]] = {
     **EXAMPLES,
     "broadcast": {"channels": ["room.1", "room.2"], "text": "hi"},
@@ -126,22 +103,15 @@ REQUESTS: Final[dict[str, dict[str, Any]]] = {
 }
 """The fields of an example request that differ from the samples, or that are optional."""
 REPLIES: Final[dict[str, dict[str, Any]]] = {
+    "publish": {"reached": 3, "offset": 17, "epoch": "5f3a9c1e"},
+    "push": {"addressed": 2, "reached": 2},
     "call": {"body": {"price": 3}},
-    "batch": {"replies": [{"publish": {"reached": 1}}]},
     "broadcast": {"reached": 2, "missed": []},
-    "node.show": {"version": "0.4.0"},
-    "listener.stop": {"state": "stopped"},
-    "drain.cancel": {"state": "open"},
-    "proxy.get": {"table": {"routes": [], "pools": []}},
-    "tunnel.open": {"url": "tcp://relay.example:2222"},
-    "queue.pause": {"paused": True},
-    "cluster.add": {"learners": ["4"]},
-    "cluster.promote": {"voters": ["1", "4"]},
+    "batch": {"replies": [{"publish": {"reached": 1}}]},
+    "channel.presence": {"count": 1, "members": [{"session": "3fa9-1", "user": "ann", "device": "phone"}]},
+    "token.issue": {"token": "eyJhbGci…", "id": "9c1e5f3a", "expires_at_ms": 1_800_000_000_000},
 }
-"""The fields of an example response that differ from the samples."""
-PREFERRED: Final = ("up", "listening", "running", "draining", "raft", "cluster")
-"""The values to choose from an enumeration, if it has one of them."""
-USUALLY_EMPTY: Final = ("missing", "troubles")
+"""Example responses of the operations that applications use most."""
 TYPE_NAMES: Final = {
     inspect.StrType: "string",
     inspect.IntType: "integer",
@@ -153,129 +123,157 @@ TYPE_NAMES: Final = {
     inspect.DictType: "object",
 }
 
-Objects = dict[str, inspect.StructType]
-
 
 def page() -> str:
     rows = [
-        (f"[`{name}`](#{name.replace('.', '')})", f"`{each.permission}`", each.about)
-        for name, each in OPERATIONS.items()
+        (f"[`{name}`]({anchor(name)})", f"`{operation.permission}`", operation.about)
+        for name, operation in OPERATIONS.items()
     ]
-    blocks = [INTRODUCTION, table(("Operation", "Role", "Purpose"), rows)]
-    objects: Objects = {}
+    blocks = [INTRODUCTION, table(("Operation", "Role", "Purpose"), rows), "## Shared fields"]
+
+    types = TypeDescriber()
+    for shared in SHARED_FIELDS:
+        blocks.append(f"### {shared.title}")
+        blocks.append(types.format_table("Field", _select_fields(shared), shared.struct))
+        blocks.extend(types.describe_nested_objects())
+
     for subject, operations in itertools.groupby(OPERATIONS.values(), _subject):
         blocks.append(f"## {subject} operations")
         for operation in operations:
-            blocks.extend(_operation(operation, objects))
-    blocks.append("## Nested objects")
-    described: dict[str, str] = {}
-    while remaining := objects.keys() - described.keys():  # Describing an object can discover others.
-        for name in remaining:
-            about = docstring(objects[name].cls.__doc__)
-            described[name] = join(f"### {name} object", about, _fields("Field", objects[name], objects))
-    return join(*blocks, *(described[name] for name in sorted(described)))
+            blocks.append(f"### `{operation.name}`")
+            blocks.append(_summarize(operation))
+            blocks.extend(_format_examples(operation))
+            blocks.append(types.describe_body("request", operation.request, operation.name))
+            blocks.append(types.describe_body("response", operation.reply, operation.name))
+            blocks.extend(types.describe_nested_objects())
+    return join(*blocks)
 
 
 def _subject(operation: Operation[Any, Any]) -> str:
     return operation.name.partition(".")[0].title() if "." in operation.name or operation.is_streaming else "Message"
 
 
-def _operation(operation: Operation[Any, Any], objects: Objects) -> Iterator[str]:
-    request, reply = inspect.type_info(operation.request), inspect.type_info(operation.reply)
-    assert isinstance(request, inspect.StructType) and isinstance(reply, inspect.StructType)
-    yield f"### `{operation.name}`"
-    yield operation.about
-    yield (
-        f"Requires the role `{operation.permission}`."
-        + " Also accepts `GET`." * operation.is_read_only
-        + " Safe to retry." * operation.is_idempotent
-        + " The response is a stream of server-sent events, each with an object like this one." * operation.is_streaming
-    )
-    sent = {each.encode_name: _sample(each.encode_name, each.type) for each in request.fields if each.required}
-    sent |= REQUESTS.get(operation.name, {})
-    received = _sample("", reply) | REPLIES.get(operation.name, {})
-    msgspec.json.decode(json.dumps(sent), type=operation.request)
-    received = json.loads(msgspec.json.encode(msgspec.json.decode(json.dumps(received), type=operation.reply)))
-    yield fenced("sh", f"curl -H \"$AUTH\" $API/{operation.name} -d '{json.dumps(sent, ensure_ascii=False)}'")
-    yield fenced("json", _format(received))
-    yield _fields("Request field", request, objects)
-    yield _fields("Response field", reply, objects)
+def _summarize(operation: Operation[Any, Any]) -> str:
+    sentences = [operation.about, f"Role: `{operation.permission}`."]
+    if not operation.is_idempotent:
+        sentences.append("A retry may repeat its effect.")
+    if operation.is_streaming:
+        sentences.append("It streams its responses as server-sent events.")
+    return " ".join(sentences)
 
 
-def _sample(name: str, shape: inspect.Type) -> Any:
-    value = SAMPLES.get(name)
-    match shape:
-        case inspect.Metadata():
-            return _sample(name, shape.type)
-        case inspect.UnionType():
-            return _sample(name, shape.types[0])
-        case inspect.StructType():
-            fields = {each.encode_name: _sample(each.encode_name, each.type) for each in shape.fields}
-            if "protocols" in fields:  # A listener, whose address and transport are not those of a client.
-                fields |= {"address": "tcp:8080", "transport": "tcp"}
-            if "body" in fields:  # A message has only one of these.
-                fields = {key: each for key, each in fields.items() if key not in ("text", "data")}
-            return fields
-        case inspect.VarTupleType() | inspect.ListType():
-            item = name not in USUALLY_EMPTY and _sample(name, shape.item_type)
-            return [item] if item else []
-        case inspect.LiteralType():
-            return next(each for each in (value, *PREFERRED, *shape.values) if each and each in shape.values)
-        case inspect.DictType():
-            return {}
-        case inspect.StrType() | inspect.BytesType():
-            return value if isinstance(value, str) else ""
-        case inspect.BoolType():
-            return value is True
-        case inspect.IntType() | inspect.FloatType():
-            return NOW_MS if name.endswith("at_ms") else value if type(value) is int else 0
-    return value
+def _format_examples(operation: Operation[Any, Any]) -> Iterator[str]:
+    required = [field.encode_name for field in _get_fields(operation.request) if field.required]
+    request = {name: SAMPLES[name] for name in required if name in SAMPLES}
+    request |= REQUESTS.get(operation.name, {})
+    body = _encode_example(request, operation.request)
+    if request:
+        yield fenced("sh", f"curl -H \"$AUTH\" $API/{operation.name} -d '{body}'")
+    if operation.name in REPLIES:
+        yield fenced("json", _encode_example(REPLIES[operation.name], operation.reply))
 
 
-def _format(value: Any, indent: str = "") -> str:
-    """Format JSON compactly, filling each line up to ``WIDTH``."""
-    line = json.dumps(value, ensure_ascii=False)
-    if len(indent + line) <= WIDTH or not isinstance(value, dict | list):
-        return line
-    if isinstance(value, list):
-        return "[" + ", ".join(_format(each, indent) for each in value) + "]"
-    inner = indent + "  "
-    lines: list[str] = []
-    for key, each in value.items():
-        entry = f'"{key}": {_format(each, inner)}'
-        if lines and "\n" not in lines[-1] + entry and len(lines[-1] + entry) + 3 <= WIDTH:
-            lines[-1] += f", {entry}"
-        else:
-            lines.append(inner + entry)
-    return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
+def _encode_example(example: dict[str, Any], struct: type) -> str:
+    """Return ``example`` as JSON. Raise ``msgspec.ValidationError`` if it is not a valid ``struct``."""
+    text = json.dumps(example, ensure_ascii=False)
+    msgspec.json.decode(text, type=struct)
+    return text
 
 
-def _fields(title: str, shape: inspect.StructType, objects: Objects) -> str:
-    rows = []
-    for field in shape.fields:
-        schema = field.type.extra_json_schema if isinstance(field.type, inspect.Metadata) else None
-        kind = _type_name(field.type, objects)
-        if title == "Request field" and field.required:
-            kind += ", required"
-        elif title == "Request field" and field.default is not msgspec.NODEFAULT and field.default:
-            kind += f", default `{msgspec.json.encode(field.default).decode()}`"
-        rows.append((f"`{field.encode_name}`", kind, (schema or {}).get("description", "")))
-    return table((title, "Type", "Description"), rows)
+@functools.cache
+def _get_fields(struct: type) -> tuple[inspect.Field, ...]:
+    type_info = inspect.type_info(struct)
+    assert isinstance(type_info, inspect.StructType)
+    return type_info.fields
 
 
-def _type_name(shape: inspect.Type, objects: Objects) -> str:
-    match shape:
-        case inspect.Metadata():
-            return _type_name(shape.type, objects)
-        case inspect.UnionType():
-            return " or ".join(_type_name(each, objects) for each in shape.types)
-        case inspect.StructType():
-            name = shape.cls.__name__
-            if objects.setdefault(name, shape).cls is not shape.cls:
+def _select_fields(shared: SharedFields) -> list[inspect.Field]:
+    return [field for field in _get_fields(shared.struct) if not shared.names or field.name in shared.names]
+
+
+def _identify(field: inspect.Field) -> tuple[object, ...]:
+    """Return what makes two fields the same to a reader. Their Protocol Buffers numbers may differ."""
+    return field.encode_name, type(strip_metadata(field.type)), field.default, description(field.type)
+
+
+class TypeDescriber:
+    """Describes request and response types, and remembers where, so that later uses can link there."""
+
+    def __init__(self) -> None:
+        self._links: dict[type, str] = {}
+        self._undescribed: list[type] = []
+
+    def describe_body(self, role: str, struct: type, operation_name: str) -> str:
+        """Describe an operation's request or response, as ``role`` says."""
+        fields = _get_fields(struct)
+        if not fields:
+            return f"The {role} has no fields."
+        if struct in self._links and len(fields) > 1:  # A single field is quicker to read than to look up.
+            return f"The {role} is a {self._links[struct]}."
+
+        self._links.setdefault(struct, f"[`{operation_name}` {role}]({anchor(operation_name)})")
+        return self._describe_fields(f"{role} field", struct)
+
+    def describe_nested_objects(self) -> Iterator[str]:
+        """Describe the objects that have been mentioned but not described, including those that they mention."""
+        while self._undescribed:
+            struct = self._undescribed.pop(0)
+            yield f"#### {struct.__name__} object"
+            yield docstring(struct.__doc__)
+            yield self._describe_fields("field", struct)
+
+    def format_table(self, title: str, fields: list[inspect.Field], struct: type) -> str:
+        """Return a table of some of the fields of ``struct``."""
+        rows = []
+        for field in fields:
+            kind = self._name_type(field.type)
+            if issubclass(struct, Request):
+                if field.required:
+                    kind += ", required"
+                elif field.default is not msgspec.NODEFAULT and field.default:
+                    kind += f", default `{msgspec.json.encode(field.default).decode()}`"
+            rows.append((f"`{field.encode_name}`", kind, description(field.type)))
+        return table((title, "Type", "Description"), rows)
+
+    def _describe_fields(self, noun: str, struct: type) -> str:
+        """Return a table of the struct's own fields, followed by links to its shared ones."""
+        fields = list(_get_fields(struct))
+        links = []
+        for shared in SHARED_FIELDS:
+            shared_fields = _select_fields(shared)
+            identities = [_identify(field) for field in shared_fields]
+            remaining = [field for field in fields if _identify(field) not in identities]
+            if len(fields) - len(remaining) == len(shared_fields):
+                fields = remaining
+                names = ", ".join(f"`{field.encode_name}`" for field in shared_fields)
+                links.append(f"[{names}]({anchor(shared.title)})")
+
+        blocks = [self.format_table(noun.capitalize(), fields, struct)]
+        if links:
+            blocks.append(f"Shared {noun}s: {', '.join(links)}.")
+        return join(*blocks)
+
+    def _name_type(self, type_info: inspect.Type) -> str:
+        match type_info:
+            case inspect.Metadata():
+                return self._name_type(type_info.type)
+            case inspect.UnionType():
+                return " or ".join(self._name_type(member) for member in type_info.types)
+            case inspect.StructType():
+                return self._register_object(type_info.cls)
+            case inspect.VarTupleType() | inspect.ListType():
+                return f"list of {self._name_type(type_info.item_type)}"
+            case inspect.LiteralType():
+                return ", ".join(f"`{json.dumps(value)}`" for value in type_info.values)
+        return TYPE_NAMES[type(type_info)]
+
+    def _register_object(self, struct: type) -> str:
+        """Return a link to the description of ``struct``, which is scheduled if there is none yet."""
+        if struct not in self._links:
+            name = struct.__name__
+            link = f"[{name}]({anchor(f'{name} object')})"
+            if link in self._links.values():
                 raise ValueError(f"two types of the admin API are named {name}")
-            return f"[{name}](#{name.lower()}-object)"
-        case inspect.VarTupleType() | inspect.ListType():
-            return f"list of {_type_name(shape.item_type, objects)}"
-        case inspect.LiteralType():
-            return ", ".join(f"`{json.dumps(each)}`" for each in shape.values)
-    return TYPE_NAMES[type(shape)]
+            self._links[struct] = link
+            self._undescribed.append(struct)
+        return self._links[struct]

@@ -54,8 +54,15 @@ def _export(export: re.Match[str]) -> Iterator[str]:
     if export["kind"] not in ("class", "interface") or not body:
         yield fenced("text", export["code"])
         return
-    yield f"`{head.removesuffix(' {')}`"
-    rows = [(f"`{each['code'].removesuffix(';')}`", _comment(each["about"])) for each in MEMBER.finditer(body)]
+
+    rows = [(f"`{member['code'].removesuffix(';')}`", _comment(member["about"])) for member in MEMBER.finditer(body)]
+    if not any(description for _, description in rows):
+        yield fenced("text", export["code"])
+        return
+
+    declaration = head.removesuffix(" {")
+    if declaration != f"interface {export['name']}":  # That would only repeat the heading.
+        yield f"`{declaration}`"
     yield table(("Member", "Description"), rows)
 
 

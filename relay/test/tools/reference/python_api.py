@@ -9,13 +9,15 @@ import ast
 import functools
 import importlib
 import inspect
+import itertools
 import pkgutil
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, is_typeddict
 
 import relay.backend
 import relay.client
-from relay.test.tools.reference.markdown import docstring, fenced, join, table
+from relay.errors import RelayError
+from relay.test.tools.reference.markdown import anchor, docstring, fenced, join, split_attributes, table
 
 WIDTH: Final = 88
 CLIENT: Final = """\
@@ -26,7 +28,7 @@ connect. Failed requests raise the exceptions in the [error reference](errors.md
 """
 CLIENT_SECTIONS: Final = {
     "Connecting": ("relay.client.aio:connect", "relay.client.tx:connect", "relay.client.api:open_client"),
-    "The client": ("relay.client:Client", "relay.client.api:Extras"),
+    "The client": ("relay.client:Client", "relay.client.api:Extras", "relay.client.api:Targets"),
     "Objects and options": (),  # Everything else that relay.client exports.
     "Rooms, files, tunnels and tracing": (
         "relay.client.rooms:Rooms",
@@ -79,12 +81,12 @@ INTERNAL: Final = {
     "Direct": "tell room begin",
     "Exposure": "wanted",
     "JoinedRoom": "take end",
-    "Pushes": "deliver end",
+    "Pushes": "deliver end waiting",
     "Receiver": "offered take finish",
     "Registration": "end deliver succeed fail renew",
-    "Replies": "progress succeed fail deliver end",
+    "Replies": "progress succeed fail deliver end waiting",
     "Rooms": "seat",
-    "Subscription": "deliver renew succeed fail end",
+    "Subscription": "deliver renew succeed fail end waiting join_with_tokens token_expired",
 }
 """Methods without a leading underscore that only the client itself calls."""
 CONSTRUCTED: Final = ("ApplicationError", "Grid", "Receiver", "Tracing", "Tunnels")
@@ -107,14 +109,18 @@ def plugin_page() -> str:
 
 
 def _page(introduction: str, sections: dict[str, tuple[str, ...]]) -> str:
+    headings = {pkgutil.resolve_name(path): path.replace(":", ".") for paths in sections.values() for path in paths}
     blocks = [introduction]
     for title, paths in sections.items():
         blocks.append(f"## {title}")
         for path in paths:
-            found = pkgutil.resolve_name(path)
-            node = _definition(found)
-            blocks.append(f"### `{path.replace(':', '.')}`")
-            blocks.extend(_class(found, node) if isinstance(node, ast.ClassDef) else [_function(node)])
+            exported = pkgutil.resolve_name(path)
+            node = _definition(exported)
+            blocks.append(f"### `{headings[exported]}`")
+            if isinstance(node, ast.ClassDef):
+                blocks.extend(_class(exported, node, headings))
+            else:
+                blocks.append(_function(node))
     return join(*blocks)
 
 
@@ -128,49 +134,108 @@ def _definition(found: Any) -> ast.ClassDef | Function:
     return _definitions(found.__module__)[found.__name__]
 
 
-def _class(found: Any, node: ast.ClassDef) -> Iterator[str]:
-    """Yield a class's description, attributes and public methods, including those it inherits within relay."""
-    bases = found.__mro__ if isinstance(found, type) else found.__iro__  # A zope interface is not a class.
-    attributes: dict[str, tuple[str, str, str]] = {}
-    methods: dict[str, str] = {}
-    constructor = ""
-    for base in bases:
-        if not base.__module__.startswith("relay."):
-            continue
-        body = _definition(base).body
-        for statement, following in zip(body, [*body[1:], None], strict=True):
+class AttributeRow(NamedTuple):
+    annotation: str = ""
+    default: str = ""
+    description: str = ""
+
+
+class Members:
+    """The members of a class. Add the class first and then its bases, since the first definition of a name wins."""
+
+    def __init__(self) -> None:
+        self.attributes: dict[str, AttributeRow] = {}
+        self.methods: dict[str, Function] = {}
+        self.aliases: dict[str, str] = {}
+
+    def add_class(self, node: ast.ClassDef) -> None:
+        for statement, following in itertools.zip_longest(node.body, node.body[1:]):
             if isinstance(statement, ast.AnnAssign):
-                attributes.setdefault(ast.unparse(statement.target), _attribute(statement, following))
+                self.attributes.setdefault(ast.unparse(statement.target), _attribute(statement, following))
             elif isinstance(statement, ast.Assign) and isinstance(statement.value, ast.Name):
-                if statement.value.id in methods:
-                    methods.setdefault(ast.unparse(statement.targets[0]), f"An alias of `{statement.value.id}`.")
+                self.aliases.setdefault(ast.unparse(statement.targets[0]), statement.value.id)
             elif isinstance(statement, Function):
-                decorators = [ast.unparse(each) for each in statement.decorator_list]
-                if "property" in decorators:
-                    about = docstring(ast.get_docstring(statement))
-                    attributes.setdefault(statement.name, (_code(statement.returns), "", about))
-                elif statement.name == "__init__":
-                    constructor = constructor or fenced("text", _signature(statement, node.name))
-                elif "overload" not in decorators and statement.name not in attributes:
-                    methods.setdefault(statement.name, _function(statement))
+                self._add_function(statement)
+
+        _, descriptions = split_attributes(ast.get_docstring(node))
+        for name, description in descriptions.items():
+            row = self.attributes.get(name, AttributeRow())
+            self.attributes[name] = row._replace(description=row.description or description)
+
+    def _add_function(self, node: Function) -> None:
+        decorators = {ast.unparse(decorator).rpartition(".")[2] for decorator in node.decorator_list}
+        if decorators & {"property", "cached_property"}:
+            description = docstring(ast.get_docstring(node))
+            self.attributes.setdefault(node.name, AttributeRow(_code(node.returns), description=description))
+        elif "overload" not in decorators and node.name not in self.attributes:
+            self.methods.setdefault(node.name, node)
+
+
+def _class(cls: Any, node: ast.ClassDef, headings: dict[Any, str]) -> Iterator[str]:
+    """Yield a class's description and public members, including those of bases that are not documented themselves."""
+    members = Members()
+    members.add_class(node)
+    base_link = ""
+    for base in _list_bases(cls):
+        base_link = _link_class(base, headings)
+        if base_link:
+            break
+        definition = _definition(base)
+        assert isinstance(definition, ast.ClassDef)
+        members.add_class(definition)
+
     if node.name in CONSTRUCTED:
-        yield constructor
-    yield docstring(ast.get_docstring(node))
-    rows = [(f"`{name}`", *row) for name, row in attributes.items() if not name.startswith("_")]
+        yield fenced("text", _signature(members.methods["__init__"], node.name))
+    description, _ = split_attributes(ast.get_docstring(node))
+    yield docstring(description)
+    if base_link:
+        yield f"It inherits the attributes of {base_link}."
+    rows = [(f"`{name}`", *row) for name, row in members.attributes.items() if not name.startswith("_")]
     yield table(("Attribute", "Type", "Default", "Description"), rows)
-    for name, text in methods.items():
+
+    for name, method in members.methods.items():
         if not name.startswith("_") and name not in INTERNAL.get(node.name, "").split():
-            yield join(f"#### `{node.name}.{name}`", text)
+            yield join(f"#### `{node.name}.{name}`", _function(method))
+            for alias, target in members.aliases.items():
+                if target == name and not alias.startswith("_"):
+                    yield f"`{alias}` is an alias."
 
 
-def _attribute(statement: ast.AnnAssign, following: ast.stmt | None) -> tuple[str, str, str]:
-    """Return an attribute's type, default and description."""
-    match statement.value, following:
-        case ast.Call(func=ast.Name(id="Attribute"), args=[ast.Constant(value=str(about))]), _:
-            return _code(statement.annotation), "", docstring(about)
-        case _, ast.Expr(value=ast.Constant(value=str(about))):
-            return _code(statement.annotation), _code(statement.value), docstring(about)
-    return _code(statement.annotation), _code(statement.value), ""
+def _list_bases(cls: Any) -> list[Any]:
+    """Return the bases of ``cls`` that relay defines, nearest first."""
+    if is_typeddict(cls):  # Before Python 3.12, only the source records the bases of a TypedDict.
+        node = _definition(cls)
+        assert isinstance(node, ast.ClassDef)
+        bases = [pkgutil.resolve_name(f"{cls.__module__}:{ast.unparse(base)}") for base in node.bases]
+    elif isinstance(cls, type):
+        bases = list(cls.__mro__[1:])
+    else:  # A zope interface is not a class.
+        bases = cls.__iro__[1:]
+    return [base for base in bases if base.__module__.startswith("relay.")]
+
+
+def _link_class(cls: Any, headings: dict[Any, str]) -> str:
+    """Return a link to the description of ``cls``, or "" if neither this page nor the error reference has one."""
+    if cls in headings:
+        return f"[`{cls.__name__}`]({anchor(headings[cls])})"
+    if isinstance(cls, type) and issubclass(cls, RelayError):
+        return f"[`{cls.__name__}`](errors.md#error-codes)"
+    return ""
+
+
+def _attribute(statement: ast.AnnAssign, following: ast.stmt | None) -> AttributeRow:
+    annotation = _code(statement.annotation)
+    default = _code(statement.value)
+    match statement.value:
+        case ast.Call(func=ast.Name(id="Attribute"), args=[ast.Constant(value=str(about))]):
+            return AttributeRow(annotation, description=docstring(about))
+        case ast.Call(keywords=[ast.keyword(arg="default_factory", value=ast.Name(id=factory))]):
+            default = f"`{factory}()`"
+
+    match following:
+        case ast.Expr(value=ast.Constant(value=str(about))):
+            return AttributeRow(annotation, default, docstring(about))
+    return AttributeRow(annotation, default)
 
 
 def _code(node: ast.expr | None) -> str:
