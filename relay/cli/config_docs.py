@@ -24,7 +24,7 @@ contains only what differs from the defaults. Without one, a node listens on loo
 [Configuring relay](../deployment/configuration.md) explains paths, secrets, environment variables and how to check a
 file. [`relay.yaml`](../examples/relay.yaml) is an example with comments, and `relay config docs` prints this page.
 
-**Numbers** must be greater than zero, unless their type gives another range. Durations and sizes may have a unit, as in
+**Numbers** must be greater than zero, unless their type gives a minimum. Durations and sizes may have a unit, as in
 `1m30s` or `16MiB`. The longest duration is a year.
 
 **Names** have 1 to 255 characters. Those of channels, procedures and queues consist of segments joined by `.`. In a

@@ -64,6 +64,6 @@ class Janus(Packs, frozen=True, kw_only=True):
     codec: Annotated[Codec, Meta(description="payload encoding, as reported to handlers and other clients")] = (
         "protobuf"
     )
-    modules: Annotated[tuple[FabricaModule, ...], Meta(description="the objects of all others are a `player`")] = (
-        FabricaModule(mod=6, type="room"),
-    )
+    modules: Annotated[
+        tuple[FabricaModule, ...], Meta(description="object types by module; unlisted modules use `player`")
+    ] = (FabricaModule(mod=6, type="room"),)

@@ -17,7 +17,7 @@ class Kcp(Section, frozen=True, kw_only=True):
     cipher: Annotated[
         Literal["aes-256-gcm", "aes-128-gcm", "aes", "aes-256", "aes-192", "aes-128", "salsa20", "xor", "none", "null"],
         Meta(
-            description="encryption of datagrams; only the first two authenticate, the others exist for clients that "
+            description="encryption of datagrams; only the GCM ciphers authenticate, the others exist for clients that "
             "support nothing better"
         ),
     ] = "aes-256-gcm"
