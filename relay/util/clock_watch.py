@@ -74,7 +74,12 @@ class ClockWatch:
     def _report_jump(self, jump_s: float) -> None:
         if abs(jump_s) >= STEP_LOGGED_S:
             direction = "forward" if jump_s > 0 else "back"
-            log.warn("the machine's clock was set {way} by {by_s:.0f} s", way=direction, by_s=abs(jump_s))
+            log.warn(
+                "this node's time jumped {way} by {by_s:.0f} s; either the system clock changed, or the node adopted "
+                "its cluster's time",
+                way=direction,
+                by_s=abs(jump_s),
+            )
         for listener in self.listeners:
             try:
                 listener(jump_s)

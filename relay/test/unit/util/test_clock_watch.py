@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.clock import ClusterClock
 from relay.config import Config, Limits
 from relay.config.auth import EVERYTHING
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.test.support.fixtures.core import Core, FakeClient
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.queue import QueueCore
 from relay.util.clock_watch import ClockWatch
 from relay.wire import kinds
@@ -152,3 +155,17 @@ class WatchTests(SynchronousTestCase):
         self.assertEqual(jumps, [60, -0.3])
         watch.stop()
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)
+
+    def test_log_names_the_cluster_as_a_cause_of_a_jump(self) -> None:
+        cluster_time_s = 1_800_000_000
+        clock = Clock()
+        cluster_clock = ClusterClock(1, lambda: cluster_time_s + 48 * HOUR_S, clock.seconds)
+        watch = ClockWatch(clock, cluster_clock.now)
+        lines = capture_log_lines(self)
+
+        for node in (2, 3):
+            cluster_clock.reading_received(node, cluster_time_s * 1000)
+        cluster_clock.update_agreed_time(voters=(1, 2, 3))
+        watch.check()
+
+        self.assertRegex(lines[-1], "time jumped back by 172800 s;.* adopted its cluster's time")
