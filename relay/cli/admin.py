@@ -9,6 +9,7 @@ The ``cluster`` group also gets hand-written commands, such as ``init`` and ``ba
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 import click
@@ -49,7 +50,8 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
         request = {name: options.pop(key) for key, name in field_names.items()}
         raise SystemExit(run(operation, request, options))
 
-    click_command = click.command(operation.name.rpartition(".")[2], help=operation.about)(connection(command))
+    help_text = _refer_to_commands(operation.about)
+    click_command = click.command(operation.name.rpartition(".")[2], help=help_text)(connection(command))
     used_names = {parameter.name for parameter in click_command.params}
     field_names: dict[str, str] = {}
     options: list[click.Parameter] = []
@@ -71,6 +73,17 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
     return click_command
 
 
+def _refer_to_commands(text: str) -> str:
+    """Replace the API's names for operations, such as ``cluster.show``, with their commands."""
+
+    def replace(match: re.Match[str]) -> str:
+        if match[1] not in OPERATIONS:
+            return match[0]
+        return f"`relay {match[1].replace('.', ' ')}`"
+
+    return re.sub(r"`(\w+\.\w+)`", replace, text)
+
+
 def _reject_user_meant_as_filter(options: dict[str, Any]) -> None:
     """Raise ``UsageError`` for ``--user`` with a token, since the operation would otherwise apply to every user."""
     is_user_typed = click.get_current_context().get_parameter_source("user") is ParameterSource.COMMANDLINE
@@ -90,7 +103,7 @@ def _request_fields(struct: type) -> tuple[inspect.Field, ...]:
 def _build_option(key: str, field: inspect.Field) -> click.Option:
     """Build the option for a request field. An omitted option is not sent, so the node's default applies."""
     type_info = strip_metadata(field.type)
-    help_text = description(field.type)
+    help_text = _refer_to_commands(description(field.type))
     is_repeatable = isinstance(type_info, inspect.VarTupleType)
     if isinstance(type_info, inspect.VarTupleType):
         type_info = strip_metadata(type_info.item_type)

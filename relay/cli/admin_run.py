@@ -10,11 +10,32 @@ from typing import Any, Final
 from relay.admin.schema.base import Operation
 from relay.admin.schema.catalog import PREFIX
 from relay.cli.client_run import Command, Options, run_command
+from relay.cli.node_names import add_node_names
 from relay.client.aio import Client
 from relay.errors import DeadlineExceeded
 
 TIMESTAMP_SUFFIX: Final = "_at_ms"
 """The suffix of timestamp fields."""
+OTHER_TIMESTAMPS: Final = frozenset(("at_ms", "due_ms", "expires_ms", "since", "time"))
+JSON_FIELDS: Final = frozenset(("body", "info"))
+"""The fields that hold any JSON value of the application's."""
+
+HEADINGS: Final = {
+    "about": "description",
+    "at_ms": "at",
+    "begun": "bootstrapped",
+    "cure": "remedy",
+    "detached": "disconnected",
+    "due_ms": "due",
+    "error_at_ms": "failed",
+    "expires_ms": "expires",
+    "here": "this node",
+    "next_at_ms": "next retry",
+    "provided": "provider count",
+    "taken_at_ms": "last delivery",
+    "why": "reason",
+}
+"""Headings for the fields whose names in the API would be unclear."""
 
 EMPTY_LIST_TEXT: Final = {"live": "nothing changes at once", "restart": "nothing needs a restart"}
 """The text to print for an empty list, by field name. For these fields, the default "no NAME" would be unclear."""
@@ -34,6 +55,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
         if options["as_json"]:
             print(json.dumps(reply, ensure_ascii=False))
         else:
+            await add_node_names(client, operation.name, reply)
             _print_reply(reply)
         return 0
 
@@ -115,8 +137,8 @@ def _print_reply(reply: Row) -> None:
             text = _format_value(name, value)
             if text:
                 print(f"{_heading(name)}  {text}")
-            elif value == 0 and _heading(name) == name:
-                print(f"{name}  0")
+            elif value == 0 and not _is_timestamp(name):
+                print(f"{_heading(name)}  0")
 
 
 def _print_list(name: str, items: list[Any]) -> None:
@@ -144,14 +166,27 @@ def format_table(rows: list[Row]) -> list[str]:
 
 
 def _heading(name: str) -> str:
-    return "at" if name == "at_ms" else name.removesuffix(TIMESTAMP_SUFFIX).replace("_", " ")
+    return HEADINGS.get(name) or name.removesuffix(TIMESTAMP_SUFFIX).replace("_", " ")
+
+
+def _is_timestamp(name: str) -> bool:
+    return name.endswith(TIMESTAMP_SUFFIX) or name in OTHER_TIMESTAMPS
+
+
+def _format_json(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    return text if text.isprintable() else json.dumps(value, ensure_ascii=True)
 
 
 def _format_value(name: str, value: Any) -> str:
     """Format a value for display, or return "" if it is empty. Control characters are escaped."""
+    if name in JSON_FIELDS and not isinstance(value, str | None):
+        return _format_json(value)
+    if isinstance(value, dict):
+        return _format_json(value) if value else ""
     if isinstance(value, bool):
         return "yes" if value else "no"
-    if name.endswith(TIMESTAMP_SUFFIX) or name == "at_ms":
+    if _is_timestamp(name):
         return datetime.fromtimestamp(value / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ") if value else ""
     if isinstance(value, list):
         return ", ".join(_format_value("", item) for item in value)

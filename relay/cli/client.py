@@ -260,7 +260,9 @@ def presence(**options: Any) -> None:
 @click.command()
 @_url_option
 @_token_option
-@click.option("--timeout", "timeout_s", type=FiniteRange(min=0.001), default=5.0, show_default=True)
+@click.option(
+    "--timeout", "timeout_s", type=FiniteRange(min=0.001), default=5.0, show_default=True, help="Timeout in seconds."
+)
 @_json_option
 def status(urls: tuple[str, ...], token: str, timeout_s: float, as_json: bool) -> None:
     """Show a node's health, readiness and main metrics.

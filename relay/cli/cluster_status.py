@@ -46,7 +46,7 @@ def lines(status: ClusterStatus) -> Iterator[str]:
     """Format the status as lines of text."""
     ordered = sorted(status.views, key=lambda view: _numeric_order(view.node))
     views = {view.node: view.sees for view in ordered}
-    problem_lines = format_table([{"not well": problem} for problem in status.troubles])
+    problem_lines = format_table([{"problems": problem} for problem in status.troubles])
     if all(view.by == "alone" for view in views.values()):
         yield "this node works on its own"
         yield from problem_lines

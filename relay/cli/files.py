@@ -50,7 +50,12 @@ def send(**options: Any) -> None:
 
 
 @click.command()
-@click.argument("folder", default=".", type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path))
+@click.argument(
+    "folder",
+    metavar="[DIRECTORY]",
+    default=".",
+    type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
+)
 @click.option("--from", "users", multiple=True, metavar="USER", help="Accept only from this user; may be repeated.")
 @click.option("--yes", "-y", is_flag=True, help="Accept from anyone without prompting.")
 @click.option("--size-max", type=click.IntRange(min=0), help="Decline files larger than this many bytes.")
@@ -66,7 +71,7 @@ def send(**options: Any) -> None:
 @_through_node_option
 @connection
 def receive(**options: Any) -> None:
-    """Receive files into FOLDER (by default the current directory), from other clients and from the node's store.
+    """Receive files into DIRECTORY (by default the current one), from other clients and from the node's store.
 
     Existing files are never overwritten.
     """

@@ -167,6 +167,13 @@ async def _run_operation(client: Client, options: Options) -> int:
 
     lines = [f"{key:10} {_format_value(value)}" for key, value in reply.items()]
     show_result(options["as_json"], reply, "\n".join(lines))
+    if options["op"] == "info" and not any(reply.values()) and not options["as_json"]:
+        # This is not an error, because a node keeps no record of a queue that has been emptied.
+        print(
+            f"relay: {options['queue']} is empty and unused, or the name is misspelled; "
+            "`relay queue list` shows the queues in use",
+            file=sys.stderr,
+        )
     if options["op"] == "requeue" and not reply["requeued"] and not options["everything"]:
         return FAILED
     return 0

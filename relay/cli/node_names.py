@@ -1,0 +1,59 @@
+"""Shows nodes by name in the tables of admin commands, where their numbers would mean nothing to an operator."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Final
+
+from relay.admin.schema.catalog import PREFIX
+from relay.client.aio import Client
+from relay.errors import RelayError
+
+RANDOMLY_NUMBERED: Final = ("redis", "mesh", "bus")
+"""The topologies in which a node's number changes whenever it starts."""
+
+
+async def add_node_names(client: Client, operation_name: str, reply: dict[str, Any]) -> None:
+    """Replace the node numbers in the rows of ``reply`` with names. A node without a known name keeps its number."""
+    rows = _find_rows_with_nodes(reply)
+    if not rows:
+        return
+
+    try:
+        names = await _fetch_names(client)
+    except RelayError as error:
+        print(f"relay: showing nodes by number, because their names are not available: {error}", file=sys.stderr)
+        return
+
+    for row in rows:
+        if operation_name == "cluster.show":  # Operators look up the number for --node here.
+            row["name"] = names.get(row["node"], "")
+        elif "nodes" in row:
+            row["nodes"] = [names.get(node, node) for node in row["nodes"]]
+        else:
+            row["node"] = names.get(row["node"], row["node"])
+
+
+def _find_rows_with_nodes(reply: dict[str, Any]) -> list[dict[str, Any]]:
+    rows = []
+    for field, value in reply.items():
+        if field == "missing":  # A node that does not answer cannot report its name.
+            continue
+        candidates = value if isinstance(value, list) else [value]
+        rows.extend(candidate for candidate in candidates if isinstance(candidate, dict))
+    return [row for row in rows if row.get("node") or row.get("nodes")]
+
+
+async def _fetch_names(client: Client) -> dict[str, str]:
+    """Return the nodes' names by number, or none if the numbers are stable."""
+    cluster = await client.call(f"{PREFIX}.cluster.show", {})
+    if cluster.value["by"] not in RANDOMLY_NUMBERED:
+        return {}
+
+    status = await client.call(f"{PREFIX}.cluster.status", {})
+    names = {}
+    for view in status.value["views"]:
+        name = view.get("health", {}).get("name")  # Older versions report neither.
+        if name:
+            names[view["node"]] = name
+    return names
