@@ -35,7 +35,7 @@ async def add_node_names(client: Client, operation_name: str, reply: dict[str, A
 
 
 def _find_rows_with_nodes(reply: dict[str, Any]) -> list[dict[str, Any]]:
-    rows = []
+    rows: list[dict[str, Any]] = []
     for field, value in reply.items():
         if field == "missing":  # A node that does not answer cannot report its name.
             continue
