@@ -11,7 +11,7 @@ and must not block. See ``docs/guides/games.md``.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 import attrs
@@ -60,23 +60,24 @@ class Runner(Protocol):
 class Room:
     """Base class for game rooms. Override the callbacks that your game needs.
 
-    relay sets the instance attributes before it calls ``created``.
+    relay sets the instance attributes before it calls ``created``. Except for ``pattern``, a room can override the
+    settings of its class at any time, as in ``self.seats = 2``.
     """
 
     pattern: ClassVar[str] = ""
     """The room names that this class serves, with one ``*`` as the last segment, such as ``arena.*``."""
-    seats: ClassVar[int] = 16
-    rate: ClassVar[float] = 20.0
+    seats: int = 16
+    rate: float = 20.0
     """Steps per second."""
-    hold_s: ClassVar[float] = 30.0
+    hold_s: float = 30.0
     """Seconds for which a disconnected player's seat is held."""
-    empty_s: ClassVar[float] = 0.0
+    empty_s: float = 0.0
     """Seconds for which a room stays open without players."""
-    spectators: ClassVar[int] = 0
-    spectator_rate: ClassVar[float] = 5.0
-    changes: ClassVar[bool] = True
+    spectators: int = 0
+    spectator_rate: float = 5.0
+    changes: bool = True
     """Whether to send only the changes to the state. If False, the whole state is sent every time."""
-    twice: ClassVar[bool] = True
+    twice: bool = True
     """Whether to send each state snapshot twice to players whose transport can lose packets."""
 
     name: str
@@ -103,11 +104,14 @@ class Room:
     def created(self) -> None:
         """Set up the initial state. Raise ``RelayError`` to reject the creation of the room."""
 
-    def admit(self, member: Member) -> None:
-        """Check a player or spectator that wants to join. Raise ``RelayError`` to reject it."""
+    def admit(self, member: Member) -> Awaitable[None] | None:
+        """Check a player or spectator that wants to join. Raise ``RelayError`` to reject it.
+
+        This is the only callback that may be ``async def``. While it waits, the seat is reserved and the room runs on.
+        """
 
     def joined(self, player: Member) -> None:
-        """Called when a player has joined."""
+        """Called when a player has joined. If it raises an exception, the player is kicked and the join fails."""
 
     def away(self, player: Member) -> None:
         """Called when a player loses its connection."""
@@ -144,7 +148,7 @@ class Room:
     def save(self) -> Any:
         """Return any extra data that the room needs after it migrates to another node.
 
-        ``state``, the properties and the members are transferred automatically.
+        ``state``, the properties, the settings and the members are transferred automatically.
         """
 
     def restore(self, saved: Any) -> None:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import random
-from typing import Final
+from typing import Final, TypedDict
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 from relay.rooms import Member, Room
 
@@ -30,10 +30,18 @@ class Player(Struct):
     mark: int = 0
 
 
+class World(TypedDict):
+    """The state of a ``Field``."""
+
+    players: dict[str, Player]
+    things: dict[str, Thing]
+
+
 class Field(Room):
     """The benchmark's room: a wrap-around field with moving players and scattered objects."""
 
     pattern = "field.*"
+    state: World
 
     def created(self) -> None:
         self._directions: dict[str, tuple[float, float]] = {}
@@ -59,6 +67,12 @@ class Field(Room):
     def view(self, member: Member) -> object:
         own = self.state["players"][member.id]
         return {"players": self.state["players"], "things": self.near(self.state["things"], own.x, own.y, VIEW_RADIUS)}
+
+    def save(self) -> object:
+        return self._directions
+
+    def restore(self, saved: object) -> None:
+        self._directions = convert(saved, dict[str, tuple[float, float]])
 
 
 def _random_position() -> tuple[int, int]:

@@ -274,7 +274,7 @@ class JoinedRoom:
                 self.end("left")
 
     async def __aiter__(self) -> AsyncIterator[State]:
-        tick = 0
+        tick = None
         while tick != self.tick or not self.reason:
             if tick == self.tick:
                 await self._state_changed.wait()
@@ -377,6 +377,8 @@ class JoinedRoom:
         except errors.RelayError as error:
             if error.temporary:
                 session = ""  # The next poll tries again.
+            elif isinstance(error, errors.NotFound):  # The room is gone, not only the seat.
+                self.end("lost")
             elif not isinstance(error, errors.Conflict):  # Conflict means that an earlier attempt succeeded.
                 self.end("expired")
         self._session = session

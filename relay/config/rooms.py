@@ -30,8 +30,13 @@ class Rooms(Section, frozen=True, kw_only=True):
     move_bytes_max: Annotated[
         Positive, Meta(description="largest serialized room, including its members, that can migrate to another node")
     ] = 524_288
-    nodes_timeout_s: Annotated[PositiveSeconds, Meta(description="time within which another node must answer")] = 5.0
+    nodes_timeout_s: Annotated[
+        PositiveSeconds, Meta(description="time within which another node, or an asynchronous `admit`, must answer")
+    ] = 5.0
     lost_s: Annotated[
         Annotated[float, Meta(ge=3, le=3600)],
         Meta(description="players are told that their room is lost when its node has been silent for this long"),
     ] = 10.0
+    warnings: Annotated[
+        bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
+    ] = True

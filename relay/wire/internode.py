@@ -231,6 +231,8 @@ _HOLDS: Final = "holds"
 """Feature flag: the node supports ``hold_s`` in a request to take over a session."""
 ROOMS: Final = "rooms"
 """Feature flag: the node supports the target ``ROOM``."""
+_EMPTY_ROOMS: Final = "empty rooms"
+"""Feature flag: the node can create a room without a player."""
 _PRESENCE_UPDATES: Final = "presence updates"
 """Feature flag: the node accepts ``updated`` events for the target ``WATCHERS``. Others mistake them for ``left``."""
 

@@ -16,6 +16,7 @@ const CONFIRM_S = 0.1;
 const LOOK_MS = 250;
 const FIRST_S = 30;
 const EARLY_MAX = 1000;
+const NOT_FOUND = 35;
 const CONFLICT = 36;
 const GONE = 37;
 
@@ -111,7 +112,7 @@ class Joined {
 
   _picture({ tick, time, state, base = 0, gone = [], input = 0 }) {
     const old = base ? this._stills.findLast((each) => each.tick === base) : null;
-    if (tick <= this.tick || old === undefined) return;
+    if ((this._stills.length && tick <= this.tick) || old === undefined) return;
     this._stills.push({ tick, time, state: old ? gone.reduce(without, laidOver(old.state, state)) : state });
     if (this._stills.length > KEPT) this._stills.shift();
     this.taken = input;
@@ -134,7 +135,7 @@ class Joined {
 
   _look() {
     const { client } = this._owner;
-    if (client.state === "closed" || (!this.tick && seconds() - this._began > FIRST_S)) this._end("lost");
+    if (client.state === "closed" || (!this._stills.length && seconds() - this._began > FIRST_S)) this._end("lost");
     else if (client.state === "open" && ![client.session, "asking"].includes(this._session)) this._takeUp();
     else if (this._seq > this.taken && seconds() - this._saidAt >= LOOK_MS / 1000) this._say();
   }
@@ -146,6 +147,7 @@ class Joined {
       await this._owner._seat({ room: this.name, key: this.key }, () => this);
     } catch (error) {
       if (error.temporary) session = "";
+      else if (error.code === NOT_FOUND) this._end("lost"); // The room is gone, not only the seat.
       else if (error.code !== CONFLICT) this._end("expired"); // A conflict means that an earlier attempt succeeded.
     }
     this._session = session;
@@ -156,7 +158,7 @@ class Joined {
     this.reason = reason;
     clearInterval(this._timer);
     if (this._owner.joined.get(this.name) === this) this._owner.joined.delete(this.name);
-    if (this.tick) this._options.onLeft?.(reason);
+    if (this._stills.length) this._options.onLeft?.(reason);
     else this._waiting.reject(new RequestError(`the seat in ${this.name} has ended: ${reason}`, GONE, false, "not_done"));
   }
 }

@@ -36,6 +36,7 @@ FEATURES: Final = (
     internode.FENCES,
     internode._HOLDS,
     internode.ROOMS,
+    internode._EMPTY_ROOMS,
     PEER_REQUESTS,
     internode._PRESENCE_UPDATES,
 )

@@ -268,7 +268,7 @@ class RoomProcedures:
                 log.failure("a cancelled room join failed", result)
 
         self._joining[session] += 1
-        matchmaker = self._nodes.ranked(f"{realm} {pattern}")[0]
+        matchmaker = self._nodes.matchmaker_for(realm, pattern)
         matching = self._nodes.request(matchmaker, realm, match, Seat, MATCH_TIMEOUT_FACTOR)
         Deferred.fromCoroutine(matching).addBoth(finished)
         return await seat

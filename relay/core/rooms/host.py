@@ -10,7 +10,9 @@ node never restarts the room.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
+from itertools import islice
 from typing import Any, Final
 
 import msgspec
@@ -19,23 +21,27 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms import messages, migration
-from relay.core.rooms.matchmaking import query_all_nodes
+from relay.core.rooms.differences import compare_rooms
+from relay.core.rooms.matchmaking import ADMISSION_TIMEOUT_FACTOR, query_all_nodes
 from relay.core.rooms.messages import (
     CommitMigration,
     FindRequest,
     FindResponse,
     JoinRequest,
+    JoinResponse,
     LeaveRequest,
     MemberCall,
     PrepareMigration,
+    RoomAccess,
 )
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
 from relay.core.rooms.transport import LOCAL
+from relay.rooms import Member
 from relay.util.node_ids import NodeMask
 from relay.wire import rooms
 from relay.wire.message import Message
-from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
+from relay.wire.rooms import Input, JoinCriteria, RoomListing
 
 log = Logger(namespace="relay.rooms")
 
@@ -47,7 +53,9 @@ MIGRATED_TTL_FACTOR: Final = 4
 
 It is also how long a node waits for ``CommitMigration``.
 """
-RESPONSE_TYPES: Final[dict[type, Any]] = {JoinRequest: Seat, MemberCall: bytes, LeaveRequest: None}
+RESPONSE_TYPES: Final[dict[type, Any]] = {JoinRequest: JoinResponse, MemberCall: bytes, LeaveRequest: None}
+DIFFERENCES_MAX: Final = 100
+"""The number of differences that ``reload`` reports."""
 
 _decode_input: Final = msgspec.json.Decoder(Input).decode
 
@@ -111,23 +119,22 @@ class RoomHost:
     async def answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
         """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
         key = realm, request.room
-        while key in self._leaving:
-            self._leaving[key].append(Deferred())
-            await self._leaving[key][-1]
+        await self._wait_for_migration(key)
 
         runner = self.runners.get(key)
         if runner is not None and runner.closing and isinstance(request, JoinRequest):
             runner.step()  # run its final step now, to free the name
         if isinstance(request, JoinRequest) and request.new:
-            return self._create(realm, request)
+            return await self._create(realm, request)
         if runner is None and key in self._migrated:
-            return await self._environment.nodes.request(
-                self._migrated[key][0], realm, request, RESPONSE_TYPES[type(request)]
-            )
+            node, _ = self._migrated[key]
+            response_type = RESPONSE_TYPES[type(request)]
+            timeout_factor = ADMISSION_TIMEOUT_FACTOR if isinstance(request, JoinRequest) else 1
+            return await self._environment.nodes.request(node, realm, request, response_type, timeout_factor)
         if runner is None or runner.closing:
             raise errors.NotFound(f"there is no room {request.room}")
         if isinstance(request, JoinRequest):
-            return runner.enter(request.match)
+            return await self._join(runner, request)
 
         occupant = runner.occupants.get(request.session)
         if isinstance(request, LeaveRequest):
@@ -210,6 +217,36 @@ class RoomHost:
         for occupant in list(runner.occupants.values()):
             runner.send_heartbeat(occupant)
 
+    def reload(self, realm: str, name: str) -> list[str]:
+        """Migrate a room from this node to itself, and return the problems. Raises ``NotFound``.
+
+        A room that cannot be saved or restored keeps running, as it does when a real migration fails.
+        """
+        key = realm, name
+        original = self.runners.get(key)
+        if original is None or original.closing or key in self._leaving:
+            raise errors.NotFound(f"there is no room {name}")
+
+        try:
+            encoded = msgspec.msgpack.encode(migration.serialize_room(original))
+            restored = self._build_runner(realm, name)
+            migration.restore_room(restored, msgspec.msgpack.decode(encoded, type=PrepareMigration))
+        except errors.InternalError:
+            return ["the room cannot migrate: saving or restoring it failed; the node's log has the traceback"]
+        except (errors.RelayError, msgspec.ValidationError) as error:
+            return [f"the room cannot migrate: {error}"]
+
+        original.stop()
+        restored.creator = original.creator
+        self._run(restored)
+        differences = islice(compare_rooms(original.room, restored.room), DIFFERENCES_MAX)
+        return [f"{path} {change}" for path, change in differences]
+
+    async def _wait_for_migration(self, key: Key) -> None:
+        while key in self._leaving:
+            self._leaving[key].append(Deferred())
+            await self._leaving[key][-1]
+
     async def _move(self, key: Key, runner: RoomRunner, others: dict[int, int]) -> None:
         runner.stop()
         self._leaving[key] = []
@@ -235,10 +272,6 @@ class RoomHost:
         removes the entries of unavailable nodes.
         """
         transfer = migration.serialize_room(runner)
-        bytes_max = self._environment.hub.config.rooms.move_bytes_max
-        if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
-            raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
-
         emptiest = sorted(others, key=others.__getitem__)
         for node in emptiest:
             try:
@@ -272,6 +305,9 @@ class RoomHost:
             raise errors.Conflict(f"the room {name} exists already")
         if not self._has_capacity():
             raise errors.Unavailable("the node is draining or has reached its room limit (rooms.rooms_max)")
+        return self._build_runner(realm, name)
+
+    def _build_runner(self, realm: str, name: str) -> RoomRunner:
         return RoomRunner(
             self._environment, self._room_types.of(name), realm, name, lambda: self.runners.pop((realm, name), None)
         )
@@ -281,28 +317,75 @@ class RoomHost:
         self.runners[runner.realm, runner.name] = runner
         runner.start()
 
-    def _create(self, realm: str, request: JoinRequest) -> Seat:
-        creator = request.match.user or request.match.session
+    async def _create(self, realm: str, request: JoinRequest) -> object:
+        match = request.match
+        creator = match.user or match.session  # It is empty for a back end, which only rooms_max limits.
         rooms_max = self._environment.hub.config.rooms.rooms_per_creator_max
-        if sum(other.creator == creator and other.realm == realm for other in self.runners.values()) >= rooms_max:
+        created = sum(other.creator == creator and other.realm == realm for other in self.runners.values())
+        if creator and created >= rooms_max:
             raise errors.LimitExceeded(
                 f"a user may create at most {rooms_max} rooms per node (rooms.rooms_per_creator_max)"
             )
 
         runner = self._new_runner(realm, request.room)
-        criteria = request.match.wish
+        criteria = match.wish
         runner.creator = creator
         runner.room.properties = dict(criteria.properties)
         runner.code = self._environment.random_id(9) if criteria.private else ""
         runner.call("created")
         self._run(runner)
 
+        if not match.session:
+            runner.waits_until = runner.started_at + match.wait_s
+            return RoomAccess(runner.name, runner.code)
+
+        runner.is_provisional = True
+        return await self._join(runner, msgspec.structs.replace(request, match=match.with_code(runner.code), new=False))
+
+    async def _join(self, runner: RoomRunner, request: JoinRequest) -> object:
+        """Handle a join, and return a ``JoinResponse``. A new room is closed again if nobody manages to join it."""
+        match = request.match
+        if match.wish.key:
+            return runner.reclaim_seat(match)
+
         try:
-            with_code = msgspec.structs.replace(criteria, code=runner.code)
-            return runner.enter(msgspec.structs.replace(request.match, wish=with_code))
+            if request.may_reserve and runner.room_type.has_async_admit:
+                runner.check_entry(match)
+                runner.reserve_seat(match)
+                return RoomAccess(runner.name, runner.code)
+            return await self._admit_and_enter(runner, request)
         except errors.RelayError:
-            runner.end()
+            if runner.is_provisional and not runner.remaining_wait_s() and self._is_running(runner):
+                runner.end()
             raise
+
+    async def _admit_and_enter(self, runner: RoomRunner, request: JoinRequest) -> object:
+        match = request.match
+        runner.reservations.discard(match.session)
+        runner.check_entry(match)
+        member = Member(self._environment.random_id(6), match.user, match.wish.spectator, match.wish.info)
+        admission = runner.call("admit", member)
+        if not inspect.isawaitable(admission):
+            return runner.enter(member, match.session)
+
+        runner.reserve_seat(match)
+        try:
+            await runner.wait_for_admission(admission)
+            await self._wait_for_migration((runner.realm, runner.name))
+        finally:
+            runner.reservations.discard(match.session)
+
+        # In the meantime, the room may have migrated, closed or been locked.
+        if runner.closing:
+            raise errors.NotFound(f"the room {runner.name} has closed")
+        if not self._is_running(runner):
+            return await self.answer(runner.realm, request)
+        runner.check_entry(match)
+        return runner.enter(member, match.session)
+
+    def _is_running(self, runner: RoomRunner) -> bool:
+        key = runner.realm, runner.name
+        return self.runners.get(key) is runner and key not in self._leaving
 
     def _expire_later(self, table: dict[Key, Any], key: Key) -> None:
         hub = self._environment.hub
@@ -318,19 +401,17 @@ class RoomHost:
 def _listing_of(runner: RoomRunner) -> RoomListing:
     room = runner.room
     return RoomListing(
-        runner.name, len(room.players), room.seats, len(room.watchers), room.locked, dict(room.properties)
+        runner.name, len(room.players), runner.settings.seats, len(room.watchers), room.locked, dict(room.properties)
     )
 
 
 def _matches(runner: RoomRunner, find: FindRequest) -> bool:
     room = runner.room
     criteria = find.wish
-    if runner.room_type.pattern != criteria.room or runner.code or runner.closing or find.session in runner.occupants:
+    if runner.room_type.pattern != criteria.room or runner.code or runner.closing or runner.has_session(find.session):
         return False
     if any(
         name not in room.properties or room.properties[name] != value for name, value in criteria.properties.items()
     ):
         return False
-    if criteria.spectator:
-        return len(room.watchers) < room.spectators
-    return not find.session or (not room.locked and len(room.players) < room.seats)
+    return not find.session or runner.has_free_seat(criteria.spectator)

@@ -9,10 +9,13 @@ from typing import TYPE_CHECKING, Final
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay import errors
 from relay.core.rooms import messages
-from relay.core.rooms.gateway import RoomGateway, RoomProcedures
+from relay.core.rooms.checks import RoomChecker
+from relay.core.rooms.gateway import MATCH_TIMEOUT_FACTOR, RoomGateway, RoomProcedures
 from relay.core.rooms.host import RoomHost
 from relay.core.rooms.matchmaking import Matchmaker
 from relay.core.rooms.room_types import RoomTypes
@@ -20,8 +23,9 @@ from relay.core.rooms.runner import RoomEnvironment
 from relay.core.rooms.transport import RoomTransport
 from relay.interfaces import INode, IRooms
 from relay.util.call_timing import CallTimer
+from relay.util.coroutines import shield
 from relay.util.node_ids import NodeMask
-from relay.wire import rooms
+from relay.wire import internode, rooms
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
@@ -66,12 +70,14 @@ class RoomManager:
         operations = CallTimer(hub.clock, hub.config.handlers.slow_operation_ms)
         operations.seconds = hub.metrics.handler_seconds
         self._hub = hub
+        self._room_types = classes
         self._draining = draining
         self._nodes = nodes = RoomTransport(hub, self)
         self._matching = Matchmaker(hub, nodes, random_id)
         self._moving = DeferredLock()
         self._next: IDelayedCall | None = None
-        self.host = RoomHost(RoomEnvironment(hub, node, nodes, operations, random_id), classes, draining)
+        environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub))
+        self.host = RoomHost(environment, classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
 
@@ -100,6 +106,18 @@ class RoomManager:
             self._next = None
         self.host.end()
 
+    async def create_empty_room(self, realm: str, criteria: rooms.JoinCriteria, wait_s: float) -> messages.RoomAccess:
+        """Create a room on any node, which waits ``wait_s`` seconds for its first player. Raises ``RelayError``."""
+        pattern = self._room_types.of(criteria.room).pattern
+        if not self._nodes.all_nodes_support(internode._EMPTY_ROOMS):
+            raise errors.Unsupported("creating a room without a player needs relay 0.4 or later on all nodes")
+
+        match = messages.MatchRequest(criteria, session="", user="", wait_s=wait_s)
+        matchmaker = self._nodes.matchmaker_for(realm, pattern)
+        creation = self._nodes.request(matchmaker, realm, match, messages.RoomAccess, MATCH_TIMEOUT_FACTOR)
+        # A cancellation would release the matchmaker's lock while another node is still creating the room.
+        return await shield(creation, _log_unexpected_failure)
+
     async def answer(self, realm: str, request: messages.NodeRequest) -> object:
         """Dispatch a request to the matchmaker or the host, and return the response."""
         if isinstance(request, messages.MatchRequest):
@@ -126,6 +144,11 @@ class RoomManager:
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle an encoded request from another node."""
         self._nodes.asked(realm, message, reply)
+
+
+def _log_unexpected_failure(failure: Failure) -> None:
+    if not isinstance(failure.value, errors.RelayError):
+        log.failure("a cancelled room creation failed", failure)
 
 
 def _check_access(session: Session, name: str) -> None:

@@ -4,20 +4,23 @@ All join requests for one room class (one type of game room) go to one node, whi
 Simultaneous players therefore fill the same room, and no room name is used twice. The matchmaking node is stateless: it
 queries all nodes for each request, so any other node can replace it. During a network partition, both sides may create
 a room with the same name.
+
+A room whose ``admit`` is asynchronous first only reserves a seat. The next request can then be handled while it waits.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, DeferredList, DeferredLock
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from relay import errors
-from relay.core.rooms.messages import FindRequest, FindResponse, JoinRequest, MatchRequest
+from relay.core.rooms.messages import FindRequest, FindResponse, JoinRequest, JoinResponse, MatchRequest, RoomAccess
 from relay.core.rooms.transport import RoomTransport
+from relay.util.node_ids import NodeMask
 from relay.wire.rooms import Seat
 
 if TYPE_CHECKING:
@@ -25,6 +28,16 @@ if TYPE_CHECKING:
 
 TRIED_MAX: Final = 3
 """The number of matching rooms to try before creating a new one. A room may turn out to be full or closed."""
+ADMISSION_TIMEOUT_FACTOR: Final = 2
+"""The timeout for a request that waits for an asynchronous ``admit``, in multiples of ``nodes_timeout_s``."""
+
+
+class Placement(NamedTuple):
+    """The node of the chosen room, its response, and whether the room was created for the request."""
+
+    node: NodeMask
+    response: JoinResponse
+    is_new: bool
 
 
 async def query_all_nodes(
@@ -68,29 +81,50 @@ class Matchmaker:
         self._locks: dict[tuple[str, str], DeferredLock] = {}
         self._waiting = 0
 
-    async def match(self, realm: str, match: MatchRequest) -> Seat:
+    async def match(self, realm: str, match: MatchRequest) -> JoinResponse:
         """Find or create a room for a session, and return the session's seat (its place in the room).
 
-        Raises ``RelayError``.
+        For a request without a session, return the new room's name and code. Raises ``RelayError``.
         """
         if self._waiting >= self._hub.config.rooms.joins_waiting_max:
             raise errors.LimitExceeded("too many joins are waiting (rooms.joins_waiting_max)", temporary=True)
 
+        self._waiting += 1
+        try:
+            return await self._place_and_admit(realm, match)
+        finally:
+            self._waiting -= 1
+
+    async def _place_and_admit(self, realm: str, match: MatchRequest) -> JoinResponse:
+        tried_rooms: list[str] = []
+        while True:  # After TRIED_MAX rooms, ``_place`` either creates one or fails.
+            node, response, is_new = await self._place_exclusively(realm, match, tried_rooms)
+            if not match.session or not isinstance(response, RoomAccess):
+                return response
+
+            request = JoinRequest(response.room, match.with_code(response.code))
+            try:
+                return await self._nodes.request(node, realm, request, Seat, ADMISSION_TIMEOUT_FACTOR)
+            except (errors.NotFound, errors.Full):
+                is_named = response.room == match.wish.room
+                if is_new or is_named:
+                    raise
+                tried_rooms.append(response.room)
+
+    async def _place_exclusively(self, realm: str, match: MatchRequest, tried_rooms: list[str]) -> Placement:
         key = realm, match.wish.room.rpartition(".")[0]
         lock = self._locks.setdefault(key, DeferredLock())
-        self._waiting += 1
         try:
             async with lock:
                 # Yield to the reactor, or a thousand waiting joins would run nested on the stack.
                 if lock.waiting:
                     await deferLater(self._hub.clock, 0)
-                return await self._match(realm, match)
+                return await self._place(realm, match, tried_rooms)
         finally:
-            self._waiting -= 1
             if not lock.locked and self._locks.get(key) is lock:
                 del self._locks[key]
 
-    async def _match(self, realm: str, match: MatchRequest) -> Seat:
+    async def _place(self, realm: str, match: MatchRequest, tried_rooms: list[str]) -> Placement:
         criteria = match.wish
         is_named = not criteria.room.endswith("*")
         responses = await query_all_nodes(
@@ -101,9 +135,10 @@ class Matchmaker:
         if is_named and candidates and not criteria.join:
             raise errors.Conflict(f"the room {criteria.room} exists already")
 
-        for listing, node in candidates[:TRIED_MAX] if criteria.join else ():
+        untried = [(listing, node) for listing, node in candidates if listing.room not in tried_rooms]
+        for listing, node in untried[: TRIED_MAX - len(tried_rooms)] if criteria.join else ():
             try:
-                return await self._nodes.request(node, realm, JoinRequest(listing.room, match), Seat)
+                return await self._request_seat(node, realm, JoinRequest(listing.room, match, may_reserve=True))
             except errors.NotFound:
                 continue
             except errors.Full:
@@ -118,7 +153,12 @@ class Matchmaker:
         for node in least_loaded(responses):
             name = criteria.room if is_named else criteria.room[:-1] + self._random_id(6)
             try:
-                return await self._nodes.request(node, realm, JoinRequest(name, match, new=True), Seat)
+                return await self._request_seat(node, realm, JoinRequest(name, match, new=True, may_reserve=True))
             except errors.Unavailable as error:
                 refusal = error  # the node started draining or filled up after the survey
         raise refusal
+
+    async def _request_seat(self, node: NodeMask, realm: str, request: JoinRequest) -> Placement:
+        response_type: Any = JoinResponse  # mypy does not accept a union as a type[T].
+        response = await self._nodes.request(node, realm, request, response_type)
+        return Placement(node, response, request.new)

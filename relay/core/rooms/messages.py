@@ -5,11 +5,11 @@ A node's *gateway* connects that node's sessions to rooms on any node. A *seat* 
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from relay.wire.rooms import JoinCriteria, Properties, RoomListing
+from relay.wire.rooms import JoinCriteria, Properties, RoomListing, Seat
 
 AWAY: Final = "away"
 BACK: Final = "back"
@@ -21,16 +21,35 @@ HEARTBEAT_AWAY: Final = "beat.away"
 """Heartbeats to a gateway, showing whether the room considers the session connected or disconnected."""
 
 
+class RoomAccess(NamedTuple):
+    """What a session needs to join a room. It is a tuple so that a decoder can tell it from a ``Seat``."""
+
+    room: str
+    code: str
+
+
+JoinResponse = Seat | RoomAccess
+
+
 class RoomRequest(msgspec.Struct, frozen=True, tag_field="type"):
     """Base class of room requests."""
 
 
 class MatchRequest(RoomRequest, frozen=True, tag="Match"):
-    """Asks the matchmaker to find a seat for a session. The response is a ``Seat``."""
+    """Asks the matchmaker to find a seat for a session. The response is a ``Seat``.
+
+    If ``session`` is "", it asks for a new, empty room that waits ``wait_s`` seconds for its first player. The response
+    is then a ``RoomAccess``.
+    """
 
     wish: JoinCriteria
     session: str
     user: str
+    wait_s: float = 0.0
+
+    def with_code(self, code: str) -> MatchRequest:
+        """Return a copy of the request that has this access code."""
+        return msgspec.structs.replace(self, wish=msgspec.structs.replace(self.wish, code=code))
 
 
 class FindRequest(RoomRequest, frozen=True, tag="Find"):
@@ -54,11 +73,16 @@ class FindResponse(msgspec.Struct, frozen=True):
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):
-    """Adds a session to ``room``, creating the room first if ``new`` is set. The response is a ``Seat``."""
+    """Adds a session to ``room``, creating the room first if ``new`` is set. The response is a ``JoinResponse``.
+
+    If ``may_reserve`` is set, a room with an asynchronous ``admit`` only reserves a seat, and responds with a
+    ``RoomAccess``. A second request then completes the join.
+    """
 
     room: str
     match: MatchRequest
     new: bool = False
+    may_reserve: bool = False
 
 
 class MemberCall(RoomRequest, frozen=True, tag="Ask"):
@@ -94,7 +118,8 @@ class MigratingMember(msgspec.Struct, frozen=True):
 class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
     """Transfers a room to another node, where it waits for ``CommitMigration``.
 
-    ``saved`` contains the room's state and the result of ``Room.save``, encoded as JSON.
+    ``saved`` contains the room's state and the result of ``Room.save``, encoded as JSON. ``settings`` are those that
+    the room has assigned to itself, and ``wait_s`` is how much longer it waits for players that it expects.
     """
 
     room: str
@@ -105,6 +130,8 @@ class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
     now: float
     members: list[MigratingMember]
     saved: bytes
+    settings: dict[str, Any] = {}
+    wait_s: float = 0.0
 
 
 class CommitMigration(RoomRequest, frozen=True, tag="Go"):

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import msgspec
 
+from relay import errors
 from relay.core.rooms.messages import MigratingMember, PrepareMigration
 from relay.core.rooms.runner import RoomRunner
+from relay.core.rooms.settings import instance_settings
 from relay.rooms import Member
 
 
 def serialize_room(runner: RoomRunner) -> PrepareMigration:
-    """Serialize a stopped room. Raises ``RelayError`` if the application's code fails."""
+    """Serialize a room. Raises ``RelayError`` if it is too large or the application's code fails."""
     room = runner.room
     now = runner.environment.hub.clock.seconds()
     saved = runner.call("save", function=lambda: msgspec.json.encode((room.state, room.save())))
@@ -27,9 +29,23 @@ def serialize_room(runner: RoomRunner) -> PrepareMigration:
         )
         for occupant in runner.occupants.values()
     ]
-    return PrepareMigration(
-        runner.name, runner.code, room.properties, room.locked, runner.tick, now - runner.started_at, members, saved
+    transfer = PrepareMigration(
+        room=runner.name,
+        code=runner.code,
+        properties=room.properties,
+        locked=room.locked,
+        tick=runner.tick,
+        now=now - runner.started_at,
+        members=members,
+        saved=saved,
+        settings=instance_settings(room),
+        wait_s=runner.remaining_wait_s(),
     )
+
+    bytes_max = runner.environment.hub.config.rooms.move_bytes_max
+    if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
+        raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
+    return transfer
 
 
 def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
@@ -38,10 +54,12 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
     runner.code = transfer.code
     runner.tick = transfer.tick
     runner.started_at = now - transfer.now
+    runner.waits_until = now + transfer.wait_s
 
     room = runner.room
     room.properties = transfer.properties
     room.locked = transfer.locked
+    vars(room).update(transfer.settings)
 
     for record in transfer.members:
         member = Member(record.id, record.user, record.spectator, record.info, record.away_s is not None)
@@ -51,7 +69,7 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
 
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)
-        room.state = msgspec.convert(state, runner.room_type.state, str_keys=True)
+        room.state = runner.room_type.convert_state(state)
         room.restore(saved)
 
     runner.call("restore", function=restore)

@@ -10,13 +10,11 @@ from typing import Any, Final, get_type_hints
 import msgspec
 
 from relay import errors
+from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 
-RATE_MIN: Final = 0.1
-RATE_MAX: Final = 200.0
-CALLBACK_NAMES: Final = (
+SYNCHRONOUS_CALLBACKS: Final = (
     "created",
-    "admit",
     "joined",
     "away",
     "back",
@@ -51,6 +49,7 @@ class RoomType:
         self.pattern = room_class.pattern
         self.has_views = room_class.view is not Room.view
         self.handles_requests = room_class.asked is not Room.asked
+        self.has_async_admit = inspect.iscoroutinefunction(room_class.admit)
         problem = _find_problem(room_class)
         if problem:
             raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")
@@ -71,6 +70,10 @@ class RoomType:
             raise errors.ConfigError(
                 f"the room {room_class.__name__}: the types of `input` and `state`: {error}"
             ) from None
+
+    def convert_state(self, json_state: Any) -> Any:
+        """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""
+        return msgspec.convert(json_state, self.state, str_keys=True)
 
 
 class RoomTypes:
@@ -101,7 +104,7 @@ def _find_problem(room_class: type[Room]) -> str:
             return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(room_class, name)!r}"
     if room_class.seats < 1 or min(room_class.spectators, room_class.hold_s, room_class.empty_s) < 0:
         return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
-    for name in CALLBACK_NAMES:
+    for name in SYNCHRONOUS_CALLBACKS:
         if inspect.iscoroutinefunction(getattr(room_class, name)):
             return f"{name} must not wait: write def, not async def"
     return ""

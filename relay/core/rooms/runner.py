@@ -9,17 +9,22 @@ from __future__ import annotations
 
 import hmac
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import msgspec
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.rooms import messages
+from relay.core.rooms.checks import RoomChecker, summarize_attributes
+from relay.core.rooms.reservations import SeatReservations
 from relay.core.rooms.room_types import RoomType
-from relay.core.rooms.snapshots import MemberState, SnapshotEncoder, to_json_state
+from relay.core.rooms.settings import RoomSettings, effective_settings
+from relay.core.rooms.snapshots import MemberState, SnapshotEncoder, encode_first_snapshot, to_json_state
 from relay.core.rooms.transport import RoomTransport
 from relay.rooms import Grid, Member, Room
 from relay.util.call_timing import CallTimer
@@ -41,6 +46,13 @@ enough for the second copy to travel in a separate datagram, but much shorter th
 """
 BAD_INPUT: Final = "$bad_input"
 """The event that tells a client why its input was rejected."""
+REAL_TIME_RATE: Final = 10.0
+"""A new member that gets fewer snapshots per second than this is sent its first one immediately.
+
+Other members wait for the imminent step, because real-time games often add a new player to their state in ``step``.
+"""
+REJECTING_CALLBACKS: Final = ("created", "admit", "joined", "asked")
+"""The methods of ``Room`` whose ``RelayError`` is passed on to the client."""
 
 
 @attrs.frozen
@@ -52,6 +64,7 @@ class RoomEnvironment:
     nodes: RoomTransport
     operations: CallTimer
     random_id: Callable[[int], str]
+    checker: RoomChecker
 
 
 class RoomRunner:
@@ -65,6 +78,8 @@ class RoomRunner:
         occupants: The members, by session ID.
         migration_error: The reason why the last migration failed.
         creator: The user who created the room on this node, or the session ID if the creator had no user.
+        is_provisional: Whether the room was created for a join, and no join has succeeded yet.
+        waits_until: The time until which the room stays open for its first player.
     """
 
     def __init__(
@@ -82,9 +97,13 @@ class RoomRunner:
         self.grids: dict[tuple[int, float], Grid] = {}
         self.closing = False
         self.migration_error = self.creator = ""
+        self.reservations = SeatReservations(environment.hub.clock)
+        self.is_provisional = False
+        self.waits_until = self.started_at
         self._ended = ended
         self._next: IDelayedCall | None = None
         self._next_tick = 0
+        self._scheduled_rate = 0.0
         self._last_occupied = self.started_at
 
         room: Room = self.call("__init__", function=kind.room_class)
@@ -97,6 +116,12 @@ class RoomRunner:
         room.players = {}
         room.watchers = {}
         room.state = vars(room).get("state", {})
+        self._initial_summaries = summarize_attributes(room)
+
+    @property
+    def settings(self) -> RoomSettings:
+        """The room's current settings."""
+        return effective_settings(self.room)
 
     def call(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> Any:
         """Call a method of the room, and measure how long it takes.
@@ -104,8 +129,8 @@ class RoomRunner:
         ``method`` is the method's name. If ``function`` is given, it is called in place of the method, and its duration
         and failures are recorded under that name.
 
-        If the room's ``created``, ``admit`` or ``asked`` method raises a ``RelayError``, the error propagates. Any
-        other exception is logged and raised as ``InternalError``.
+        If one of the ``REJECTING_CALLBACKS`` raises a ``RelayError``, the error propagates. Any other exception is
+        logged and raised as ``InternalError``.
         """
         operations = self.environment.operations
         label = f"{self.room_type.room_class.__name__}.{method}"
@@ -113,12 +138,13 @@ class RoomRunner:
         try:
             return (function or getattr(self.room, method))(*argument)
         except APPLICATION_EXCEPTIONS as error:
-            if isinstance(error, errors.RelayError) and method in ("created", "admit", "asked"):
+            if isinstance(error, errors.RelayError) and method in REJECTING_CALLBACKS:
                 raise
             operations.record_failure(label, "the room's")
             raise errors.InternalError("the room failed") from None
         finally:
             operations.record_duration(label, operations.now() - started)
+            self._reschedule_if_rate_changed()
 
     def notify(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> None:
         """Call a method of the room like ``call``, but ignore its result and only log its failure."""
@@ -129,38 +155,86 @@ class RoomRunner:
 
     # --- members ----------------------------------------------------------------------------------------------------
 
-    def enter(self, match: messages.MatchRequest) -> Seat:
-        """Add a session to the room, and return its seat. Raises ``RelayError``.
+    def has_free_seat(self, is_spectator: bool) -> bool:
+        """Return whether another spectator, or another player, can join."""
+        reserved = self.reservations.count(is_spectator)
+        if is_spectator:
+            return len(self.room.watchers) + reserved < self.settings.spectators
+        return not self.room.locked and len(self.room.players) + reserved < self.settings.seats
 
-        If the request contains the key of a reserved seat, the session takes over that seat. Otherwise it becomes a new
-        member.
-        """
+    def has_session(self, session: str) -> bool:
+        """Return whether a session is a member, or has a reservation."""
+        return session in self.occupants or session in self.reservations
+
+    def check_entry(self, match: messages.MatchRequest) -> None:
+        """Raise ``RelayError`` unless the session can become a new member, provided that ``admit`` agrees."""
         criteria = match.wish
-        room = self.room
-        room_class = self.room_type.room_class
-        if match.session in self.occupants:
-            raise errors.Conflict(f"this session is in {self.name} already")
+        self._require_new_session(match.session)
+        if self.code and not _secrets_match(self.code, criteria.code):
+            raise errors.Denied(f"{self.name} is private, and the code is missing or wrong")
+        if self.has_free_seat(criteria.spectator):
+            return
+        if criteria.spectator:
+            raise errors.Full(f"{self.name} has reached its limit of {self.settings.spectators} spectators")
+        raise errors.Full(f"{self.name} is {'locked' if self.room.locked else 'full'}")
 
-        if criteria.key:
-            occupant = self._reclaim_seat(match)
-        else:
-            if self.code and not _secrets_match(self.code, criteria.code):
-                raise errors.Denied(f"{self.name} is private, and the code is missing or wrong")
-            if criteria.spectator and len(room.watchers) >= room_class.spectators:
-                raise errors.Full(f"{self.name} has reached its limit of {room_class.spectators} spectators")
-            if not criteria.spectator and (room.locked or len(room.players) >= room_class.seats):
-                raise errors.Full(f"{self.name} is {'locked' if room.locked else 'full'}")
+    def reserve_seat(self, match: messages.MatchRequest) -> None:
+        """Keep a seat free for a session, for longer than a request between nodes or an ``admit`` may take."""
+        duration_s = 2 * self.environment.hub.config.rooms.nodes_timeout_s
+        self.reservations.add(match.session, match.wish.spectator, duration_s)
 
-            member = Member(self.environment.random_id(6), match.user, criteria.spectator, criteria.info)
-            self.call("admit", member)
-            occupant = self.seat(member, match.session, self.environment.random_id(16))
-            if not member.spectator:
-                self.notify("joined", member)
+    async def wait_for_admission(self, admission: Awaitable[object]) -> None:
+        """Wait for the result of an asynchronous ``admit``. Raises ``RelayError`` if it rejects, fails or times out."""
+        hub = self.environment.hub
+        timeout_s = hub.config.rooms.nodes_timeout_s
 
-        member = occupant.member
-        self.send_heartbeat(occupant)  # so that the gateway counts the seat now, not at the first snapshot
-        rate = min(room_class.rate, room_class.spectator_rate) if member.spectator else room_class.rate
-        return Seat(self.name, member.id, occupant.key, self.code, member.spectator, rate, dict(room.properties))
+        async def admit() -> None:
+            await admission
+
+        # This is a separate Deferred, so that an ``admit`` that ignores its cancellation can neither delay the
+        # timeout nor accept the member after all.
+        finished: Deferred[None] = Deferred()
+
+        def finish(failure: Failure | None) -> None:
+            if not finished.called:
+                finished.callback(failure)
+
+        def time_out() -> None:
+            text = f"the room's admit took more than {timeout_s:g} s (rooms.nodes_timeout_s)"
+            finish(Failure(errors.DeadlineExceeded(text)))
+            running.cancel()
+
+        running = Deferred.fromCoroutine(admit()).addBoth(finish)
+        timer = hub.wheel.call_later(timeout_s, time_out)
+        try:
+            await finished
+        except errors.RelayError:
+            raise
+        except APPLICATION_EXCEPTIONS:
+            self.environment.operations.record_failure(f"{self.room_type.room_class.__name__}.admit", "the room's")
+            raise errors.InternalError("the room failed") from None
+        finally:
+            timer.cancel()
+
+    def enter(self, member: Member, session: str) -> Seat:
+        """Add an admitted member to the room, and return its seat. Raises ``RelayError`` if ``joined`` fails."""
+        occupant = self.seat(member, session, self.environment.random_id(16))
+        if not member.spectator:
+            try:
+                self.call("joined", member)
+            except errors.RelayError:
+                self.kick(member)  # This calls ``left``, which can undo what ``joined`` did before it failed.
+                raise
+            self.waits_until = self.started_at
+
+        self.is_provisional = False
+        self._check_if_due()
+        return self._complete_join(occupant)
+
+    def reclaim_seat(self, match: messages.MatchRequest) -> Seat:
+        """Give a session the seat whose key is in its request. Raises ``RelayError``."""
+        self._require_new_session(match.session)
+        return self._complete_join(self._replace_session(match))
 
     def seat(self, member: Member, session: str, key: str) -> MemberState:
         """Add ``member`` to the room's and the runner's tables."""
@@ -216,10 +290,18 @@ class RoomRunner:
 
     # --- time -------------------------------------------------------------------------------------------------------
 
+    def remaining_wait_s(self) -> float:
+        """Return how much longer the room stays open for members that it expects, or 0 if it expects none."""
+        return max(self.waits_until - self.environment.hub.clock.seconds(), self.reservations.remaining_s())
+
     def start(self) -> None:
         """Schedule the next step, keeping a fixed rate from the room's creation."""
         clock = self.environment.hub.clock
-        rate = self.room_type.room_class.rate
+        rate = self.settings.rate
+        if rate != self._scheduled_rate:
+            self._next_tick = 0  # It counted intervals of another length.
+        self._scheduled_rate = rate
+
         now = clock.seconds() - self.started_at
         self._next_tick = max(self._next_tick + 1, math.floor(now * rate) + 1)
         self._next = clock.callLater(self._next_tick / rate - now, self.step)
@@ -244,19 +326,19 @@ class RoomRunner:
         self.stop()
         self.start()
 
-        room_class = self.room_type.room_class
+        settings = self.settings
         now = self.environment.hub.clock.seconds()
         for occupant in list(self.occupants.values()):
             if occupant.session not in self.occupants:
                 continue  # kicked by an earlier callback in this loop
-            if occupant.member.away and now - occupant.since >= room_class.hold_s:
+            if occupant.member.away and now - occupant.since >= settings.hold_s:
                 self.remove(occupant, "expired")
             elif occupant.seq > occupant.applied_seq:
                 self.notify("input", occupant, function=self._apply_input)
 
         if self.room.players:
             self._last_occupied = now
-        elif now - self._last_occupied >= room_class.empty_s:
+        elif now - self._last_occupied >= settings.empty_s and not self.remaining_wait_s():
             self.closing = True
 
         self.tick += 1
@@ -265,6 +347,21 @@ class RoomRunner:
         self.notify("view", function=lambda: self._send_snapshots(now - self.started_at))
         if self.closing:
             self.end()
+        else:
+            self._check_if_due()
+
+    def _reschedule_if_rate_changed(self) -> None:
+        # This runs after every callback, so the cheap identity test comes first.
+        if self._next is None or self.room.rate is self._scheduled_rate:
+            return
+        if self._next.active() and self.settings.rate != self._scheduled_rate:
+            self.stop()
+            self.start()
+
+    def _check_if_due(self) -> None:
+        checker = self.environment.checker
+        if checker.is_due(self.room_type):
+            self.notify("check", self.room_type, self.room, self._initial_summaries, function=checker.check)
 
     def _apply_input(self, occupant: MemberState) -> None:
         """Validate a player's latest input and pass it to the room. The application's exceptions propagate."""
@@ -283,10 +380,10 @@ class RoomRunner:
         The exception is then raised again.
         """
         room = self.room
-        room_class = self.room_type.room_class
+        settings = self.settings
         hub = self.environment.hub
-        includes_spectators = self.closing or not self.tick % math.ceil(room_class.rate / room_class.spectator_rate)
-        snapshots = SnapshotEncoder(self.name, self.tick, now, not room_class.changes)
+        includes_spectators = self.closing or not self.tick % math.ceil(settings.rate / settings.spectator_rate)
+        snapshots = SnapshotEncoder(self.name, self.tick, now, not settings.changes)
         shared_view = None if self.room_type.has_views else to_json_state(room.state)
         self.grids.clear()
 
@@ -304,20 +401,46 @@ class RoomRunner:
                     if self.closing:
                         message.flags = 0  # the final snapshot must be sent reliably
                     self.environment.nodes.to_session(self.realm, self.name, occupant.session, hub.check_size(message))
-                    if room_class.twice and not member.spectator and _may_lose(hub.sessions.get(occupant.session)):
+                    if settings.twice and not member.spectator and _may_lose(hub.sessions.get(occupant.session)):
                         repeats.append((occupant.session, message))
             except Exception as error:  # noqa: BLE001 - raised below
                 failure = error
 
         self.grids.clear()
         if repeats and not self.closing:
-            hub.clock.callLater(min(REPEAT_S, 0.5 / room_class.rate), repeat, self, repeats)
+            hub.clock.callLater(min(REPEAT_S, 0.5 / settings.rate), repeat, self, repeats)
         if failure is not None:
             raise failure
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def _reclaim_seat(self, match: messages.MatchRequest) -> MemberState:
+    def _require_new_session(self, session: str) -> None:
+        if self.has_session(session):
+            raise errors.Conflict(f"this session is in {self.name} already")
+
+    def _complete_join(self, occupant: MemberState) -> Seat:
+        member = occupant.member
+        settings = self.settings
+        rate = min(settings.rate, settings.spectator_rate) if member.spectator else settings.rate
+        self.send_heartbeat(occupant)  # so that the gateway counts the seat now, not at the first snapshot
+        if rate < REAL_TIME_RATE and occupant.session in self.occupants:
+            self.notify("view", occupant, function=self._send_first_snapshot)
+        return Seat(self.name, member.id, occupant.key, self.code, member.spectator, rate, dict(self.room.properties))
+
+    def _send_first_snapshot(self, occupant: MemberState) -> None:
+        hub = self.environment.hub
+        self.grids.clear()
+        try:
+            view = to_json_state(self.room.view(occupant.member))
+        finally:
+            self.grids.clear()
+
+        if occupant.session in self.occupants:  # ``view`` may have kicked the member.
+            now = hub.clock.seconds() - self.started_at
+            message = encode_first_snapshot(self.name, occupant.member, self.tick, now, view)
+            self.environment.nodes.to_session(self.realm, self.name, occupant.session, hub.check_size(message))
+
+    def _replace_session(self, match: messages.MatchRequest) -> MemberState:
         for old in self.occupants.values():
             if _secrets_match(old.key, match.wish.key) and old.member.user == match.user:
                 del self.occupants[old.session]

@@ -76,6 +76,15 @@ def to_json_state(state: object) -> State:
     return converted
 
 
+def encode_first_snapshot(room: str, member: Member, tick: int, now: float, view: State) -> Message:
+    """Return a reliable message with the whole state, for a member that has joined between two steps.
+
+    It must not become the base of a delta, because a returning client may have a different state for the same tick.
+    """
+    snapshot = StateUpdate(room, member.id, tick, round(now, 4), view)
+    return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON)
+
+
 class SnapshotEncoder:
     """Encodes the snapshots of one tick.
 

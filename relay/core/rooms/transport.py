@@ -61,10 +61,16 @@ class RoomTransport:
         others = {peer.bit: peer.node for peer in remote_nodes.others() if peer.bit and internode.ROOMS in peer.knows}
         return {LOCAL: remote_nodes.node, **others}
 
-    def ranked(self, key: str) -> list[int]:
-        """Order the nodes by rendezvous hashing of ``key``. Nodes that see the same cluster get the same order."""
+    def all_nodes_support(self, feature: str) -> bool:
+        """Return whether every reachable node has a feature flag."""
+        remote_nodes = self._hub.remote_nodes
+        return remote_nodes is None or all(feature in peer.knows for peer in remote_nodes.others() if peer.bit)
+
+    def matchmaker_for(self, realm: str, pattern: str) -> NodeMask:
+        """Choose a room class's matchmaking node by rendezvous hashing. Nodes that see the same cluster agree on it."""
+        key = f"{realm} {pattern}"
         node_ids = self.node_ids_by_mask()
-        return sorted(node_ids, key=lambda node: blake2b(f"{node_ids[node]} {key}".encode(), digest_size=8).digest())
+        return min(node_ids, key=lambda node: blake2b(f"{node_ids[node]} {key}".encode(), digest_size=8).digest())
 
     def to_room(self, node: NodeMask, session: Session, room: str, message: Message) -> None:
         """Send a message from ``session`` to a room on ``node``."""

@@ -258,7 +258,9 @@ class PlayTests(RoomCase):
         cat.send(seq=1, value=1)
         self.wait(2)
         self.assertEqual((cat.read()["points"], cat.seat["rate"]), ({"ann": 0, "bob": 0}, 2))
-        self.assertEqual({update.tick % 5 for update in cat.updates}, {0})
+        on_joining, *later = cat.updates
+        self.assertLess(on_joining.tick, 5)
+        self.assertEqual({update.tick % 5 for update in later}, {0})
         self.assertRaises(errors.Full, self.player("dan").join, "game.a", spectator=True)
 
     def test_seat_is_held_during_disconnect(self):
