@@ -10,17 +10,29 @@
 
 It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
 
-    api         signs tokens and sends messages
+    api         signs tokens, sends messages and creates game rooms
     outbox      sends messages as part of a PostgreSQL transaction
     transport   HTTP requests, connection reuse and error conversion
     webhooks    verifies the requests that a node sends to the back end
     worker      runs job handlers in threads
 """
 
-from relay.backend.api import Backend, Enqueued, Published, Pushed
+from relay.backend.api import Backend, CreatedRoom, Enqueued, Published, Pushed, RoomSummary
 from relay.backend.outbox import Outbox
 from relay.backend.webhooks import verify_webhook
 from relay.backend.worker import Job, Worker
 from relay.wire.names import to_segment
 
-__all__ = ["Backend", "Enqueued", "Job", "Outbox", "Published", "Pushed", "Worker", "to_segment", "verify_webhook"]
+__all__ = [
+    "Backend",
+    "CreatedRoom",
+    "Enqueued",
+    "Job",
+    "Outbox",
+    "Published",
+    "Pushed",
+    "RoomSummary",
+    "Worker",
+    "to_segment",
+    "verify_webhook",
+]

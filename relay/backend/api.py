@@ -65,6 +65,40 @@ class Enqueued(msgspec.Struct, frozen=True):
     repeated: bool = False
 
 
+class CreatedRoom(msgspec.Struct, frozen=True):
+    """What players need to join a new game room.
+
+    Attributes:
+        room: The room's name.
+        code: The access code of a private room, or "".
+    """
+
+    room: str
+    code: str
+
+
+class RoomSummary(msgspec.Struct, frozen=True):
+    """A running game room.
+
+    Attributes:
+        room: The room's name.
+        players: The number of players, including disconnected ones.
+        seats: The maximum number of players.
+        spectators: The number of spectators.
+        locked: Whether the room admits no more players.
+        private: Whether joining needs the room's code.
+        properties: The properties for matchmaking.
+    """
+
+    room: str
+    players: int
+    seats: int
+    spectators: int
+    locked: bool
+    private: bool
+    properties: dict[str, Any]
+
+
 class Backend:
     """A back end's access to relay.
 
@@ -192,6 +226,36 @@ class Backend:
         """
         reply = self.request("token.revoke", user=user, issuer_time_us=time.time_ns() // 1000)
         return int(reply["sessions"])
+
+    def create_room(
+        self, room: str, properties: Mapping[str, Any] | None = None, *, private: bool = False, wait_s: float = 60.0
+    ) -> CreatedRoom:
+        """Create a game room for players to join. Raises ``Conflict`` if the name is in use.
+
+        Args:
+            room: The room's name, or the pattern of its class, such as ``race.*``, for a random name.
+            properties: The room's initial ``properties``: strings, numbers, Booleans or None.
+            private: Whether players need the room's name and code.
+            wait_s: How long the room waits for its first player before it closes.
+        """
+        reply = self.request(
+            "room.create", room=room, properties=dict(properties or {}), private=private, wait_s=wait_s
+        )
+        return msgspec.convert(reply, CreatedRoom)
+
+    def list_rooms(self, pattern: str = "") -> list[RoomSummary]:
+        """List the game rooms that match a name or pattern, or all of them. Private rooms are included.
+
+        The API key needs the role ``read`` or ``operate``. The rooms of a node that does not respond are omitted.
+        """
+        rooms: list[RoomSummary] = []
+        cursor = ""
+        while True:
+            page = self.request("room.list", pattern=pattern, after=cursor)
+            rooms += msgspec.convert(page["rooms"], list[RoomSummary])
+            cursor = page["next"]
+            if not cursor:
+                return rooms
 
     def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
         """Run any operation in ``docs/reference/http-api.md``, such as ``broadcast``, and return its reply."""

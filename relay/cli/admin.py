@@ -13,6 +13,7 @@ import re
 from typing import Any, Final
 
 import click
+import msgspec
 import msgspec.inspect as inspect
 from click.core import ParameterSource
 
@@ -23,12 +24,21 @@ from relay.cli import cluster_backup
 from relay.cli.client import connection
 from relay.cli.cluster import status, token
 from relay.cli.confirmation import require_confirmation
-from relay.cli.param_types import FiniteRange
+from relay.cli.param_types import FiniteRange, json_object
 from relay.cli.raft import init
 from relay.config.loader.schema import description, strip_metadata
 
 DESTRUCTIVE_OPERATIONS: Final = frozenset(
-    ("channel.purge", "channel.remove", "cluster.remove", "queue.purge", "queue.remove", "session.end", "token.revoke")
+    (
+        "channel.purge",
+        "channel.remove",
+        "cluster.remove",
+        "queue.purge",
+        "queue.remove",
+        "room.reload",
+        "session.end",
+        "token.revoke",
+    )
 )
 
 
@@ -56,8 +66,6 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
     field_names: dict[str, str] = {}
     options: list[click.Parameter] = []
     for field in _request_fields(operation.request):
-        if isinstance(strip_metadata(field.type), inspect.DictType):
-            continue  # Mappings can be passed only through the HTTP API or a client.
         if field.name == noun:
             key = f"the_{noun}"
             metavar = noun.upper() if field.required else f"[{noun.upper()}]"
@@ -121,8 +129,10 @@ def _build_option(key: str, field: inspect.Field) -> click.Option:
         param_type = click.Choice([value for value in type_info.values if value])
     elif isinstance(type_info, inspect.FloatType):
         param_type = FiniteRange(min=type_info.ge, max=type_info.le)
+    elif isinstance(type_info, inspect.DictType):
+        param_type = json_object
 
-    if not field.required and field.default:
+    if field.default is not msgspec.NODEFAULT and field.default:
         option_help += f"  [default: {field.default}]"
     if field.required:  # Click would treat default=None as a default value.
         return click.Option([name, key], type=param_type, required=True, multiple=is_repeatable, help=option_help)
@@ -159,10 +169,11 @@ logger: Final = group("logger", "Change log levels while a node runs.")
 node: Final = group("node", "Show a node's details, log, rejections and configuration.")
 procedure: Final = group("procedure", "List the procedures that clients provide.")
 proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")
+room: Final = group("room", "Create and list game rooms, and test their migration.")
 session: Final = group("session", "List and end sessions, or request new tokens from them.")
 tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")
 user: Final = group("user", "List online users, or look one up.")
 webhook: Final = group("webhook", "List webhooks and retry their pending deliveries.")
 admin: Final = admin_group(
-    channel, cluster, drain, listener, logger, node, procedure, proxy, session, tunnel, user, webhook
+    channel, cluster, drain, listener, logger, node, procedure, proxy, room, session, tunnel, user, webhook
 )

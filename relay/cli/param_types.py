@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from typing import Any
 
@@ -25,3 +26,14 @@ class FiniteRange(click.FloatRange):
         if not math.isfinite(converted):
             self.fail(f"{value} is not a finite number.", param, ctx)
         return converted
+
+
+def json_object(text: str) -> dict[str, Any]:
+    """Parse a mapping that is written as JSON. Click shows this function's name in the option's help."""
+    try:
+        mapping = json.loads(text)
+    except ValueError as error:
+        raise click.BadParameter(f"{text!r} is not valid JSON: {error}") from None
+    if not isinstance(mapping, dict):
+        raise click.BadParameter(f'{text!r} is not a JSON object, such as {{"name": "value"}}')
+    return mapping

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 import attrs
 from twisted.logger import LogEvent, PredicateResult
@@ -19,6 +20,7 @@ from relay.admin.handlers.messages import MessageOperations
 from relay.admin.handlers.node import NodeOperations
 from relay.admin.handlers.procedures import ProcedureOperations
 from relay.admin.handlers.queues import QueueOperations
+from relay.admin.handlers.rooms import RoomOperations
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.handlers.sessions import SessionOperations
 from relay.admin.handlers.tokens import TokenOperations
@@ -43,6 +45,9 @@ from relay.node.core import CoreService
 from relay.node.health import HealthService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
+
+if TYPE_CHECKING:
+    from relay.core.rooms.manager import RoomManager
 
 
 class AdminService(NodeService):
@@ -90,6 +95,7 @@ class AdminService(NodeService):
         SessionOperations(dispatcher, hub, core.sessions, auth.revocations)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
         ProcedureOperations(dispatcher, hub)
+        RoomOperations(dispatcher, hub, _room_manager(node))
         WebhookOperations(dispatcher, node[WebhookService])
         ClusterOperations(dispatcher, cluster, node[HealthService].summary)
         TokenOperations(dispatcher, lambda: node.config.auth.jwt, auth.identify_token, hub.unix_time)
@@ -175,6 +181,16 @@ class AdminService(NodeService):
     def _listener_counts(self) -> Iterable[tuple[str, dict[str, int]]]:
         for name, context in self._core.listener_contexts.items():
             yield name, {"unknown": context.unknown, "timeout": context.expired, "refused": context.refused}
+
+
+def _room_manager(node: NodeServices) -> RoomManager | None:
+    """Return the room manager, or None if there are no room classes. The room runtime is imported only if needed."""
+    if not node.config.rooms.classes:
+        return None
+
+    from relay.node.rooms import RoomService
+
+    return node[RoomService].manager
 
 
 def _cluster_backend(node: NodeServices) -> ClusterBackend | None:

@@ -29,7 +29,7 @@ class RoomService(NodeService):
         gate = node[AdmissionService].admission
         classes = RoomTypes(import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
         self._is_standalone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
-        self._rooms = RoomManager(
+        self.manager = RoomManager(
             core.hub,
             core.node_api,
             core.router.channels,
@@ -37,16 +37,16 @@ class RoomService(NodeService):
             lambda: node.is_draining or (gate.draining.is_active and not self._is_standalone),
             os.urandom,
         )
-        self.collectors = (RoomCollector(self._rooms.host, classes),)
-        core.provide(self._rooms.procedures)
+        self.collectors = (RoomCollector(self.manager.host, classes),)
+        core.provide(self.manager.procedures)
 
     def collaborators(self, collected: HubCollaborators) -> HubCollaborators:
-        return attrs.evolve(collected, rooms=self._rooms)
+        return attrs.evolve(collected, rooms=self.manager)
 
     def startService(self) -> None:
         """Start the room manager's timers."""
         super().startService()
-        self._rooms.start()
+        self.manager.start()
 
     def drain(self) -> Deferred[None]:
         """Migrate the rooms to other nodes.
@@ -58,12 +58,12 @@ class RoomService(NodeService):
     def stopService(self) -> None:
         """Stop the room manager."""
         super().stopService()
-        self._rooms.stop()
+        self.manager.stop()
 
     async def _drain(self) -> None:
         if not self._is_standalone:
-            await self._rooms.move()
-        self._rooms.host.end()
+            await self.manager.move()
+        self.manager.host.end()
 
 
 class RoomCollector(Collector):

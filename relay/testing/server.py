@@ -97,6 +97,17 @@ class RelayServer:
         claims = {} if self._user_claim == "sub" else {self._user_claim: user}
         return self.backend.token(user, **claims | options)
 
+    def migrate_room(self, room: str) -> list[str]:
+        """Save a game room and restore it as a new instance, as a rolling restart does. Its players stay in it.
+
+        Returns:
+            The problems, such as ``self.deck is lost``. The list is empty if the room has survived unchanged.
+
+        Raises:
+            NotFound: If there is no such room.
+        """
+        return list(self.backend.request("room.reload", room=room)["problems"])
+
     @property
     def log(self) -> str:
         """Everything that the node has printed. It remains available after ``close``."""

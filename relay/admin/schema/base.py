@@ -14,9 +14,9 @@ from relay.config.types import NAME_BYTES_MAX
 Permission = Literal["read", "publish", "operate", "admin"]
 """A permission that an operation requires.
 
-``read`` allows viewing everything except secrets. ``publish`` allows sending messages and calling procedures.
-``operate`` allows changing sessions, channels and queues. ``admin`` allows changing the node itself and who can access
-it.
+``read`` allows viewing everything except secrets. ``publish`` allows sending messages, calling procedures and creating
+game rooms. ``operate`` allows changing sessions, channels and queues. ``admin`` allows changing the node itself and who
+can access it.
 """
 
 Label = Annotated[str, Meta(min_length=1, pattern=r"^(?!relay\.)")]

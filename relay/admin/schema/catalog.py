@@ -35,6 +35,7 @@ from relay.admin.schema import (
     procedures,
     proxy,
     queues,
+    rooms,
     sessions,
     status,
     tokens,
@@ -66,6 +67,7 @@ SUBJECTS: Final = (
     drain,
     proxy,
     tunnels,
+    rooms,
 )
 
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {

@@ -49,6 +49,7 @@ PAGES: Final = (
     "channels",
     "procedures",
     "queues",
+    "rooms",
     "webhooks",
     "cluster",
     "trace?channel=orders.*",

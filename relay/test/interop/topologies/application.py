@@ -21,6 +21,13 @@ class Table(Room):
         self.state[player.user] = 1
 
 
+class Tournament(Table):
+    pattern = "tournament.*"
+
+    async def admit(self, member):
+        await self.node.publish("plain.entrants", member.user)
+
+
 class Shop:
     """Provides the procedures ``shop.…``, which use the node API."""
 

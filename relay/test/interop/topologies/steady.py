@@ -99,6 +99,21 @@ async def players_share_a_room(fleet):
     await assert_becomes(lambda: [len(seat.state) for seat in seats], [3, 3, 3])
 
 
+@behaviour("presence and rooms")
+async def back_end_creates_and_lists_rooms(fleet):
+    names = ["tournament.a", "tournament.b", "tournament.c"]
+    for endpoint, name in zip(fleet.endpoints, names, strict=True):
+        created = await endpoint.api("room.create", room=name, private=True, wait_s=600)
+        player = await fleet.b.client()
+        await player.rooms.join(name, code=created["code"])
+        await fleet.c.api("room.create", room=name, expected_status=409)
+        assert_equal((await fleet.a.api("room.reload", room=name))["problems"], [])
+
+    for endpoint in fleet.endpoints:
+        rows = (await endpoint.api("room.list", pattern="tournament.*"))["rooms"]
+        assert_equal([(row["room"], row["players"]) for row in rows], [(name, 1) for name in names])
+
+
 @behaviour("resuming sessions")
 async def session_resumes_elsewhere(fleet):
     balancer, client, values = await subscribe_through_balancer(fleet.a, fleet.b, "plain.resume")

@@ -19,7 +19,7 @@ BEHAVIOURS_BY_GUIDE = {
     "direct-messages": [steady.push_reaches_all_sessions, steady.inbox_reaches_its_user],
     "django": [features.back_end_reaches_a_websocket, steady.lists_and_kicks_cover_all_sessions],
     "files": [features.live_file_reaches_its_recipient, steady.stored_file_is_read_and_removed_elsewhere],
-    "games": [steady.players_share_a_room],
+    "games": [steady.players_share_a_room, steady.back_end_creates_and_lists_rooms],
     "history": [steady.histories_are_identical, features.last_value_is_deleted_everywhere],
     "http-api": [admin.api_publishes_in_bulk, steady.login_is_valid_everywhere],
     "http-hooks": [features.hook_rejects_before_anything_is_forwarded],

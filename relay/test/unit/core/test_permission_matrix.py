@@ -559,16 +559,17 @@ generate(FastPathTests, FAST)
 # --- admin operations -------------------------------------------------------------------------------------------------
 
 ROLES = {
-    "publish": "publish push enqueue call broadcast batch",
+    "publish": "publish push enqueue call broadcast batch room.create",
     "read": """
         channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
         user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
         node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
-        drain.follow proxy.show proxy.get proxy.versions tunnel.list
+        drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list
     """,
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
         queue.pause queue.resume session.end session.refresh token.revoke token.check webhook.retry tunnel.close
+        room.reload
     """,
     "admin": """
         token.issue cluster.transfer cluster.add cluster.promote cluster.remove node.reload listener.start listener.stop

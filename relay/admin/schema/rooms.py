@@ -1,0 +1,116 @@
+"""Schema of the ``room.*`` operations, which create, list and test game rooms."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final, Literal
+
+from msgspec import structs
+
+from relay.admin.schema.base import (
+    NODE,
+    NODE_FILTER_FIELD,
+    PAGE_DEFAULT,
+    PAGE_MAX,
+    FromNodes,
+    Operation,
+    Pages,
+    Reply,
+    Request,
+    field,
+    name,
+    pattern,
+)
+
+
+class CreateRoomRequest(Request, frozen=True, kw_only=True):
+    """Request to create a room that has no players yet."""
+
+    room: Annotated[str, pattern(1, "the room's name, or the pattern of its class for a random name", required=True)]
+    properties: Annotated[dict[str, Any], field(2, "properties for matchmaking: strings, numbers or Booleans")] = {}
+    private: Annotated[bool, field(3, "players need the room's name and code, and cannot list it")] = False
+    wait_s: Annotated[float, field(4, "seconds for which the room waits for its first player", ge=1, le=86_400)] = 60.0
+
+    def redacted(self) -> CreateRoomRequest:
+        """Omit the properties, which are the application's data."""
+        return structs.replace(self, properties={})
+
+
+class CreateRoomResponse(Reply, frozen=True, kw_only=True):
+    """What players need to join a new room."""
+
+    room: Annotated[str, field(1, "name of the room")]
+    code: Annotated[str, field(2, "access code; empty unless the room is private")]
+
+
+class ListRoomsRequest(Request, frozen=True, kw_only=True):
+    """Request for a page of rooms, including private ones."""
+
+    pattern: Annotated[str, pattern(1, "only rooms that match this name or pattern")] = ""
+    search: Annotated[str, field(2, "only names that contain this; case does not matter")] = ""
+    order: Annotated[Literal["name", "players"], field(3, "sort by name, or by most players")] = "name"
+    limit: Annotated[int, field(4, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    after: Annotated[str, field(5, "continue after the previous page: its `next`")] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
+
+
+class RoomSummary(Reply, frozen=True, kw_only=True):
+    """A running room."""
+
+    room: Annotated[str, field(1, "name of the room")]
+    players: Annotated[int, field(2, "players, including disconnected ones")]
+    seats: Annotated[int, field(3, "maximum number of players")]
+    spectators: Annotated[int, field(4, "number of spectators")]
+    locked: Annotated[bool, field(5, "the room admits no more players")]
+    private: Annotated[bool, field(6, "joining needs the room's code")]
+    rate: Annotated[float, field(7, "steps per second")]
+    created_at_ms: Annotated[int, field(8, "when the room was created, Unix time in ms")]
+    properties: Annotated[dict[str, Any], field(9, "properties for matchmaking")]
+    node: Annotated[str, NODE] = ""
+
+
+class ListRoomsResponse(FromNodes, frozen=True, kw_only=True):
+    """A page of rooms."""
+
+    rooms: Annotated[tuple[RoomSummary, ...], field(1, "in the requested order", "all")]
+    next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
+
+
+class ReloadRoomRequest(Request, frozen=True, kw_only=True):
+    """Request to replace a room with a restored copy. The room loses whatever it would lose in a migration."""
+
+    room: Annotated[str, name(1, "name of the room", required=True)]
+
+
+class ReloadRoomResponse(FromNodes, frozen=True, kw_only=True):
+    """The result of saving and restoring a room."""
+
+    problems: Annotated[tuple[str, ...], field(1, "what was lost or changed, or why the room cannot migrate", "all")]
+
+
+CREATE_ROOM: Final = Operation(
+    name="room.create",
+    about="Create a game room for players to join.",
+    request=CreateRoomRequest,
+    reply=CreateRoomResponse,
+    permission="publish",
+    is_idempotent=False,
+)
+LIST_ROOMS: Final = Operation(
+    name="room.list",
+    about="List game rooms with their players and properties.",
+    request=ListRoomsRequest,
+    reply=ListRoomsResponse,
+    permission="read",
+    is_idempotent=True,
+    nodes="all",
+    pages=Pages(rows_field="rooms", rank_columns={"players": "players"}),
+)
+RELOAD_ROOM: Final = Operation(
+    name="room.reload",
+    about="Test a migration: save and restore a room in place, and report what it lost.",
+    request=ReloadRoomRequest,
+    reply=ReloadRoomResponse,
+    permission="operate",
+    is_idempotent=False,
+    nodes="all",
+)
