@@ -13,6 +13,7 @@ COMMAND: Final = "bin/docs --generate"
 PAGES: Final[dict[str, Callable[[], str]]] = {
     "python-client.md": python_api.client_page,
     "backend.md": python_api.backend_page,
+    "testing.md": python_api.testing_page,
     "plugin-api.md": python_api.plugin_page,
     "javascript-client.md": javascript.page,
     "cli.md": cli.page,

@@ -67,6 +67,7 @@ SAMPLES: Final[dict[str, Any]] = {
     "pool": "shop",
     "procedure": "price.of",
     "queue": "jobs",
+    "room": "race.final",
     "session": "3fa9-1",
     "target": "127.0.0.1:22",
     "token": "eyJhbGci…",
@@ -100,6 +101,7 @@ REQUESTS: Final[dict[str, dict[str, Any]]] = {
     "drain.start": {"over_s": 60},
     "proxy.set": {"table": {"routes": [], "pools": []}},
     "tunnel.open": {"kind": "tcp"},
+    "room.create": {"properties": {"track": "ice"}},
 }
 """The fields of an example request that differ from the samples, or that are optional."""
 REPLIES: Final[dict[str, dict[str, Any]]] = {

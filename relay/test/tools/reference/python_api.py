@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, is_typeddict
 
 import relay.backend
 import relay.client
+import relay.testing
 from relay.errors import RelayError
 from relay.test.tools.reference.markdown import anchor, docstring, fenced, join, split_attributes, table
 
@@ -46,8 +47,23 @@ CLIENT_SECTIONS: Final = {
 BACKEND: Final = """\
 # Back-end library
 
-The classes and functions of `relay.backend`, for synchronous applications, and the test server of `relay.testing`. See
-the guides to [back ends](../guides/backend.md), [Django](../guides/django.md) and [testing](../guides/testing.md).
+The classes and functions of `relay.backend`, for synchronous applications. See the guides to
+[back ends](../guides/backend.md) and [Django](../guides/django.md).
+"""
+TESTING: Final = """\
+# Testing library
+
+The classes of `relay.testing`, which runs a real node for your tests, and the pytest fixtures that come with it.
+[Testing your application](../guides/testing.md) shows how to use them.
+
+## pytest
+
+| Name | Kind | Meaning |
+|---|---|---|
+| `relay_server` | fixture | A running [`RelayServer`](#relaytestingrelayserver). |
+| `relay_settings` | fixture | The server's `settings`, empty by default. Override it to change them. |
+| `relay_config` | ini option | The server's `config` file, relative to pytest's root directory. |
+| `relay_scope` | ini option | The scope of both fixtures: `function` (the default), `class`, `module` or `session`. |
 """
 PLUGIN: Final = """\
 # Plugin API
@@ -89,7 +105,7 @@ INTERNAL: Final = {
     "Subscription": "deliver renew succeed fail end waiting join_with_tokens token_expired",
 }
 """Methods without a leading underscore that only the client itself calls."""
-CONSTRUCTED: Final = ("ApplicationError", "Grid", "Receiver", "Tracing", "Tunnels")
+CONSTRUCTED: Final = ("ApplicationError", "Backend", "Grid", "Receiver", "RelayServer", "Tracing", "Tunnels")
 """The classes with an ``__init__`` that applications call."""
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -101,7 +117,11 @@ def client_page() -> str:
 
 def backend_page() -> str:
     exports = tuple(f"relay.backend:{name}" for name in relay.backend.__all__)
-    return _page(BACKEND, {"Classes and functions": exports, "Testing": ("relay.testing:RelayServer",)})
+    return _page(BACKEND, {"Classes and functions": exports})
+
+
+def testing_page() -> str:
+    return _page(TESTING, {"Classes": tuple(f"relay.testing:{name}" for name in relay.testing.__all__)})
 
 
 def plugin_page() -> str:
