@@ -22,6 +22,7 @@ from relay.store.sqlite.bulk_statements import parse_integer_rows
 from relay.store.sqlite.checksums import ChecksumMismatch, OnDamage, is_intact, is_row_intact, raise_damage
 from relay.store.sqlite.errors import is_busy, is_damaged_row
 from relay.store.sqlite.packing import FRAME_BYTES_SQL, unpack
+from relay.store.sqlite.recent_pages import RecentPages
 from relay.store.sqlite.schema import PURGE_COUNTER
 
 _CHANNEL: Final = (
@@ -98,6 +99,7 @@ class SqliteReader:
         self._on_damage = on_damage
         self._connection = connection
         self._now_ms = now_ms
+        self._recent_pages = RecentPages()
 
     def read(self, query: HistoryQuery) -> HistoryResult:
         """Read a page of a channel's history."""
@@ -121,7 +123,10 @@ class SqliteReader:
                 if query.since_ms:
                     after = max(after, self._first_since(realm, channel, first, last, query.since_ms) - 1)
                 before = min(query.before or _OFFSET_MAX, _OFFSET_MAX)
-                publications, damaged_offset = self._read_page((*live_parameters, after, before), query)
+                if query.backwards or query.before:
+                    publications, damaged_offset = self._read_page((*live_parameters, after, before), query)
+                else:
+                    publications, damaged_offset = self._read_onwards(live_parameters, query, epoch, first, after)
                 if not query.backwards:
                     # Recovery reads forwards, and must not succeed across a damaged row.
                     first = max(first, damaged_offset + 1)
@@ -141,6 +146,28 @@ class SqliteReader:
             self._on_damage(ChecksumMismatch(f"the last value of channel {channel}"))
             return None
         return Publication(offset, at_ms, expires_ms, frame)
+
+    def _read_onwards(
+        self, live_parameters: Sequence[int], query: HistoryQuery, epoch: str, first: int, after: int
+    ) -> tuple[tuple[Publication, ...], int]:
+        """Like ``_read_page`` for the offsets above ``after``, but read only what has not been read recently."""
+        run = self._recent_pages.pop(query, epoch, after)
+        following, damaged_offset = self._read_page((*live_parameters, run.end, _OFFSET_MAX), query)
+        if damaged_offset:
+            # The damage may lie beyond the page that was asked for.
+            if run.publications:
+                return self._read_page((*live_parameters, after, _OFFSET_MAX), query)
+            return following, damaged_offset
+
+        extended_run = run.extended(following)
+        self._recent_pages.put(query, epoch, extended_run)
+        if not run.publications:
+            return following, 0
+
+        _, _, now_ms = live_parameters
+        live = [publication for publication in extended_run.publications if not 0 < publication.expires_ms <= now_ms]
+        bytes_max = query.bytes_max or READ_BYTES_MAX
+        return _select_page(live, max(after, first - 1), _OFFSET_MAX, query.limit, bytes_max), 0
 
     def _read_page(self, parameters: Sequence[int], query: HistoryQuery) -> tuple[tuple[Publication, ...], int]:
         """Return a page of publications, and the highest offset that was skipped as damaged (or 0)."""

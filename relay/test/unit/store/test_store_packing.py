@@ -58,6 +58,29 @@ class PackingTests(SynchronousTestCase):
         with closing(open_store(store.path, readonly=True)) as connection, closing(StoreRecords(store.path)) as records:
             return list(dump.publications(connection, None, None)), list(records.histories_and_queues())
 
+    def test_remembered_pages_equal_fresh_reads(self):
+        """Appends, trimming and expiry between two reads do not make the second one wrong."""
+        rng = random.Random(2)
+        store = self.open()
+        for _ in range(150):
+            channel = rng.choice(["all", "young"])
+            expires_ms = rng.choice((0, 0, self.now_ms + 2500))
+            *_, (last, _, _) = self.append(store, self.run_of(FRAMES[: rng.randint(1, 10)], channel, expires_ms))
+            self.now_ms += rng.choice((0, 300))
+            store.tick()
+            store.run_once()
+
+            query = {"after": max(0, last - rng.randint(0, 90)), "limit": rng.choice((5, 35, 1000))}
+            fresh = self.read(store, channel, before=last + 1, **query)  # A bounded read bypasses the cache.
+            self.assertEqual(self.read(store, channel, **query), fresh)
+
+    def test_long_page_is_decoded_once(self):
+        store = self.open()
+        self.append(store, self.run_of(FRAMES * 5))
+        whole = self.read(store, limit=100)
+        end = self.read(store, after=40, limit=100)
+        self.assertIs(end.publications[-1], whole.publications[-1])
+
     def test_same_results_as_single_appends(self):
         """Offsets, pages, retention, expiry, counters, dumps and backups do not depend on how rows are packed."""
         rng = random.Random(1)
