@@ -35,6 +35,8 @@ from relay import errors
 from relay.core.channels.continuity import continue_from, follows
 from relay.core.channels.event_filters import has_tags, is_from, update_selective
 from relay.core.channels.histories import event_of, is_own
+from relay.core.channels.replay_cache import MEMBERS_MIN, Block, ReplayCache, split_into_blocks
+from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.pacing import has_capacity
 from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
@@ -72,6 +74,7 @@ class RecoveryLimiter:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
+        self.replay_cache = ReplayCache()
         self._active = 0
         self._queue: deque[Callable[[], None]] = deque()
 
@@ -411,24 +414,45 @@ class Recovery:
             self._session.report_loss(error, self._name)
 
         self._epoch = page.epoch
-        tags = tuple((self._subscription.options.tags or {}).items())
-        skip_own = self._subscription.options.skip_own
-        now_ms = int(self._hub.unix_time() * 1000)
-        # An empty page means that the remaining publications have expired.
-        offset = page.last if not page.publications else self._offset
-        for publication in page.publications:
-            if publication.offset > self._offset:
-                offset = publication.offset
-                event = event_of(publication, page.epoch, now_ms)
-                is_echo = is_own(event, self._session) or (skip_own and is_from(event, self._session))
-                if not is_echo and (not tags or has_tags(event, tags)):
-                    self._hub.replay(self._session, event)
+        missed = [publication for publication in page.publications if publication.offset > self._offset]
+        for block in split_into_blocks(missed):
+            self._send_block(block)
 
-        self._offset = offset
-        if offset >= page.last:
+        if missed:
+            self._offset = missed[-1].offset
+        elif not page.publications:
+            self._offset = page.last  # An empty page means that the remaining publications have expired.
+        if self._offset >= page.last:
             self._go_live()
         else:
             self._hub.clock.callLater(0, self._read_next_page)
+
+    def _send_block(self, block: Block) -> None:
+        session = self._session
+        now_ms = int(self._hub.unix_time() * 1000)
+        if self._can_share_events():
+            batch = self._read_slots.replay_cache.batch_for(self._epoch, block, now_ms)
+            if batch is not None:
+                batch.send(session, LIMIT_EXEMPT)
+                return
+
+        options = self._subscription.options
+        tags = tuple((options.tags or {}).items())
+        for publication in block:
+            event = event_of(publication, self._epoch, now_ms)
+            is_echo = is_own(event, session) or (options.skip_own and is_from(event, session))
+            if not is_echo and (not tags or has_tags(event, tags)):
+                self._hub.replay(session, event)
+
+    def _can_share_events(self) -> bool:
+        """Return whether the channel is large, and nothing has to look at each event for this session."""
+        session = self._session
+        subscription = self._subscription
+        if len(subscription.channel.members) < MEMBERS_MIN:
+            return False
+        if subscription.options.tags or subscription.options.skip_own or self._hub.on_sent:
+            return False
+        return session.peer is not None and not session.ended and session.protocol_state is None
 
     def _go_live(self) -> None:
         """Deliver the buffered live events and switch to live delivery, now that the history has been sent."""

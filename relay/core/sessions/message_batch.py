@@ -46,8 +46,8 @@ class MessageBatch:
         self._count_by_kind = Counter(message.kind for message in messages)
         self._encoded: dict[int, _EncodedBatch] = {}
 
-    def send(self, session: Session) -> None:
-        """Do what ``Hub.deliver_accepted`` would do for each message and this session."""
+    def send(self, session: Session, flags: int = DROPPABLE) -> None:
+        """Do what ``Hub.deliver_accepted`` would do for each message and this session. ``flags`` are the outbox's."""
         peer = session.peer
         if session.migration is not None or session.protocol_state is not None:
             self._send_singly(session)
@@ -71,7 +71,7 @@ class MessageBatch:
             peer.send(encoded.joined)
         else:
             for frame in encoded.frames:
-                peer.send(frame, None, DROPPABLE)
+                peer.send(frame, None, flags)
 
     def _send_singly(self, session: Session) -> None:
         for message in self._messages:
