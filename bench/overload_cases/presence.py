@@ -18,7 +18,7 @@ def large_room(testbed: Testbed, count: int = 3000, departure: str = "leave") ->
     with node.measure() as joining:
         members = Crowd([node], count, subscribe="room.1+")
         expected_events = count * (count - 1) // 2
-        poll(lambda: members.stats()["joined"] >= expected_events, timeout_s=10)
+        poll(lambda: members.stats()["joined"] >= expected_events, TIMEOUT_S)
     yield Figure("joined events", members.stats()["joined"], most=expected_events, least=expected_events)
     yield Figure("joining: CPU, s", joining.cpu_s, most=10)
     yield Figure("joining: longest stall, ms", joining.stall_ms, most=STALL_MS_MAX)

@@ -27,8 +27,9 @@ from relay.core.channels.histories import HistoryManager
 from relay.core.frame_order import FrameSequencer
 from relay.core.hub import Hub
 from relay.core.node_api import NodeApi
+from relay.core.overload import INPUT_DELAY_S_MAX
 from relay.core.router import Router
-from relay.core.sessions.flush_backlog import FlushBacklog
+from relay.core.sessions.flush_backlog import FLUSHES_AT_ONCE_IN_STORM, FLUSHES_AT_ONCE_MAX, FlushBacklog
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.outbox import Flusher
 from relay.core.system_topics import NAME as SYSTEM
@@ -44,6 +45,7 @@ from relay.node.process.malloc_trim import HeapTrimmer, load_trim_function
 from relay.node.service import TICK_S, NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
+from relay.reactor.read_queue import ReadQueue
 from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
@@ -221,17 +223,22 @@ class CoreService(NodeService):
         self._next_tick_at = now_s + TICK_S
         iteration = getattr(self._reactor, "turn", None)  # Only relay's own reactor queues input.
         if iteration is not None:
-            previous_runnable_s = self._runnable_s
-            self._runnable_s = runnable_seconds()
-            self.hub.overload.record_input_delay(
-                iteration.read_queue.delay_s(), TICK_S + metrics.lag_s, self._runnable_s - previous_runnable_s
-            )
+            self._measure_load(iteration.read_queue, TICK_S + metrics.lag_s)
 
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()
         self._heap.poll(now_s)
         if self.hooks.tick is not None:
             self.hooks.tick(now_s)
+
+    def _measure_load(self, read_queue: ReadQueue, period_s: float) -> None:
+        """Report how busy the event loop has been, and make room for handshakes if they are late."""
+        previous_runnable_s = self._runnable_s
+        self._runnable_s = runnable_seconds()
+        self.hub.overload.record_input_delay(read_queue.delay_s(), period_s, self._runnable_s - previous_runnable_s)
+
+        is_in_storm = read_queue.setup_delay_s() > INPUT_DELAY_S_MAX
+        self.flusher.at_once_max = FLUSHES_AT_ONCE_IN_STORM if is_in_storm else FLUSHES_AT_ONCE_MAX
 
 
 def _runs_raft(node: NodeServices) -> bool:

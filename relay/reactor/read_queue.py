@@ -78,6 +78,11 @@ class ReadQueue:
         added_times = [queue[0].added_at for queue in self._queues if queue]
         return now - min(added_times, default=now)
 
+    def setup_delay_s(self) -> float:
+        """Return how long the oldest new connection has been waiting for its handshake."""
+        queue = self._queues[Priority.SETUP]
+        return self._seconds() - queue[0].added_at if queue else 0.0
+
     def serve(self) -> None:
         """Run one iteration's share of the callbacks."""
         started = self._cpu_seconds()

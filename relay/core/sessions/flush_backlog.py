@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 FLUSHES_AT_ONCE_MAX: Final = 1024
 """The number of outboxes that are flushed at the end of a reactor iteration. Any others go to the backlog."""
+FLUSHES_AT_ONCE_IN_STORM: Final = 64
+"""The same while handshakes are waiting. Postponed frames are sent in fewer writes, which leaves time for logins."""
 FLUSHES_PER_STEP: Final = 16
 
 Turn = Callable[[], bool]
@@ -38,17 +40,17 @@ class FlushBacklog:
         self._turns: deque[Turn] = deque()
         self._is_running = False
 
-    def postpone_excess(self, outboxes: list[Outbox]) -> list[Outbox]:
-        """Return the outboxes to flush now, and flush the others later.
+    def postpone_excess(self, outboxes: list[Outbox], count: int) -> list[Outbox]:
+        """Return ``count`` outboxes to flush now, and flush the others later.
 
         Those with the least output go first, because they are the least likely to be part of the broadcast.
         """
         outboxes = sorted(outboxes, key=attrgetter("queued_bytes"))
-        excess = outboxes[FLUSHES_AT_ONCE_MAX:]
+        excess = outboxes[count:]
         self._outboxes += excess
         self.size += len(excess)
         self._start()
-        return outboxes[:FLUSHES_AT_ONCE_MAX]
+        return outboxes[:count]
 
     def wait_for_turn(self, turn: Turn) -> None:
         """Call ``turn`` after the output that has been postponed so far, and after the turns that are waiting."""

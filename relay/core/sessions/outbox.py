@@ -127,7 +127,7 @@ class Flusher:
             ``scheduled`` is already true.
     """
 
-    __slots__ = ("_before_flush", "at_turn_end", "backlog", "dirty", "scheduled", "seconds", "stalled")
+    __slots__ = ("_before_flush", "at_once_max", "at_turn_end", "backlog", "dirty", "scheduled", "seconds", "stalled")
 
     def __init__(
         self,
@@ -138,6 +138,7 @@ class Flusher:
         self.at_turn_end = at_turn_end
         self.seconds = seconds
         self.backlog = backlog
+        self.at_once_max = FLUSHES_AT_ONCE_MAX
         self.scheduled = False
         self._before_flush: dict[Callable[[], object], None] = {}
         self.dirty: list[Outbox] = []
@@ -170,8 +171,8 @@ class Flusher:
         self.scheduled = False
         dirty = self.dirty
         self.dirty = []
-        if len(dirty) > FLUSHES_AT_ONCE_MAX and self.backlog is not None:
-            dirty = self.backlog.postpone_excess(dirty)
+        if len(dirty) > self.at_once_max and self.backlog is not None:
+            dirty = self.backlog.postpone_excess(dirty, self.at_once_max)
         for outbox in dirty:
             outbox.flush()
 
