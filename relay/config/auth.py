@@ -186,6 +186,8 @@ class Jwt(Section, frozen=True, kw_only=True):
         tuple[
             Literal[
                 "HS256",
+                "HS384",
+                "HS512",
                 "RS256",
                 "RS384",
                 "RS512",
@@ -202,7 +204,9 @@ class Jwt(Section, frozen=True, kw_only=True):
         ],
         Meta(min_length=1, description="accepted algorithms; a token's header cannot add others"),
     ]
-    secret: Annotated[Secret | None, Meta(description="shared secret for HS256, at least 32 bytes")] = None
+    secret: Annotated[
+        Secret | None, Meta(description="shared secret for HS256, HS384 and HS512, at least 32 bytes")
+    ] = None
     allow_short_secret: Annotated[
         bool, Meta(description="accept a shorter `secret`, although anyone who has a token can try to guess it")
     ] = False
@@ -220,6 +224,13 @@ class Jwt(Section, frozen=True, kw_only=True):
             "only tokens without `aud` are accepted"
         ),
     ] = ""
+    allow_any_audience: Annotated[
+        bool, Meta(description="without `audience`, also accept tokens that were issued for other services")
+    ] = False
+    token_kind: Annotated[
+        Literal["any", "login", "subscription"],
+        Meta(description="tokens that this entry accepts; subscription tokens are those with the claim `channel`"),
+    ] = "any"
     issuer: Annotated[str, Meta(description="required value of the claim `iss`; empty: not checked")] = ""
     required_claims: Annotated[
         dict[str, str | bool | Annotated[tuple[str, ...], Meta(min_length=1)]],

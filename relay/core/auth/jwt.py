@@ -45,6 +45,7 @@ from relay.core.auth.grant import (
 )
 from relay.core.auth.jwt_keys import (
     ALGORITHM_ALIASES,
+    HMAC_ALGORITHMS,
     KEYS_MAX,
     RSA_ALGORITHMS,
     FixedKeys,
@@ -134,6 +135,8 @@ class JwtAuthenticator:
             raise Declined(f"the token has more than {limit} bytes (token_bytes_max of auth.jwt)")
 
         algorithm, kid = self._parse_header(token)
+        if self.config.token_kind != "any":
+            self._check_kind(_read_unverified_claims(token))
         if self.config.jwks_url and self.config.issuer:
             # Another issuer's token must not depend on this issuer's server.
             self._check_issuer(_read_unverified_claims(token))
@@ -248,6 +251,11 @@ class JwtAuthenticator:
         issued_at = 0.0 if issued is None else issued + leeway_s
         return expires_at, issued_at
 
+    def _check_kind(self, claims: Claims) -> None:
+        kind = "subscription" if claims.get("channel") else "login"
+        if kind != self.config.token_kind:
+            raise Declined(f"the token is not signed with a key for {kind} tokens (token_kind of auth.jwt)")
+
     def _check_issuer(self, claims: Claims) -> None:
         if self.config.issuer and claims.get("iss") != self.config.issuer:
             raise Declined("the token has another issuer (issuer of auth.jwt)")
@@ -266,7 +274,7 @@ class JwtAuthenticator:
         expected = self.config.audience
         if expected and not _has_accepted_value(audiences, expected):
             raise Unauthenticated("the token is for another audience")
-        if audiences and not expected:
+        if audiences and not expected and not self.config.allow_any_audience:
             if not self._has_warned_of_audience:
                 self._has_warned_of_audience = True
                 log.warn(
@@ -391,15 +399,16 @@ def jwt_authenticator(
             f"{setting}: exactly one of secret, public_key_file and jwks_url is needed, or else public_key"
         )
 
-    needs_secret = "HS256" in config.algorithms
+    hmac_algorithms = [name for name in config.algorithms if name in HMAC_ALGORITHMS]
     keys: KeySource
     if config.secret is not None:
-        if set(config.algorithms) != {"HS256"}:
-            raise ConfigError(f"{setting}: a secret is for HS256 only")
-        material = secret_text(config.secret, setting).encode()
-        keys = FixedKeys([secret_key(material.decode(), setting, config.allow_short_secret)])
-    elif needs_secret:
-        raise ConfigError(f"{setting}: HS256 needs a secret; a public key must not be used as one")
+        if len(hmac_algorithms) < len(config.algorithms):
+            raise ConfigError(f"{setting}: a secret is for HS256, HS384 and HS512 only")
+        secret = secret_text(config.secret, setting)
+        material = secret.encode()
+        keys = FixedKeys([secret_key(secret, setting, config.allow_short_secret, name) for name in hmac_algorithms])
+    elif hmac_algorithms:
+        raise ConfigError(f"{setting}: {hmac_algorithms[0]} needs a secret; a public key must not be used as one")
     elif config.public_key or config.public_key_file:
         key, material = _load_public_key(config, setting)
         keys = FixedKeys([key])

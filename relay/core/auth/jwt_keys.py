@@ -1,8 +1,8 @@
 """JWT verification keys, from a shared secret, a PEM file or a JSON Web Key Set URL (RFC 7517).
 
-Each key has exactly one algorithm, determined by the key and never by the token:
+A key's algorithm is determined by the key and the configuration, and never by the token:
 
-    secret                        HS256
+    secret                        those of HS256, HS384 and HS512 that are configured
     RSA, 2048-8192 bits           the key's ``alg`` in a key set, or else the one that the configuration selects
     EC on P-256, P-384, P-521     ES256, ES384, ES512
     Ed25519                       EdDSA, also called Ed25519 (RFC 9864)
@@ -49,6 +49,7 @@ STALE_S_MAX: Final = 86_400.0
 
 ALGORITHM_ALIASES: Final = {"Ed25519": "EdDSA"}
 """Maps alternative algorithm names to the canonical ones."""
+HMAC_ALGORITHMS: Final = ("HS256", "HS384", "HS512")
 RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 _CURVE_ALGORITHMS: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
 
@@ -102,14 +103,14 @@ class FixedKeys:
         """Do nothing, since this source makes no requests."""
 
 
-def secret_key(secret: str, setting: str, allow_short: bool = False) -> VerifyKey:
-    """Create an HS256 key. Raises ``ConfigError`` if the secret is too short or looks like a public key."""
+def secret_key(secret: str, setting: str, allow_short: bool = False, algorithm: str = "HS256") -> VerifyKey:
+    """Create an HMAC key. Raises ``ConfigError`` if the secret is too short or looks like a public key."""
     key = secret.encode()
     if len(key) < SECRET_BYTES_MIN and not allow_short:
         raise ConfigError(f"{setting}: the secret has {len(key)} bytes, at least {SECRET_BYTES_MIN} are needed")
     if b"-----BEGIN" in key or key.startswith((b"ssh-", b"ecdsa-")):
         raise ConfigError(f"{setting}: the secret is a key or certificate; use public_key_file")
-    return VerifyKey("HS256", key)
+    return VerifyKey(algorithm, key)
 
 
 def pem_key(pem: bytes, setting: str, rsa_algorithm: str = "RS256") -> VerifyKey:

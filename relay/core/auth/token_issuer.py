@@ -1,6 +1,6 @@
 """Creates JSON Web Tokens from a configured secret, for testing and for operators.
 
-This works only for issuers with a shared secret (HS256). For other issuers, relay has only the public key.
+This works only for issuers with a shared secret. For other issuers, relay has only the public key.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def find_issuer(entries: Iterable[Jwt], name: str) -> Jwt:
 
     ``name`` may be "" if only one entry has a secret.
     """
-    with_secret = [entry for entry in entries if entry.secret is not None]
+    with_secret = [entry for entry in entries if entry.secret is not None and entry.token_kind != "subscription"]
     matching = [entry for entry in with_secret if name in ("", entry.name)]
     if len(matching) == 1:
         return matching[0]
@@ -56,4 +56,4 @@ def make_token(
     claims |= {name: value for name, value in optional_claims.items() if value}
     for name, expected in entry.required_claims.items():
         claims.setdefault(name, expected[0] if isinstance(expected, tuple) else expected)
-    return encode(claims, str(entry.secret), "HS256"), claims
+    return encode(claims, str(entry.secret), entry.algorithms[0]), claims
