@@ -71,6 +71,7 @@ class Router:
         self._hub = hub
         self.suspended: dict[Session, deque[Message]] = {}
         """The sessions that are waiting for an asynchronous hook, each with the frames that it has sent since."""
+        self._after_hooks: dict[Session, Callable[[], None]] = {}
         self.sequencer = FrameSequencer(hub, self._store_for, self.suspended)
         self.histories = histories(self.sequencer)
         self.presence = Presence(hub, seen)
@@ -240,8 +241,20 @@ class Router:
             lambda result: context.run(self._resume_after_hook, result, session, message, handler)
         )
 
+    def call_after_frames(self, session: Session, function: Callable[[], None]) -> None:
+        """Call ``function`` once none of the session's frames is waiting for a hook or a store.
+
+        While a hook is running, only the first such function is kept.
+        """
+        if session in self.suspended:
+            self._after_hooks.setdefault(session, function)
+        else:
+            self.sequencer.call_after_backlog(session, function)
+
     def _resume_after_hook(self, result: object, session: Session, message: Message, handler: FrameHandler) -> None:
         waiting = self.suspended.pop(session, deque())
+        # Taken now, because a held frame whose hook finishes at once reenters this method.
+        after_frames = self._after_hooks.pop(session, None)
         if isinstance(result, Failure):
             error = result.value
             if not isinstance(error, errors.RelayError):
@@ -260,9 +273,11 @@ class Router:
         while waiting and not session.ended:
             if session in self.suspended:
                 self.suspended[session].extend(waiting)
-                return
+                break
             self.sequencer.handle_in_order(session, waiting.popleft(), self._accept)
 
+        if after_frames is not None:
+            self.call_after_frames(session, after_frames)
         if session.peer is not None and session not in self.suspended:
             session.peer.resume("hook")
 

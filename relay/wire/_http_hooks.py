@@ -52,7 +52,11 @@ class HookResponse(msgspec.Struct, frozen=True, kw_only=True):
     subscriptions: tuple[str, ...] = ()
 
 
-class DisconnectRequested(Denied):
+class DeniedByHook(Denied):
+    """The permissions allow a request, but it lacks the application's approval."""
+
+
+class DisconnectRequested(DeniedByHook):
     """The application rejects a request, and wants the connection to be closed with ``close_code``."""
 
     def __init__(self, message: str = "", close_code: int = 0) -> None:
@@ -62,6 +66,9 @@ class DisconnectRequested(Denied):
 
 class HookFormat:
     """relay's own format. Subclasses implement those of other servers."""
+
+    uses_base64 = False
+    """Whether every payload is sent as bytes, including JSON and text."""
 
     def encode_request(self, request: HookRequest) -> bytes:
         """Return the JSON to post."""
@@ -75,7 +82,7 @@ class HookFormat:
             ValueError: If the response is invalid.
         """
         if status in REJECTION_STATUSES:
-            raise Denied(rejection_reason(body))
+            raise DeniedByHook(rejection_reason(body) or "the application rejected the request")
         if status not in (HTTPStatus.OK, HTTPStatus.NO_CONTENT):
             raise ValueError(f"status {status}")
 

@@ -19,6 +19,7 @@ from relay.admin.schema.node import RefusalShown
 from relay.util.log_throttle import LogThrottle, SecondsClock, suppressed_suffix
 from relay.util.redaction import redact
 from relay.wire import kinds
+from relay.wire._http_hooks import DeniedByHook
 from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ LOG_PERIOD_S: Final = 10.0
 
 RESERVED_NAME_TEXT: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
+HOOK_HINT: Final = "Your application decides about this request. Check the endpoint that `http_hooks` names for it."
 HINTS: Final = {
     "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
     "unauthorized": "Send a valid token or password. To admit clients that send none, set `auth.allow_anonymous`.",
@@ -88,13 +90,20 @@ class RejectionLog:
 
     def request(self, session: Session, message: Message, error: RelayError) -> None:
         """Record a request that was answered with an error."""
+        name = message.name
+        kind = kinds.KINDS.get(message.kind, "")
+        if message.kind == kinds.PUSH and message.get(kinds.QUEUE):
+            name = message.get(kinds.QUEUE)
+            kind = "enqueue"
+
         peer = session.peer
         self.record(
             "request",
             error.label,
             str(error),
-            name=message.name,
-            kind=kinds.KINDS.get(message.kind, ""),
+            name=name,
+            kind=kind,
+            hint=HOOK_HINT if isinstance(error, DeniedByHook) else "",
             user=session.user,
             session=session.id,
             realm=session.realm.name,
@@ -168,6 +177,7 @@ class RejectionLog:
         *,
         name: str = "",
         kind: str = "",
+        hint: str = "",
         user: str = "",
         session: str = "",
         realm: str = "",
@@ -180,6 +190,7 @@ class RejectionLog:
         Args:
             label: The error's name.
             name: The channel or other target involved.
+            hint: The suggested fix, if the general one for ``label`` does not apply.
             logged: Whether the caller writes its own line to the log.
         """
         now_ms = int(self._wall() * 1000)
@@ -206,6 +217,8 @@ class RejectionLog:
 
         key = (what, label, text, name, user or address, realm)
         previous = self._rows.pop(key, None)
+        if previous is not None:
+            hint = previous.cure
         self._number += 1
         while len(self._rows) >= self.count_max:
             del self._rows[next(iter(self._rows))]
@@ -217,7 +230,7 @@ class RejectionLog:
             text=text,
             kind=kind,
             name=name,
-            cure=suggest_fix(what, label, text) if previous is None else previous.cure,
+            cure=hint or suggest_fix(what, label, text),
             user=user,
             session=session,
             realm=realm,

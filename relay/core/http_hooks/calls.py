@@ -51,7 +51,7 @@ class HookProvider:
 async def _answer_call(hook: HookClient, session: Session, procedure: str, call: Message, answer: IResponder) -> None:
     try:
         response = await hook.request(session, procedure, call.body, call.codec)
-        body, codec = payload_of(response) or (b"", kinds.RAW)
+        body, codec = payload_of(response, call.codec) or (b"", kinds.RAW)
         answer.reply(body, codec)
     except errors.RelayError as error:
         answer.fail(error)

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import attrs
+import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from relay.config._http_hooks import HttpHook
@@ -33,7 +34,7 @@ class HookClient:
     ) -> HookResponse:
         """Return the application's approval, or raise ``RelayError``. The application may also close the session."""
         peer = session.peer
-        json_body = _to_json(body, codec)
+        json_body = UNSET if self.format.uses_base64 else _to_json(body, codec)
         request = HookRequest(
             event=self.settings.event,
             name=name,
@@ -72,13 +73,36 @@ def detect_codec(body: bytes) -> int:
     return kinds.JSON if is_json(body) else text_or_raw(body)
 
 
-def payload_of(response: HookResponse) -> tuple[bytes, int] | None:
-    """Return the message body in a response and its codec, or None if it has none."""
+def payload_of(response: HookResponse, request_codec: int) -> tuple[bytes, int] | None:
+    """Return the message body in a response and its codec, or None if it has none.
+
+    A body that has the form of the request's keeps its codec, so that a hook can return a payload unchanged.
+    """
     if response.body_base64:
-        return response.body_base64, detect_codec(response.body_base64)
+        codec = kinds.PROTOBUF if request_codec == kinds.PROTOBUF else detect_codec(response.body_base64)
+        return response.body_base64, codec
     if response.body is UNSET:
         return None
-    return require_json(bytes(response.body)), kinds.JSON
+
+    body = require_json(bytes(response.body))
+    if request_codec == kinds.TEXT and body.startswith(b'"'):
+        return encode_body(decode_body(body, kinds.JSON), kinds.TEXT), kinds.TEXT
+    if request_codec == kinds.WAMP and _is_wamp_payload(body):
+        return body, kinds.WAMP
+    return body, kinds.JSON
+
+
+class _WampPayload(msgspec.Struct, forbid_unknown_fields=True):
+    args: list[Raw] = []
+    kwargs: dict[str, Raw] = {}
+
+
+def _is_wamp_payload(body: bytes) -> bool:
+    try:
+        payload = msgspec.json.decode(body, type=_WampPayload)
+    except msgspec.ValidationError:
+        return False
+    return bool(payload.args or payload.kwargs)
 
 
 def _to_json(body: bytes, codec: int) -> Raw | UnsetType:

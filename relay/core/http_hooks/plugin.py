@@ -21,6 +21,7 @@ from relay.core.authorization import (
 from relay.core.channels.channels import without_storing
 from relay.core.http_hooks.hook import HookClient, detect_codec, find_hook, payload_of
 from relay.wire import kinds, names
+from relay.wire._http_hooks import DeniedByHook
 from relay.wire._subscribe_fields import HOOK_DATA, HOOK_RESPONSE
 from relay.wire.handshake import SubscribeOptions, read
 from relay.wire.message import Fields, Message
@@ -63,7 +64,7 @@ class HttpHooksPlugin:
         message = session.hub.prepare_for_handler(message)
         response = await hook.request(session, message.name, message.body, message.codec)
 
-        payload = payload_of(response)
+        payload = payload_of(response, message.codec)
         if payload is not None:
             body, codec = payload
             message = structs.replace(message, body=body, codec=codec, fields=_without_original(message.fields))
@@ -114,7 +115,7 @@ class HttpHooksPlugin:
         if hook is None or channel.startswith("$"):
             return None
         if names.is_pattern(channel):
-            raise errors.Denied(f"{channel} includes channels that need approval (http_hooks); name each channel")
+            raise DeniedByHook(f"{channel} includes channels that need approval (http_hooks); name each channel")
         if is_granted_by_login(session, channel) or is_user_channel(session.identity.permissions, channel):
             return None
         return hook

@@ -484,10 +484,10 @@ class Connection(TimerEntry):
                 goodbye = read(message, Goodbye)
             except errors.BadBody:
                 goodbye = Goodbye(kinds.NORMAL)
-            # Handle the client's earlier frames first, including those waiting for a store.
-            self._admission.router.sequencer.call_after_backlog(
-                session, partial(_handle_goodbye, self, session, goodbye)
-            )
+            # The client's earlier frames are handled first. Losing the connection meanwhile must not publish its will.
+            if _is_final(goodbye):
+                self._admission.sessions.discard_will(session)
+            self._admission.router.call_after_frames(session, partial(_handle_goodbye, self, session, goodbye))
         elif kind in kinds.KINDS:
             self.close(kinds.PROTOCOL, f"{kinds.KINDS[kind]} is not expected now")
         elif message.seq:
@@ -593,12 +593,17 @@ def _fetch_device_session(connection: Connection, identity: Identity, hello: Hel
     return True
 
 
+def _is_final(goodbye: Goodbye) -> bool:
+    """Return whether the client is ending its session on purpose."""
+    return not goodbye.reconnect and goodbye.reason == kinds.NORMAL
+
+
 def _handle_goodbye(connection: Connection, session: Session, goodbye: Goodbye) -> None:
     """Handle the client's goodbye. The connection may already have closed."""
     admission = connection._admission
     admission.metrics.closes["client"] += 1
     text = f"the client left: {goodbye.text}" if goodbye.text else "the client left"
-    if not goodbye.reconnect and goodbye.reason == kinds.NORMAL:
+    if _is_final(goodbye):
         admission.sessions.discard_will(session)
 
     if connection.session is session:

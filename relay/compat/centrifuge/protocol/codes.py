@@ -14,6 +14,7 @@ from relay import errors
 from relay.dialects.payloads import require_json
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
+from relay.wire._http_hooks import DeniedByHook
 from relay.wire.message import Message
 
 INTERNAL: Final = 100
@@ -117,7 +118,7 @@ def error(code: int, text: str = "", temporary: bool = False) -> dict[str, Any]:
 def proxy_error(code: int, text: str, temporary: bool) -> errors.RelayError:
     """Convert a proxy's error. Its code can collide with relay's own, so it travels in the error's data."""
     if code == DENIED:
-        return errors.Denied(text)
+        return DeniedByHook(text)
     app_code = max(code, errors.APPLICATION_CODE_MIN)
     return errors.ApplicationError(text, app_code=app_code, data={PROXY_CODE: code}, temporary=temporary)
 

@@ -54,14 +54,14 @@ class ProxyFormat(HookFormat):
     """Translates hook requests and responses. With ``uses_base64``, all payloads are sent as ``b64data``."""
 
     def __init__(self, uses_base64: bool) -> None:
-        self._uses_base64 = uses_base64
+        self.uses_base64 = uses_base64
 
     def encode_request(self, request: HookRequest) -> bytes:
         document: Json = {
             "client": request.session,
             "transport": TRANSPORT_NAMES.get(request.transport, request.transport),
             "protocol": "protobuf" if request.dialect.endswith("protobuf") else "json",
-            "encoding": "binary" if self._uses_base64 else "json",
+            "encoding": "binary" if self.uses_base64 else "json",
         }
         if request.event == "login":
             document["name"], _, document["version"] = request.name.partition("/")
@@ -79,7 +79,7 @@ class ProxyFormat(HookFormat):
     def _payload_fields(self, request: HookRequest) -> Json:
         if request.body is UNSET:
             return {"b64data": request.body_base64} if request.body_base64 else {}
-        return {"b64data": bytes(request.body)} if self._uses_base64 else {"data": request.body}
+        return {"b64data": bytes(request.body)} if self.uses_base64 else {"data": request.body}
 
     def decode_response(self, event: str, status: int, body: bytes, unix_time: float) -> HookResponse:
         if status != HTTPStatus.OK:

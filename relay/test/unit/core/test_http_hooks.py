@@ -7,6 +7,7 @@ import json
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.config import Config
 from relay.core.http_hooks.refresh import RETRY_S
 from relay.node.checks.config import problems
@@ -130,6 +131,21 @@ class PublishTests(HookCase):
         (event,) = self.publish(skip_history=True)
         self.assertIsNone(event.get(kinds.OFFSET))
 
+    def test_base64_format_sends_the_bytes_of_a_text(self):
+        node = ConfiguredCore(config_with_hook("publish", format="centrifugo-base64"))
+        client = node.core.connect(token=sign({"sub": "ann"}))
+        client.send(kinds.PUBLISH, "room.1", b"hi", codec=kinds.TEXT)
+        self.assertEqual(node.last_request()["b64data"], "aGk=")
+
+    def test_waiting_goodbye_discards_the_will(self):
+        self.ann.send(kinds.SUBSCRIBE, "wills")
+        bob = self.connect("bob")
+        bob.send(kinds.WILL, "wills", delay_ms=0)
+        bob.send(kinds.PUBLISH, "room.1")
+        bob.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL}, seq=0)
+        bob.disconnect()
+        self.assertEqual(self.ann.receive(kinds.EVENT), [])
+
     def test_binary_body_is_sent_in_base64(self):
         self.ann.send(kinds.PUBLISH, "room.1", b"\xff")
         self.assertEqual(self.node.last_request()["body_base64"], "/w==")
@@ -195,6 +211,27 @@ class RefreshTests(HookCase):
         self.node.respond(expires_in_s=100)
         self.core.pass_time(3)
         self.assertEqual(self.bob.receive(kinds.GOODBYE), [])
+
+
+class RejectionLogTests(HookCase):
+    event = "subscribe"
+
+    def setUp(self):
+        super().setUp()
+        self.rejections = RejectionLog(self.core.hub.unix_time, count_max=10)
+        self.core.hub.on_refused = self.rejections.request
+
+    def test_hint_names_the_hook(self):
+        self.ann.send(kinds.SUBSCRIBE, "room.1")
+        self.node.respond(403)
+        (rejection,) = self.rejections
+        self.assertIn("`http_hooks`", rejection.cure)
+
+    def test_denied_enqueue_names_the_queue_and_the_permissions(self):
+        self.connect("bob", permissions={}).send(kinds.PUSH, "resize", queue="jobs")
+        (rejection,) = self.rejections
+        self.assertEqual((rejection.kind, rejection.name), ("enqueue", "jobs"))
+        self.assertIn("`permissions`", rejection.cure)
 
 
 class SettingsTests(SynchronousTestCase):
