@@ -26,5 +26,5 @@ class DeniedChannels(Section, frozen=True, kw_only=True):
 
     publish: Annotated[tuple[Name, ...], Meta(description="channels that may not be published to")] = ()
     subscribe: Annotated[
-        tuple[Name, ...], Meta(description="channels that may not be subscribed to, by name or with a pattern")
+        tuple[Name, ...], Meta(description="channels that may not be subscribed to, and that patterns skip")
     ] = ()

@@ -169,6 +169,28 @@ def is_granted_by_login(session: Session, channel: str) -> bool:
     return channel in session.identity.granted_channels
 
 
+def needs_deny_filter(permissions: Permissions, name: str) -> bool:
+    """Return whether ``name`` is a pattern that matches some of the channels in ``deny``."""
+    return permissions.rules["subscribe"]._overlaps_denied(name) and names.is_pattern(name)
+
+
+def may_subscribe_filtered(permissions: Permissions, name: str) -> bool:
+    """Return whether a pattern is allowed on condition that ``is_excluded`` is applied to each of its events.
+
+    ``permissions`` must be a login's, not a subscription token's. Shared subscriptions are never filtered.
+    """
+    if name.startswith("$") or not needs_deny_filter(permissions, name):
+        return False
+    return permissions.rules["subscribe"]._allows_filtered(name)
+
+
+def is_excluded(session: Session, channel: str) -> bool:
+    """Return whether ``deny`` withholds the events of ``channel`` from the session's pattern subscriptions."""
+    if not session.identity.permissions.rules["subscribe"]._overlaps_denied(channel):
+        return False
+    return channel not in session.subscriptions and not session_may(session, "subscribe", "channel", channel)
+
+
 def is_user_channel(permissions: Permissions, channel: str) -> bool:
     """Return whether the name of ``channel`` lists the users who may subscribe to it."""
     return "#" in channel and any(covers(pattern, channel) for pattern in permissions.permit.user_channels or ())
@@ -205,6 +227,8 @@ def may_recover(session: Session, channel: str) -> bool:
 
 def _subscriber_may(session: Session, action: str, channel: str) -> bool:
     """Return whether ``as_subscriber`` lists ``channel`` for ``action``, and ``deny`` does not."""
+    if needs_deny_filter(session.identity.permissions, channel):
+        return False  # The session is not a subscriber of every channel that this pattern matches.
     permit = session.identity.permissions.permit
 
     def lists_channel(section: object) -> bool:

@@ -195,6 +195,18 @@ class Rule:
 
         return tuple(pattern for pattern in narrowed if not is_redundant(pattern))
 
+    def _overlaps_denied(self, name: str) -> bool:
+        """Return whether ``deny`` lists ``name``, or a part of it if it is a pattern."""
+        return False
+
+    def _allows_filtered(self, name: str) -> bool:
+        """Like ``allows``, but for a caller that skips the denied names within a pattern."""
+        return self.allows(name)
+
+    def _narrow_filtered(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
+        """Like ``narrow``, but for a caller that skips the denied names within a pattern."""
+        return self.narrow(wanted)
+
     def __str__(self) -> str:
         """List the allowed patterns, for use in error messages."""
         shown = [".".join(segments) for segments in self._patterns[:SHOWN_MAX]]
@@ -229,8 +241,16 @@ class _RuleWithExceptions(Rule):
         self._escaped_user = user_segment(user) if user else None
 
     def allows(self, name: str) -> bool:
-        if any(intersect(pattern, name) for pattern in self._denied):
-            return False
+        return not self._overlaps_denied(name) and self._allows_ignoring_deny(name)
+
+    def _overlaps_denied(self, name: str) -> bool:
+        return any(intersect(pattern, name) for pattern in self._denied)
+
+    def _allows_filtered(self, name: str) -> bool:
+        is_wholly_denied = any(covers(pattern, name) for pattern in self._denied)
+        return not is_wholly_denied and self._allows_ignoring_deny(name)
+
+    def _allows_ignoring_deny(self, name: str) -> bool:
         if any(intersect(pattern, name) for pattern in self._user_channels):
             if is_pattern(name):
                 return False
@@ -242,6 +262,9 @@ class _RuleWithExceptions(Rule):
 
     def narrow(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(filter(self.allows, super().narrow(wanted)))
+
+    def _narrow_filtered(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(filter(self._allows_filtered, super().narrow(wanted)))
 
     def __str__(self) -> str:
         exceptions = list(self._denied[:SHOWN_MAX])

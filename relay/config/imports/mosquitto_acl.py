@@ -86,9 +86,7 @@ class Acl:
             earlier_grants += grants
 
         if granted[DENY]:
-            self._notes.append(
-                "deny: a wildcard subscription gets nothing from a rule in which it reaches a denied topic"
-            )
+            self._notes.append("deny: a shared subscription ($share) is rejected if it matches a denied topic")
         return granted
 
     def _grant(self, granted: Permissions, rule: Rule, unconverted_denials: list[Rule]) -> None:

@@ -446,7 +446,7 @@ class Channels:
 
         if hub.realm_observer is not None:
             hub.realm_observer.interest(session, channel, prefix, True)
-        if options.tags or options.max_rate or options.skip_own:
+        if is_pattern or options.tags or options.max_rate or options.skip_own:
             install_filter(hub, session, subscription)
         if not is_pattern:
             self._presence.joined(session, subscription)

@@ -8,6 +8,7 @@ A subscription can have these states and options:
     tags            receives events that have all the given tags
     skip_own        receives events that the session did not publish itself
     max_rate        receives at most this many events per second
+    deny            a pattern receives no events of the channels that the session's permissions deny
 
 A subscription that is not plain is called *selective*. ``Realm.selective_count`` counts these subscriptions, and no
 filtering is done while it is zero.
@@ -23,6 +24,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
+from relay.core.authorization import is_excluded, needs_deny_filter
 from relay.core.sessions.session import MAP_ENTRY_BYTES, buffered_bytes
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -220,6 +222,15 @@ class EventFilter:
             self._start_timer()
 
 
+class DenyFilter(EventFilter):
+    """Also skips the channels that ``deny`` excepts from a pattern subscription."""
+
+    __slots__ = ()
+
+    def accepts(self, event: Message, policy: str | None) -> bool:
+        return not is_excluded(self._session, event.name) and super().accepts(event, policy)
+
+
 def update_selective(session: Session, subscription: Subscription) -> None:
     """Add ``subscription`` to its channel's selective subscriptions, or remove it from them.
 
@@ -245,12 +256,14 @@ def update_selective(session: Session, subscription: Subscription) -> None:
 
 
 def install_filter(hub: Hub, session: Session, subscription: Subscription) -> None:
-    """Install the event filter that the subscription's options require, replacing any previous one."""
+    """Install the event filter that the options and the session's permissions require, replacing any previous one."""
     options = subscription.options
     if subscription.selector is not None:
         subscription.selector.stop()
         subscription.selector = None
-    if options.tags or options.max_rate or options.skip_own:
+    if needs_deny_filter(session.identity.permissions, subscription.channel.name):
+        subscription.selector = DenyFilter(hub, session, options)
+    elif options.tags or options.max_rate or options.skip_own:
         subscription.selector = EventFilter(hub, session, options)
     update_selective(session, subscription)
 

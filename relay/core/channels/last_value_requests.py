@@ -19,7 +19,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.core.authorization import authorize
+from relay.core.authorization import authorize, is_excluded
 from relay.core.channels.event_filters import has_tags, is_from
 from relay.core.channels.recovery import FIRST_BYTES
 from relay.core.sessions.session import buffered_bytes
@@ -186,5 +186,7 @@ class LastValueRequestHandler:
 
 def _may_receive(event: Message, session: Session) -> bool:
     """Return whether ``session`` may receive the event, which can be restricted to certain receivers."""
+    if is_excluded(session, event.name):
+        return False
     audience = event.get(kinds.AUDIENCE)
     return audience is None or audience(session)

@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 from msgspec import structs
 
 from relay import errors
-from relay.core.authorization import is_granted_by_login, may_recover, may_watch_members, require
+from relay.core.authorization import (
+    is_granted_by_login,
+    may_recover,
+    may_subscribe_filtered,
+    may_watch_members,
+    require,
+)
 from relay.wire import names
 from relay.wire.handshake import SubscribeOptions
 
@@ -18,7 +24,8 @@ if TYPE_CHECKING:
 
 def authorize_subscription(session: Session, permissions: Permissions, name: str, options: SubscribeOptions) -> None:
     """Raise ``RelayError`` unless a subscription is allowed. ``permissions`` are the session's or those of a token."""
-    if not is_granted_by_login(session, name):
+    is_filtered = permissions is session.identity.permissions and may_subscribe_filtered(permissions, name)
+    if not is_filtered and not is_granted_by_login(session, name):
         require(permissions, "subscribe", "channel", name)
 
     if options.presence:

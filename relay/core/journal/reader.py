@@ -13,6 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.authorization import is_excluded
 from relay.core.channels.event_filters import is_from, subscribers_of
 from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, decode_entry, journal_channel, position_of
 from relay.core.sessions.positions import Position
@@ -192,6 +193,8 @@ class JournalReader:
         for session in subscribers_of(realm, event.name):
             cursor = self.cursors.get(session)
             if cursor is None or not _is_between(cursor.position, epoch, start_offset, entry.offset - 1):
+                continue
+            if is_excluded(session, event.name):
                 continue
             is_echo = event.flags & kinds.NO_ECHO and is_from(event, session)
             if not is_echo and cursor.covers(event.name, epoch, entry.offset):

@@ -17,6 +17,7 @@ from zlib import crc32
 
 import msgspec
 
+from relay.core.authorization import is_excluded
 from relay.interfaces.records import POSITIONS_PART
 from relay.wire import kinds, names
 
@@ -215,7 +216,7 @@ def is_subscribed_to(session: Session, name: str) -> bool:
     """Return whether ``session`` subscribes to the channel ``name``, directly or by pattern."""
     if name in session.subscriptions:
         return True
-    if not session.subscribed_patterns:
+    if not session.subscribed_patterns or is_excluded(session, name):
         return False
     return any(session in pattern.members for pattern in session.realm.patterns.match(name))
 

@@ -27,11 +27,15 @@ from relay.core.authorization import (
     allows_everything,
     has_subscribe_hook,
     is_allowed,
+    is_excluded,
     is_granted_by_login,
+    may_subscribe_filtered,
     may_watch_members,
+    needs_deny_filter,
     session_may,
     subscription_request,
 )
+from relay.core.channels.event_filters import install_filter
 from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.hub import error_message
 from relay.core.permissions import Permissions
@@ -250,8 +254,14 @@ class SessionRights:
             if name in server_side or name in (session.grants or ()):
                 continue
             action = _missing_action(session, session.identity.permissions, name)
-            if action and is_allowed(before.permissions, *subscription_request(name)):
+            if action and _allows_subscription(before.permissions, name, is_login=True):
                 channels.revoke(session, name, _permission_lost_error(action, name))
+
+        for name, subscription in session.subscriptions.items():
+            if needs_deny_filter(session.identity.permissions, name):
+                if subscription.selector is not None:
+                    subscription.selector.flush()  # These events were accepted with the previous permissions.
+                install_filter(self._hub, session, subscription)
 
     def _recheck_registrations(self, session: Session) -> None:
         for key, registration in list(session.registrations.items()):
@@ -303,11 +313,18 @@ def _permission_lost_error(action: str, name: str) -> errors.Denied:
     return errors.Denied(f"the session no longer has the permission `{action}` for {name}")
 
 
+def _allows_subscription(permissions: Permissions, name: str, *, is_login: bool) -> bool:
+    """Return whether the permissions of a login or of a subscription token allow a subscription to ``name``."""
+    if is_login and may_subscribe_filtered(permissions, name):
+        return True
+    return is_allowed(permissions, *subscription_request(name))
+
+
 def _missing_action(session: Session, permissions: Permissions, name: str) -> str:
     """Return the action that ``permissions`` lack for a subscription to ``name``, or "" if they allow it."""
-    request = subscription_request(name)
-    if not is_allowed(permissions, *request) and not is_granted_by_login(session, name):
-        return request.action
+    is_login = permissions is session.identity.permissions
+    if not _allows_subscription(permissions, name, is_login=is_login) and not is_granted_by_login(session, name):
+        return subscription_request(name).action
 
     subscription = session.subscriptions.get(name)
     watches_presence = subscription is not None and subscription.options.presence
@@ -317,5 +334,7 @@ def _missing_action(session: Session, permissions: Permissions, name: str) -> st
 
 
 def _may_read(session: Session, channel: str) -> bool:
+    if is_excluded(session, channel):
+        return False
     allowed = session_may(session, "subscribe", "channel", channel)
     return allowed or any(matches(pattern, channel) for pattern in session.subscriptions)

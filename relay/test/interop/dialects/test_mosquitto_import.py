@@ -29,6 +29,7 @@ pattern read end
 """
 HASHES = {"admin": "sha512-pbkdf2", "ann": "sha512", "bob": "sha512-pbkdf2"}
 TOPICS = ("news", "news/a", "news/secret", "news/a/b", "devices/ann", "devices/ann/state", "devices/bob/x", "other")
+FILTER_SETS = ((*TOPICS, "end"), ("#",), ("news/+", "end"))
 FAILURE = 0x80
 
 
@@ -51,7 +52,7 @@ def admits(port, user, password):
         return replies.read(4) == bytes((CONNACK, 2, 0, 0))
 
 
-def allowed(port):
+def allowed(port, filters):
     """Return everything that the clients manage to do, as ``(user, action, detail)``."""
     logins = (("ann", b"ann-secret"), ("ann", b"wrong"), ("ann", None), ("eve", b"x"), ("eve", None), (None, None))
     successes = {(user, "login", password) for user, password in logins if admits(port, user, password)}
@@ -67,7 +68,7 @@ def allowed(port):
                     successes.add((user, "publish", topic))
         admin = clients.pop("admin")
         for client in clients.values():
-            assert client.request(subscribe(1, *TOPICS, "end", level=V5))[0] == SUBACK
+            assert client.request(subscribe(1, *filters, level=V5))[0] == SUBACK
         for topic in (*TOPICS, "end"):
             admin.request(publish(topic, b"x", 1, 1, level=V5))
         for user, client in clients.items():
@@ -80,15 +81,14 @@ class DifferentialTests(SynchronousTestCase):
     def test_node_allows_the_same(self):
         broker = SecuredMosquitto()
         self.addCleanup(broker.close)
-        original = allowed(broker.start().port)
+        broker.start()
+        original = {filters: allowed(broker.port, filters) for filters in FILTER_SETS}
         broker.end()
-        config, notes = mosquitto.convert(str(broker.folder / "mosquitto.conf"))
+        config, _ = mosquitto.convert(str(broker.folder / "mosquitto.conf"))
         node = NodeProcess()
         self.addCleanup(node.close)
         config["listeners"][0]["address"] = f"tcp:{broker.secure_port}:interface=127.0.0.1"
         node.config |= config | {"listeners": node.config["listeners"] + config["listeners"]}
         node.start()
-        imported = allowed(broker.secure_port)
-        self.assertEqual(imported - original, set())
-        self.assertEqual(original - imported, set())
-        self.assertIn("deny: a wildcard subscription", " ".join(notes))
+        for filters in FILTER_SETS:
+            self.assertEqual(allowed(broker.secure_port, filters), original[filters], filters)
