@@ -394,6 +394,13 @@ class Auth(Section, frozen=True, kw_only=True):
     ] = 2
     pending_max: Annotated[Positive, Meta(description="logins that may be waiting for an authenticator")] = 4096
     revocations_max: Annotated[Positive, Meta(description="revoked tokens and users that the node remembers")] = 100_000
+    logout_s_min: Annotated[
+        Seconds,
+        Meta(
+            description="how long a logout is kept even if `revocations_max` is reached; it must cover the longest "
+            "lifetime of your tokens"
+        ),
+    ] = 86_400.0
     expiry_warning_s: Annotated[
         Seconds, Meta(description="how long before its token expires a client is asked for a new one")
     ] = 30.0

@@ -127,7 +127,7 @@ class SessionOperations:
             raise errors.BadBody("give the token's id (its claim jti) or its user, not the whole token")
 
         realm = caller.realm or "default"
-        count_max = self._hub.config.auth.revocations_max
+        settings = self._hub.config.auth
         subscriptions = {}
         if request.token:
             sessions = self._sessions.tokens.of_token(realm, request.token)
@@ -136,12 +136,15 @@ class SessionOperations:
             revocation = Revocation(realm=realm, token=request.token, until=self._token_expiry(request, tokens))
         else:
             sessions = self._sessions.tokens.of_user(realm, request.user)
-            revocation = Revocation.of_user(realm, request.user, self._user_cutoff(request))
+            is_logout = request.issuer_time_us > 0 and not self._revocations.is_permanent(realm, request.user)
+            revocation = Revocation.of_user(realm, request.user, self._user_cutoff(request), is_logout)
 
         try:
             # In a cluster, a forwarded revocation arrives through replication, once a majority has stored it.
             if not caller.forwarded or self._hub.shared_tables is None:
-                await self._revocations.add(revocation, count_max)
+                await self._revocations.add(
+                    revocation, settings.revocations_max, settings.logout_s_min, self._hub.shared_tables
+                )
             if self._hub.shared_tables is not None and not caller.forwarded:
                 await replicate(self._hub.shared_tables, revocation, self._hub.clock)
         finally:

@@ -236,7 +236,7 @@ class RevokeToken(Request, frozen=True, kw_only=True):
         int,
         field(
             4,
-            "with `user`: the issuer's Unix time in µs; 0: tokens of the last `leeway_s` stay valid",
+            "for a logout of `user`: the issuer's Unix time in µs; 0: tokens of the last `leeway_s` stay valid",
             ge=0,
             le=WHOLE_MAX,
         ),

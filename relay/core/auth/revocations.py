@@ -10,11 +10,17 @@ Revocations are stored as JSON lines in the data directory and loaded at start-u
 
 A revocation takes effect immediately and is confirmed once it is on disk. Expired entries are removed at the next
 start-up. A cluster node postpones that until it knows the cluster's time, because its own clock may be wrong.
+
+A *logout* is a revocation by user that the application makes routinely. The expiry of its tokens is unknown, so it is
+kept for as long as there is space. When the list is full, the oldest logouts are evicted.
 """
 
 from __future__ import annotations
 
+import heapq
+import math
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,7 +31,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from relay.core.identity import Identity
-from relay.errors import ConfigError, LimitExceeded, RelayError, Unauthenticated, Unavailable
+from relay.errors import ConfigError, Full, LimitExceeded, RelayError, Unauthenticated, Unavailable
 from relay.interfaces.cluster import ISharedTables
 from relay.util import platforms
 from relay.util.atomic_write import atomic_write, sync_directory
@@ -35,6 +41,8 @@ TABLE: Final = "revoked"
 """The name of the cluster-wide table of revocations."""
 REPLICATE_S: Final = 2.0
 """How long a request waits for a majority to store its revocation. This is shorter than the request's deadline."""
+EVICTION_SHARE: Final = 0.001
+"""The share of a full list that is evicted at once, so that not every logout has to search it."""
 
 log = Logger()
 
@@ -49,11 +57,16 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     until: int = 0
     fraction_s: float | None = None
     """The fractional part of ``issued_before``, which earlier versions read as an integer."""
+    is_logout: bool = False
+    is_evicted: bool = False
+    """Marks a line of the file that cancels an earlier logout."""
 
     @classmethod
-    def of_user(cls, realm: str, user: str, cutoff: float) -> Revocation:
+    def of_user(cls, realm: str, user: str, cutoff: float, is_logout: bool = False) -> Revocation:
         """Return the revocation of the user's tokens that were issued before the Unix time ``cutoff``."""
-        return cls(realm=realm, user=user, issued_before=int(cutoff), fraction_s=cutoff % 1 or None)
+        return cls(
+            realm=realm, user=user, issued_before=int(cutoff), fraction_s=cutoff % 1 or None, is_logout=is_logout
+        )
 
     @property
     def cutoff(self) -> float:
@@ -97,6 +110,8 @@ class Revocations:
         self._cleanup_postponed = not time_trusted()
         self._token_expiries: dict[tuple[str, str], int] = {}
         self._user_cutoffs: dict[tuple[str, str], float] = {}
+        self._logouts: set[tuple[str, str]] = set()
+        """The keys of ``_user_cutoffs`` that may be evicted."""
         self._read()
 
     def __len__(self) -> int:
@@ -106,7 +121,7 @@ class Revocations:
         for (realm, token), until in self._token_expiries.items():
             yield Revocation(realm=realm, token=token, until=until)
         for (realm, user), cutoff in self._user_cutoffs.items():
-            yield Revocation.of_user(realm, user, cutoff)
+            yield Revocation.of_user(realm, user, cutoff, is_logout=(realm, user) in self._logouts)
 
     @property
     def awaits_time(self) -> bool:
@@ -154,10 +169,28 @@ class Revocations:
         if revocation.token:
             until = self._token_expiries.get((revocation.realm, revocation.token))
             return until is not None and _later_expiry(until, revocation.until) == until
-        return self._user_cutoffs.get((revocation.realm, revocation.user), 0) >= revocation.cutoff
+        key = (revocation.realm, revocation.user)
+        if key in self._logouts and not revocation.is_logout:
+            return False
+        return self._user_cutoffs.get(key, 0) >= revocation.cutoff
 
-    async def add(self, revocation: Revocation, count_max: int) -> None:
+    def is_permanent(self, realm: str, user: str) -> bool:
+        """Return whether the user has a revocation that must not be evicted, even after a later logout."""
+        key = (realm, user)
+        return key in self._user_cutoffs and key not in self._logouts
+
+    async def add(
+        self,
+        revocation: Revocation,
+        count_max: int,
+        logout_s_min: float = math.inf,
+        shared: ISharedTables | None = None,
+    ) -> None:
         """Apply a revocation and write it to disk.
+
+        Args:
+            logout_s_min: The age from which logouts may be evicted to make space.
+            shared: The cluster's tables, from which evicted logouts are deleted too.
 
         Raises:
             LimitExceeded: If there are already ``count_max`` revocations.
@@ -167,25 +200,58 @@ class Revocations:
         if len(self) >= count_max and not self.awaits_time:
             self._remove_expired()
         replaces_entry = (revocation.realm, revocation.user) in self._user_cutoffs
+        evicted = []
         if len(self) >= count_max and not replaces_entry:
-            raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
+            if not self.awaits_time:
+                evicted = self._evict_logouts(math.ceil(count_max * EVICTION_SHARE), logout_s_min, shared)
+            if not evicted:
+                raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
 
         self._apply(revocation)
         if not self._is_writer:
             return
+        lines = b"\n".join(map(msgspec.json.encode, [*evicted, revocation]))
         try:
-            await self._in_thread(_append, self._file, msgspec.json.encode(revocation))
+            await self._in_thread(_append, self._file, lines)
         except OSError as error:
             text = f"revoked until the node stops, but {self._file} cannot be written: {error.strerror}"
             raise Unavailable(text, outcome="unknown") from None
+
+    def _evict_logouts(self, count: int, age_s_min: float, shared: ISharedTables | None) -> list[Revocation]:
+        """Remove up to ``count`` of the oldest logouts, and return the lines that record this in the file."""
+        evicted = []
+        for realm, user in heapq.nsmallest(count, self._logouts, key=self._user_cutoffs.__getitem__):
+            logout = Revocation.of_user(realm, user, self._user_cutoffs[realm, user])
+            if self._unix_time() - logout.cutoff < age_s_min:
+                break
+
+            eviction = msgspec.structs.replace(logout, is_evicted=True)
+            self._apply(eviction)
+            evicted.append(eviction)
+            if shared is not None:
+                with suppress(Full):  # A remaining row is loaded at the next start-up, and evicted again.
+                    shared.want(TABLE, logout.row_name, None)
+        return evicted
 
     def _apply(self, revocation: Revocation) -> None:
         if revocation.token:
             key = (revocation.realm, revocation.token)
             self._token_expiries[key] = _later_expiry(self._token_expiries.get(key, revocation.until), revocation.until)
-        else:
-            key = (revocation.realm, revocation.user)
-            self._user_cutoffs[key] = max(self._user_cutoffs.get(key, 0), revocation.cutoff)
+            return
+
+        key = (revocation.realm, revocation.user)
+        if revocation.is_evicted:
+            # Threads append to the file in any order, so a newer logout may have been read already.
+            if key in self._logouts and self._user_cutoffs[key] == revocation.cutoff:
+                self._logouts.remove(key)
+                del self._user_cutoffs[key]
+            return
+
+        if not revocation.is_logout:
+            self._logouts.discard(key)
+        elif key not in self._user_cutoffs:
+            self._logouts.add(key)
+        self._user_cutoffs[key] = max(self._user_cutoffs.get(key, 0), revocation.cutoff)
 
     def _remove_expired(self) -> None:
         now = self._unix_time()

@@ -83,6 +83,8 @@ class SharedTableSync:
     def _revocation_changed(self, value: bytes | None, before: bytes | None) -> None:
         """Record the revocation of a token or a user, and close the sessions that it affects."""
         if value is None:
+            if before is not None:
+                self._restore_if_needed(_REVOCATION.decode(before))
             return
 
         revocation = _REVOCATION.decode(value)
@@ -97,7 +99,8 @@ class SharedTableSync:
             self._unchecked_expiries[revocation.row_name] = revocation.until
             count_max = sys.maxsize  # expired rows cannot be recognized yet, and must not displace the others
         if not self._revocations.has(revocation):
-            adding = self._revocations.add(revocation, count_max)
+            logout_s_min = self._hub.config.auth.logout_s_min
+            adding = self._revocations.add(revocation, count_max, logout_s_min, self._hub.shared_tables)
             Deferred.fromCoroutine(adding).addErrback(_log_revocation_failure)
 
         for session in self._affected_sessions(revocation):
@@ -107,6 +110,18 @@ class SharedTableSync:
                 self._sessions.rights.close(session, str(error))
             else:
                 self._sessions.rights.review(session)
+
+    def _restore_if_needed(self, deleted: Revocation) -> None:
+        """Write a user's row again if a node deleted it to evict an old logout, unaware that it had been replaced."""
+        if deleted.token or self._hub.shared_tables is None:
+            return
+        age_s = self._hub.unix_time() - deleted.cutoff
+        if deleted.is_logout and age_s >= self._hub.config.auth.logout_s_min:
+            return
+        try:
+            self._hub.shared_tables.want(REVOKED, deleted.row_name, msgspec.json.encode(deleted))
+        except Full as error:
+            log.warn("restoring the revocation of {user!r} failed: {error}", user=deleted.user, error=error)
 
     def _affected_sessions(self, revocation: Revocation) -> list[Session]:
         if not revocation.token:

@@ -12,9 +12,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.shared_tables import ReplicatedTables
+from relay.cluster.coordination.shared_tables import ReplicatedTables, row_key
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.config.auth import EVERYTHING
+from relay.config import Config
+from relay.config.auth import EVERYTHING, Auth
 from relay.core.auth.revocations import Revocation, Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -126,6 +127,30 @@ class SharedTests(SynchronousTestCase):
         self.assertEqual(
             [(client.inbox[-1].kind, client.peer.closed) for client in guests], [(kinds.UNSUBSCRIBE, None)] * 3
         )
+
+    def store_logout(self, user, age_s):
+        """Replicate a logout, and return the name of its row."""
+        logout = Revocation.of_user("default", user, self.cores[1].hub.unix_time() - age_s, is_logout=True)
+        self.wait(self.shared[1].put("revoked", logout.row_name, msgspec.json.encode(logout)))
+        return logout.row_name
+
+    def has_revocation_row(self, name):
+        return self.cluster[1].machines[1].state.keys.get(row_key("revoked", name)) is not None
+
+    def test_evicted_logout_is_deleted_from_the_table(self):
+        for core in self.cores.values():
+            core.hub.reconfigure(Config(auth=Auth(revocations_max=1, logout_s_min=60)))
+        old_row = self.store_logout("ann", age_s=100)
+        self.store_logout("bob", age_s=0)
+        self.cluster.run(2)
+        self.assertFalse(self.has_revocation_row(old_row))
+        self.assertEqual([revocation.user for revocation in self.revocations[3]], ["bob"])
+
+    def test_late_eviction_does_not_delete_a_new_logout(self):
+        row = self.store_logout("ann", age_s=0)
+        self.shared[2].want("revoked", row, None)
+        self.cluster.run(2)
+        self.assertTrue(self.has_revocation_row(row))
 
     def test_writes_wait_until_cluster_starts(self) -> None:
         member: Any = self.cluster[1]
