@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Name, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
 Codec = Literal["raw", "text", "json", "msgpack", "protobuf"]
 Kind = Literal["call", "push", "publish"]
@@ -72,6 +72,9 @@ class Due(Section, frozen=True, kw_only=True):
         Meta(description="heartbeat interval; a client that is silent for 2.5 intervals is disconnected"),
     ] = 10.0
     heartbeat_time: Annotated[bool, Meta(description="relay's heartbeats carry its time, in Unix nanoseconds")] = False
+    bind_timeout_s: Annotated[
+        Seconds, Meta(description="a client is disconnected after this long without a user; 0: never")
+    ] = 0.0
     codec: Annotated[Codec, Meta(description="payload encoding, as reported to handlers and other clients")] = "raw"
     routes: Annotated[
         tuple[DueRoute, ...], Meta(description="routes with their own names; all others call `due.NUMBER`")

@@ -63,9 +63,18 @@ class WebSocket(Section, frozen=True, kw_only=True):
         tuple[Text, ...],
         Meta(
             description="cross-origin pages that may connect, as Origin values with `*` as a wildcard; pages from the "
-            "same origin are always allowed"
+            "same origin are allowed by `same_origin`"
         ),
     ] = ()
+    same_origin: Annotated[
+        bool, Meta(description="accept WebSockets from pages of the node's own origin, even if `origins` omits it")
+    ] = True
+    origin_required: Annotated[
+        bool, Meta(description="reject WebSockets without an Origin header, which usually only browsers send")
+    ] = False
+    required: Annotated[
+        bool, Meta(description="accept protocols such as MQTT only over WebSocket, not directly on the connection")
+    ] = False
     native: Annotated[
         bool, Meta(description="accept relay's own protocol over WebSocket, in addition to the others in `protocols`")
     ] = True

@@ -1,8 +1,8 @@
 """Checks the Origin header to decide whether a web page may open a WebSocket (RFC 6454, RFC 6455 section 10.2).
 
-Browsers send the page's origin. Other clients send no Origin header, and are always allowed. By default, the origin's
+Browsers send the page's origin. Other clients send no Origin header, and are allowed. By default, the origin's
 host and port must match the Host header. The scheme's default port (80 or 443) is ignored in both headers, so the check
-also works through proxies. An allowlist adds other origins, and the node's own pages can always connect.
+also works through proxies. An allowlist adds other origins.
 """
 
 from __future__ import annotations
@@ -55,6 +55,11 @@ def allows(origins: Iterable[str], origin: str, host: str) -> bool:
     """Return whether a request with this Origin header ("" if absent) may connect to ``host``."""
     if not origin or same_host(origin, host):
         return True
+    return is_listed(origins, origin)
+
+
+def is_listed(origins: Iterable[str], origin: str) -> bool:
+    """Return whether an Origin header matches one of the patterns in ``origins``."""
     return any(pattern_of(allowed).fullmatch(origin) for allowed in origins)
 
 

@@ -208,7 +208,8 @@ class ListenerContext:
     def apply_settings(self, listener: Listener) -> None:
         """Apply ``listener`` to future connections."""
         self.listener = listener
-        specs = registry.on_streams(listener.protocols)
+        needs_websocket = listener.websocket.required and "websocket" in listener.protocols
+        specs = [] if needs_websocket else registry.on_streams(listener.protocols)
         names = tuple(spec.name for spec in specs if spec.first != registry.ANY)
         if not set(listener.protocols).isdisjoint((*registry.TRANSPORTS, registry.ADMIN)):
             names += (sniff.HTTP,)

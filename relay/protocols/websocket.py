@@ -206,7 +206,13 @@ def check_path_and_origin(
     websockets = pending.listener_context.websockets
     if websockets is None or not websockets.selector.serves(path, subprotocols):
         return 404, "this path does not accept WebSocket connections"
-    if not origin.allows(options.origins, page, host):
+    if not page:
+        if options.origin_required:
+            return 403, "an Origin header is required (websocket.origin_required of the listener)"
+        return None
+
+    is_own_page = options.same_origin and origin.same_host(page, host)
+    if not is_own_page and not origin.is_listed(options.origins, page):
         return 403, f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
     return None
 

@@ -9,7 +9,8 @@ The protocol has no error messages either. A rejected frame therefore gets no re
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
 
 from relay.compat.due.protocol.frames import HEARTBEAT, SIZE_BYTES, VERBATIM, layout_of
 from relay.dialects.base import DialectScheduler, ListenerSettings, SharedEncoding
@@ -31,6 +32,8 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
     name = "due"
 
     def __init__(self, setting: ListenerSettings) -> None:
+        self._is_bound = False
+        self._bind_count = 0
         super().__init__(setting)
         self._options = setting.listener.due
         self.layout = layout_of(self._options)
@@ -40,9 +43,25 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
 
             self.encryptor = encryptor_of(self._options.encryptor)
 
+    @property
+    def identity(self) -> Any:
+        """The client's identity. When the core sets one without a user, ``bind_timeout_s`` starts again."""
+        return self._identity
+
+    @identity.setter
+    def identity(self, identity: Any) -> None:
+        was_bound = self._is_bound
+        self._identity = identity
+        self._is_bound = identity is not None and bool(identity.user)
+        if self._is_bound:
+            self._bind_count += 1
+        elif was_bound:
+            self._start_bind_timer()
+
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """Start an anonymous session, and the heartbeat timer if one is configured."""
+        """Start an anonymous session, and the timers that are configured."""
         super().opened(turns)
+        self._start_bind_timer()
         if self._options.heartbeat == "tick":
             turns.after(self._options.heartbeat_s, self._tick)
         return (hello(Login(client=self.name, silence_s=self._options.heartbeat_s * SILENT_INTERVALS_MAX)),)
@@ -70,10 +89,10 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         kind, name = layout.kind_and_name_of(route)
         fields = None
         if route in layout.stateful_routes:
-            if self.identity is None or not self.identity.user:
+            if not self._is_bound:
                 self.setting.warn("due unbound", f"due: {name} is stateful, and the session is not bound to a user")
                 return NO_MESSAGES
-            fields = {kinds.ORDERING_KEY: self.identity.user}
+            fields = {kinds.ORDERING_KEY: self._identity.user}
 
         body = frame[layout.header_struct.size :]
         if self.encryptor is not None:
@@ -117,6 +136,14 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
         if VERBATIM in (message.get(kinds.METADATA) or ()):
             return message.body
         return encryptor.encrypt_for_client(message, self.setting.random_bytes)
+
+    def _start_bind_timer(self) -> None:
+        if self._options.bind_timeout_s:
+            self.scheduler.after(self._options.bind_timeout_s, partial(self._close_if_unbound, self._bind_count))
+
+    def _close_if_unbound(self, bind_count_at_start: int) -> None:
+        if self._bind_count == bind_count_at_start:
+            self.line.disconnect(kinds.UNAUTHORIZED, "no handler bound the client to a user (due.bind_timeout_s)")
 
     def _tick(self) -> None:
         self._send_heartbeat()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import attrs
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,6 +23,37 @@ ROUTES = (
     DueRoute(route=2, name="shop.log", kind="push"),
     DueRoute(route=3, name="room.1", kind="publish"),
 )
+
+
+class BindTimeoutTests(FramedCase):
+    protocol = "due"
+
+    def setUp(self):
+        super().setUp()
+        self.use(due=Due(bind_timeout_s=3))
+        self.client = self.door.connect()
+
+    def bind(self, user):
+        session = self.core.hub.sessions[self.session()]
+        self.core.sessions.rebind(session, attrs.evolve(session.identity, user=user))
+
+    def test_unbound_client_is_disconnected(self):
+        self.pass_time(4)
+        self.assertTrue(self.client.ended)
+
+    def test_bound_client_stays(self):
+        self.bind("ann")
+        self.pass_time(4)
+        self.assertFalse(self.client.ended)
+
+    def test_timeout_restarts_when_the_client_is_unbound(self):
+        self.bind("ann")
+        self.pass_time(2)
+        self.bind("")
+        self.pass_time(2)
+        self.assertFalse(self.client.ended)
+        self.pass_time(2)
+        self.assertTrue(self.client.ended)
 
 
 class DueTests(FramedCase):
