@@ -98,20 +98,31 @@ class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only sin
 @click.argument("server", type=_ServerChoice(sorted(_IMPORTERS)))
 @click.argument("file", type=click.Path())
 def import_(server: str, file: str) -> None:
-    """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted."""
+    """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
+
+    If an access rule cannot be converted, the command prints the result, names the rule, and fails.
+    """
+    from relay.config.imports.source_file import AccessNote
+
     if server in _IMPORTERS:
         converted, notes = _IMPORTERS[server](file)
     else:
         plugin = load_plugin(server)
         assert plugin is not None
         converted, notes = plugin.import_config(file)
+        notes = [*notes, *default_notes(converted, notes)]
 
     try:
         msgspec.convert(converted, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
-    comments = "".join(f"# {' '.join(note.split())}\n" for note in (*notes, *default_notes(converted, notes)))
+    comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
     click.echo(comments + dump_yaml(msgspec.to_builtins(converted)), nl=False)
+
+    access_notes = [note for note in notes if isinstance(note, AccessNote)]
+    if access_notes:
+        summary = f"{file}: the result does not give clients the same access as the original; complete it by hand:"
+        raise ConfigError("\n".join([summary, *access_notes]))
 
 
 @config.command()

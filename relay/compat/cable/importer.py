@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.defaults import UNLIMITED, differing_defaults
+from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
 from relay.config.imports.go_syntax import parse_integer
-from relay.config.imports.source_file import ForeignConfig, Json, hmac_issuer
+from relay.config.imports.source_file import WEBSOCKET_ONLY, AccessNote, ForeignConfig, Json, hmac_issuer
 from relay.errors import ConfigError
 
 PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
@@ -20,10 +20,13 @@ NO_ANONYMOUS_ACCESS: Final = {"anonymous": {"enabled": False}}
 USER_KIND, GROUP_KIND = 1, 2
 """The two kinds of message that are exchanged with Kafka in the earlier configuration format."""
 _ORIGINAL_DEFAULTS: Final = {
-    "limits.connections_max": UNLIMITED,
-    "limits.connections_per_address_max": UNLIMITED,
-    "limits.accepts_per_s_max": UNLIMITED,
-    "limits.sessions_per_user_max": UNLIMITED,
+    **NO_CONNECTION_LIMITS,
+    **NO_CHANNEL_LIMITS,
+    "limits.frame_bytes_max": "16 GiB",
+    "limits.memberships_max": UNLIMITED,
+    "limits.metadata_bytes_max": UNLIMITED,
+    "slow.queue_bytes_max": "1024 packets",
+    "timing.heartbeat_s": "to ping only UDP clients",
 }
 LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}
 
@@ -98,7 +101,7 @@ def _convert_listener(old: ForeignConfig, key: str) -> Json:
     port = old.take(f"{key}.port", PORTS[network])
     listener: Json = {"name": f"{network}-{port}", "address": f"tcp:{port}", "protocols": ["cable"]}
     if network in ("ws", "wss"):
-        listener |= {"protocols": ["cable", "websocket"], "websocket": {"origins": ["*"], "native": False}}
+        listener |= {"protocols": ["cable", "websocket"], "websocket": WEBSOCKET_ONLY}
     elif network in ("udp", "quic"):
         listener |= {"address": f"udp:0.0.0.0:{port}", "transport": network}
     if network in ("tls", "wss", "quic"):
@@ -197,7 +200,8 @@ def _listener_access(method: str, secret: str, permit: Json) -> tuple[Json, Json
 def _convert_auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
     old.drop("auth")
     if method == "jwt" and secret:
-        return {"jwt": [hmac_issuer(secret, old.notes) | {"permissions": permit}]} | NO_ANONYMOUS_ACCESS
+        issuer = hmac_issuer(secret, old.notes) | {"permissions": permit, "allow_any_audience": True}
+        return {"jwt": [issuer]} | NO_ANONYMOUS_ACCESS
     if method == "pass" or (method == "static" and secret):
         clients = "any client" if method == "pass" else "any client that knows the password"
         old.notes.append(f"auth.method: as before, {clients} may log in as any user")
@@ -207,7 +211,7 @@ def _convert_auth(old: ForeignConfig, method: str, secret: str, permit: Json) ->
             "remote": "`auth.http` posts JSON to an auth webhook",
         }.get(method, "`auth.static` has a password for each user")
         old.notes.append(
-            f"auth.method: no client can log in until you set one; {remedy} (docs/guides/authentication.md)"
+            AccessNote(f"auth.method: no client can log in until you set one; {remedy} (docs/guides/authentication.md)")
         )
     return NO_ANONYMOUS_ACCESS
 

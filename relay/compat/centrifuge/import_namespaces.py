@@ -98,7 +98,9 @@ class NamespaceImporter:
         if proxy is not None:  # The proxy decides alone.
             self._add_hook(action, proxy, patterns)
             if not proxy:
-                self._file.note(f"{key}.{action}", "denied, because its proxy has no HTTP endpoint in this file")
+                self._file.note_unsupported(
+                    f"{key}.{action}", "denied, because its proxy has no HTTP endpoint in this file"
+                )
         elif for_client or self._is_insecure:
             _grant(permits, action, patterns)
         elif for_subscriber and action != "subscribe":
@@ -143,7 +145,7 @@ class NamespaceImporter:
                 file.settings.drop(file.key_in_file(option), "not converted")
 
         for option in unsupported:
-            file.note(option, "unsupported, so this namespace is closed (see `unavailable`)")
+            file.note_unsupported(option, "unsupported, so this namespace is closed (see `unavailable`)")
         if unsupported:
             return {"unavailable": list(COMMANDS)}
         return {"channel_regex": regex} if regex else {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from relay.compat.centrifuge.import_source import CentrifugoFile
-from relay.config.imports.source_file import Json, secret_setting
+from relay.config.imports.source_file import PLACEHOLDER, Json, secret_setting
 from relay.util.header_filter import UNFORWARDABLE
 
 V6_KEYS: Final = {
@@ -85,7 +85,9 @@ class ProxyImporter:
         if not url:
             return None
         if not url.startswith(("http://", "https://")):
-            self._file.note(f"{prefix}endpoint", "gRPC proxies are unsupported, so these requests are denied")
+            self._file.note_unsupported(
+                f"{prefix}endpoint", "gRPC proxies are unsupported, so these requests are denied"
+            )
             return {}
         return {"url": url, "timeout_s": timeout_s, "response_bytes_max": RESPONSE_BYTES_MAX, **options}
 
@@ -102,8 +104,12 @@ class ProxyImporter:
                 options.setdefault("headers", []).append(name)
 
         for key in file.entries(f"{prefix}http.static_headers" if file.is_v6 else f"{prefix}static_http_headers"):
-            name = key.rpartition(".")[2]
-            value = file.take(key, "")
+            # The headers are either a list of objects with ``key`` and ``value``, or a mapping.
+            name = file.take(f"{key}.key", "").lower() or key.rpartition(".")[2]
+            value = file.take(f"{key}.value", "") or file.take(key, "")
+            if PLACEHOLDER.search(value) and not PLACEHOLDER.fullmatch(value):
+                file.note_unsupported(key, "relay cannot expand a part of a value; put all of it in one variable")
+                continue
             if name not in UNFORWARDABLE:
                 header = {"name": name, "value": secret_setting(value, file.settings.notes)}
                 options.setdefault("static_headers", []).append(header)

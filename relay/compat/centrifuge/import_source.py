@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from typing import Any, Final, TypeVar
 
-from relay.config.imports.source_file import ForeignConfig
+from relay.config.centrifuge import TRANSPORTS
+from relay.config.imports.source_file import AccessNote, ForeignConfig
 
 T = TypeVar("T")
 
@@ -28,12 +29,14 @@ V5_NAMES: Final = (
     ("rpc.without_namespace.", ""),
     ("rpc.", "rpc_"),
     ("client.subscription_token.enabled", "separate_subscription_token_config"),
+    ("client.subscription_token.", "subscription_token_"),
     ("client.", "client_"),
     ("channel.without_namespace.", ""),
     ("channel.namespaces", "namespaces"),
     ("channel.", "channel_"),
     ("websocket.disabled", "websocket_disable"),
-    ("websocket.", "websocket_"),
+    ("emulation.", "emulation_"),
+    *((f"{transport}.", f"{transport}_") for transport in TRANSPORTS),
 )
 """Pairs of name prefixes: a prefix in version 6, and the equivalent in version 5. The first matching pair applies."""
 
@@ -82,6 +85,10 @@ class CentrifugoFile:
     def note(self, key: str, text: str) -> None:
         """Add a comment about a setting to the result."""
         self.settings.notes.append(f"{self.key_in_file(key)}: {text}")
+
+    def note_unsupported(self, key: str, text: str) -> None:
+        """Like ``note``, but for a setting that changes clients' access, so that the import fails."""
+        self.settings.notes.append(AccessNote(f"{self.key_in_file(key)}: {text}"))
 
 
 def _lower_case(tree: Any) -> Any:

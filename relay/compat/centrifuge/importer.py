@@ -7,7 +7,6 @@ therefore deny all clients. The exceptions are the settings that match ``UNRELAT
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 from typing import Final
 
@@ -17,11 +16,12 @@ from relay.compat.centrifuge.import_proxies import ProxyImporter
 from relay.compat.centrifuge.import_source import V5_NAMES as V5_NAMES
 from relay.compat.centrifuge.import_source import V6_SECTIONS as V6_SECTIONS
 from relay.compat.centrifuge.import_source import CentrifugoFile
+from relay.compat.centrifuge.import_tokens import convert_issuers
 from relay.compat.centrifuge.protocol.channels import name_of
 from relay.config.centrifuge import TRANSPORTS
-from relay.config.imports.defaults import UNLIMITED, differing_defaults
-from relay.config.imports.source_file import CLOSED, PLACEHOLDER, Json, hmac_issuer, listen_address
-from relay.config.loader.parsers import read_file
+from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
+from relay.config.imports.go_syntax import read_go_file
+from relay.config.imports.source_file import CLOSED, PLACEHOLDER, AccessNote, Json, listen_address
 from relay.config.types import NAME_BYTES_MAX
 from relay.errors import ConfigError
 
@@ -31,49 +31,49 @@ FIXED_SETTINGS: Final = {
     "channel.user_boundary": "#",
     "channel.user_separator": ",",
     "rpc.namespace_boundary": ":",
+    "http_api.handler_prefix": "/api",
+    "emulation.handler_prefix": "/emulation",
+    **{f"{transport}.handler_prefix": f"/connection/{transport}" for transport in TRANSPORTS},
 }
 """The settings of which relay supports only the default value."""
 LIMITS: Final = (
     ("client.channel_limit", "subscriptions_max", 128),
     ("client.connection_limit", "connections_max", 0),
+    ("client.connection_rate_limit", "accepts_per_s_max", 0),
     ("client.user_connection_limit", "sessions_per_user_max", 0),
 )
 UNRELATED_TO_ACCESS: Final = re.compile(
     r"(log|admin|engine|broker|presence_manager|redis|nats|tarantool|prometheus|graphite|opentelemetry|health|debug"
     r"|swagger|usage_stats|node|name|pid_file|shutdown|consumers|grpc_api|uni_grpc|webtransport|rpc|proxy|proxies"
     r"|database|push_notifications|clickhouse_analytics|user_status|license|controller|map_broker|shared_poll|\$schema"
-    r"|(client|channel)\.proxy|(http_)?api.error_mode|websocket.(read|write|compression|use_write|ping|pong)"
+    r"|(client|channel)\.proxy|(http_)?api.error_mode|(uni_)?websocket.(read|write|compression|use_write|ping|pong)"
     r"|client.(ping_interval|pong_timeout|presence|queue_max_size|concurrency|insecure|stale_close_delay|expired"
     r"|channel_position|connect_include_server_time|connect_code|user_id_http_header|anonymous)"
     r"|publish|subscribe_to_publish|anonymous|recover|position|v3_use_offset|use_client_protocol_v1_by_default|sockjs"
     r")([._].*)?"
     r"|(.*[._])?(history_meta_ttl|presence_ttl|force_positioning|allow_positioning|force_recovery_mode"
-    r"|delta_publish|allow_tags_filter)"
+    r"|delta_publish|allow_tags_filter|max_request_body_size|message_size_limit|tls_autocert.http_addr)"
 )
 """Matches the settings, in any version, that can be ignored without giving clients more access."""
 _ORIGINAL_DEFAULTS: Final = {
-    "limits.connections_max": UNLIMITED,
-    "limits.connections_per_address_max": UNLIMITED,
-    "limits.accepts_per_s_max": UNLIMITED,
-    "limits.sessions_per_user_max": UNLIMITED,
-    "limits.channel_members_max": UNLIMITED,
+    **NO_CONNECTION_LIMITS,
+    **NO_CHANNEL_LIMITS,
+    "limits.frame_bytes_max": "65536 for clients, and no limit for the API",
+    "limits.subscriptions_max": 128,
     "limits.presence_list_max": UNLIMITED,
+    "limits.info_bytes_max": UNLIMITED,
+    "limits.metadata_bytes_max": UNLIMITED,
+    "slow.stalled_s_max": "a write timeout of 1 second",
 }
 GENERAL_NOTES: Final = (
     "CENTRIFUGO_* environment variables and command-line flags were not read",
     "other protocols, if you enable them, can use wildcards, and ignore `centrifuge.namespaces` and the prefix $",
 )
-TOKEN_NOTES: Final = (
-    "tokens: unlike Centrifugo, relay rejects HS384 and HS512, and any `aud` unless you set `audience`",
-    "tokens: sessions end when the token expires, not 25 seconds later; keep the clocks in sync",
-)
-RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512")
-ECDSA_ALGORITHMS: Final = ("ES256", "ES384", "ES512")
 
 
 def convert(path: str) -> tuple[Json, list[str]]:
     """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``."""
-    file = CentrifugoFile(read_file(path, settings=None)[0])
+    file = CentrifugoFile(read_go_file(path, is_typed=False))
     try:
         return _Importer(file).convert(), file.settings.remarks("not converted")
     except ConfigError as error:
@@ -86,6 +86,7 @@ class _Importer:
         self._notes = file.settings.notes
         is_insecure = file.take("client.insecure", False)
         self._allows_anonymous = file.take("client.allow_anonymous_connect_without_token", False) or is_insecure
+        self._has_personal_channel = file.take("client.subscribe_to_user_personal_channel.enabled", False)
         self._proxies = ProxyImporter(file)
         self._namespaces = NamespaceImporter(file, self._proxies, is_insecure)
         self._protocol_options = self._namespaces.protocol_options
@@ -114,7 +115,9 @@ class _Importer:
         listeners = self._convert_listeners()
         unsupported = self._unsupported_restrictions()
         if unsupported:
-            self._notes.append(f"the listeners are closed (see `deny`): {', '.join(unsupported)} may restrict access")
+            self._notes.append(
+                AccessNote(f"the listeners are closed (see `deny`): {', '.join(unsupported)} may restrict access")
+            )
             listeners = [listener | CLOSED for listener in listeners]
         self._notes += differing_defaults("Centrifugo", _ORIGINAL_DEFAULTS, settings)
         return {"listeners": listeners, **settings}
@@ -123,6 +126,7 @@ class _Importer:
         """Return the settings that may restrict access and have not been converted."""
         file = self._file
         changed = [key for key, default in FIXED_SETTINGS.items() if file.take(key, default) != default]
+        changed = [key for key in changed if self._has_effect(key)]
         if 0 < file.take("channel.max_length", NAME_BYTES_MAX) < NAME_BYTES_MAX:
             changed.append("channel.max_length")
 
@@ -130,12 +134,25 @@ class _Importer:
         unknown = [key for key in file.settings.remaining() if not UNRELATED_TO_ACCESS.fullmatch(key)]
         return [*map(file.key_in_file, changed), *unknown]
 
+    def _has_effect(self, key: str) -> bool:
+        """Return whether the file enables a feature that depends on one of the ``FIXED_SETTINGS``."""
+        has_user_channels = "user_channels" in self._namespaces.users
+        if key == "channel.user_separator":
+            return has_user_channels
+        if key == "channel.user_boundary":
+            return has_user_channels or self._has_personal_channel
+        if key == "rpc.namespace_boundary":
+            return "call" in self._namespaces.users
+        return True
+
     def _convert_limits(self) -> Json:
         limits = {}
         for key, name, default in LIMITS:
             limit = self._file.take(key, default)
-            if limit:
+            if limit > 0:
                 limits[name] = limit
+        if "accepts_per_s_max" in limits:
+            self._file.note("client.connection_rate_limit", "relay also counts new connections to the HTTP API")
 
         single_connection = "client.subscribe_to_user_personal_channel.single_connection"
         if self._file.take(single_connection, False):
@@ -149,7 +166,7 @@ class _Importer:
         access: Json = {"permissions": self._namespaces.users, "guest_permissions": self._namespaces.guests}
         personal = "client.subscribe_to_user_personal_channel"
         namespace = self._file.take(f"{personal}.personal_channel_namespace", "")
-        if self._file.take(f"{personal}.enabled", False):
+        if self._has_personal_channel:
             access["subscriptions"] = [f"{name_of(namespace)}.#{{user}}" if namespace else "#{user}"]
             self._file.note(f"{personal}.enabled", "the personal channel has no recovery and no join or leave events")
 
@@ -158,67 +175,12 @@ class _Importer:
         if connect_proxy:
             auth["http"] = [connect_proxy | access]
         elif connect_proxy is not None:
+            self._file.note_unsupported("client.proxy.connect", "no HTTP endpoint, so clients need a token")
             self._allows_anonymous = False  # The proxy could have rejected these clients.
 
-        if self._file.take("client.disallow_anonymous_connection_tokens", False):
-            del access["guest_permissions"]
-        keys = self._convert_keys(needs_tokens=not connect_proxy and not self._allows_anonymous)
-        claim_options = self._convert_claim_options()
-        auth["jwt"] = [key | claim_options | access for key in keys]
-        if keys:
-            self._notes += TOKEN_NOTES
+        needs_tokens = not connect_proxy and not self._allows_anonymous
+        auth["jwt"] = convert_issuers(self._file, access, needs_tokens)
         return auth
-
-    def _convert_keys(self, needs_tokens: bool) -> list[Json]:
-        """Return the key settings of each entry in ``auth.jwt``."""
-        file = self._file
-        keys = []
-        secret = file.take("client.token.hmac_secret_key", "")
-        if secret:
-            keys.append(hmac_issuer(secret, self._notes))
-        previous_secret = file.take("client.token.hmac_previous_secret_key", "")
-        if file.take_any("client.token.hmac_previous_secret_key_valid_until"):
-            file.note("client.token.hmac_previous_secret_key", "not accepted, because relay cannot limit it by date")
-        elif previous_secret:
-            keys.append({"name": "previous", **hmac_issuer(previous_secret, self._notes)})
-
-        rsa_key = file.take("client.token.rsa_public_key", "")
-        if rsa_key:  # An entry uses its key with only one algorithm.
-            keys += [{"name": name.lower(), "algorithms": [name], "public_key": rsa_key} for name in RSA_ALGORITHMS]
-        ecdsa_key = file.take("client.token.ecdsa_public_key", "")
-        if ecdsa_key:
-            keys.append({"name": "ecdsa", "algorithms": list(ECDSA_ALGORITHMS), "public_key": ecdsa_key})
-
-        url = file.take("client.token.jwks_public_endpoint", "")
-        if url:  # Centrifugo then ignores the other keys.
-            return [{"algorithms": [*RSA_ALGORITHMS, *ECDSA_ALGORITHMS, "EdDSA"], "jwks_url": url}]
-        return keys or self._key_from_environment(needs_tokens)
-
-    def _key_from_environment(self, needs_tokens: bool) -> list[Json]:
-        """Refer to Centrifugo's variable for the secret, unless the file shows that clients log in without one."""
-        key = "client.token.hmac_secret_key"
-        variable = "CENTRIFUGO_" + self._file.key_in_file(key).replace(".", "_").upper()
-        if not needs_tokens and variable not in os.environ:
-            self._file.note(key, f"not in the file, so no token is accepted; to use tokens, import with {variable} set")
-            return []
-        self._file.note(key, f"not in the file, so relay reads it from {variable}")
-        return [{"algorithms": ["HS256"], "secret": {"env": variable}}]
-
-    def _convert_claim_options(self) -> Json:
-        options: Json = {"leeway_s": 0, "granted_channels_claims": ["channels", "subs"], "meta_claim": "meta"}
-        for old_name, new_name in (("audience", "audience"), ("issuer", "issuer"), ("user_id_claim", "user_claim")):
-            value = self._file.take(f"client.token.{old_name}", "")
-            if value:
-                options[new_name] = value
-
-        for name in ("audience", "issuer"):
-            if self._file.take_any(f"client.token.{name}_regex"):
-                options[name] = "REPLACE-ME"
-                self._file.note(
-                    f"client.token.{name}_regex", f"no token is accepted until you set `{name}` in auth.jwt"
-                )
-        # Existing tokens may have claims with relay's default names, which meant nothing to Centrifugo.
-        return options | {f"{claim}_claim": f"relay_{claim}" for claim in ("permissions", "subscriptions", "realm")}
 
     def _convert_api(self) -> Json:
         key = self._file.take("http_api.key", "")
@@ -250,7 +212,8 @@ class _Importer:
         }
         web["websocket"] = {
             "native": False,
-            "origins": self._file.take_list("client.allowed_origins"),
+            "origins": self._convert_origins(),
+            "same_origin": False,
             "compression": self._file.take("websocket.compression", False),
             "message_bytes_max": self._file.take("websocket.message_size_limit", 0) or 65_536,
         }
@@ -266,6 +229,14 @@ class _Importer:
         internal = {"name": "internal", "address": address, "protocols": web["protocols"], "http": http}
         api_only = {"transports": [], "namespaces": self._protocol_options["namespaces"]}
         return [web, internal | {"websocket": {"native": False}, "centrifuge": api_only} | tls]
+
+    def _convert_origins(self) -> list[str]:
+        key = "client.allowed_origins"
+        origins = [origin for pattern in self._file.take_list(key) for origin in _expand_braces(pattern)]
+        for origin in origins:
+            if "?" in origin or "[" in origin:
+                self._file.note_unsupported(key, f"relay's only wildcard is *; list the origins that {origin} matches")
+        return origins
 
     def _has_transport(self, name: str) -> bool:
         if name == "websocket":
@@ -284,12 +255,23 @@ class _Importer:
         inline |= self._file.take_any("tls_client_ca_pem", "tls_cert_pem", "tls_key_pem")
         certificate, key, client_ca = files
         if automatic or inline or not (certificate and key):
-            self._file.note(
+            self._file.note_unsupported(
                 f"{tls}.enabled", "the listeners are closed (see `deny`) until you give them `tls` with files"
             )
             return CLOSED
         clients = {"client_ca": client_ca, "client_required": True} if client_ca else {}
         return {"tls": {"certificate": certificate, "key": key, **clients}}
+
+
+def _expand_braces(pattern: str) -> list[str]:
+    """Return one pattern for each of the alternatives in a glob such as ``https://{a,b}.example``."""
+    group = re.search(r"\{([^{}]*)\}", pattern)
+    if group is None:
+        return [pattern]
+    expanded = []
+    for alternative in group[1].split(","):
+        expanded += _expand_braces(pattern[: group.start()] + alternative + pattern[group.end() :])
+    return expanded
 
 
 # A name from earlier releases.

@@ -5,8 +5,22 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from relay.config.imports.defaults import UNLIMITED, differing_defaults
-from relay.config.imports.source_file import CLOSED, ForeignConfig, Json, listen_address, udp_listen_address
+from relay.config.imports.defaults import (
+    NO_CALL_LIMITS,
+    NO_CHANNEL_LIMITS,
+    NO_CONNECTION_LIMITS,
+    UNLIMITED,
+    differing_defaults,
+)
+from relay.config.imports.source_file import (
+    CLOSED,
+    WEBSOCKET_ONLY,
+    AccessNote,
+    ForeignConfig,
+    Json,
+    listen_address,
+    udp_listen_address,
+)
 from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "ws", "kcp")
@@ -14,11 +28,12 @@ _CONNECTIONS_DEFAULT: Final = 5000
 _HEARTBEAT_S_DEFAULT: Final = 10
 _DAY_S: Final = 86_400
 _ORIGINAL_DEFAULTS: Final = {
-    "limits.connections_per_address_max": UNLIMITED,
-    "limits.accepts_per_s_max": UNLIMITED,
-    "limits.frame_bytes_max": "5000 for the payload",
+    **NO_CONNECTION_LIMITS,
+    **NO_CALL_LIMITS,
+    **NO_CHANNEL_LIMITS,
+    "limits.frame_bytes_max": "5000 for the payloads that it sends",
     "slow.queue_bytes_max": "1024 messages",
-    "slow.stalled_s_max": UNLIMITED,
+    "timing.handshake_timeout_s": UNLIMITED,
 }
 PACKET_SETTINGS: Final = {
     "byteOrder": ("byte_order", "big"),
@@ -40,8 +55,11 @@ def convert_settings(old: ForeignConfig) -> Json:
     listeners = {network: _convert_listener(old, network, packet) for network in networks}
     if "tcp" in listeners and "ws" in listeners and listeners["tcp"]["address"] == listeners["ws"]["address"]:
         del listeners["tcp"]
+        listeners["ws"]["websocket"]["required"] = False
         old.notes.append("network.tcp.server: it has the same address as ws, so the listener `ws` serves both")
 
+    if len(networks) > 1:
+        old.notes.append("maxConnNum: the sum of the servers' limits applies to all listeners together")
     old.notes.append("auth: clients of due are anonymous until a handler binds them; they may call `due.*` alone")
     old.drop("packet.bufferBytes", "the largest frame is `limits.frame_bytes_max`")
     for key in ("cluster", "locate", "registry", "transport"):
@@ -61,33 +79,37 @@ def _connection_limit(old: ForeignConfig, network: str) -> int:
     return limit if limit > 0 else _CONNECTIONS_DEFAULT
 
 
+def _take_seconds(old: ForeignConfig, key: str, default_s: float) -> float:
+    """Consume a duration. Unlike Go's durations, due's may have capital letters and days."""
+    text = old.take(key, "").lower()
+    if not text or text.startswith("-"):
+        return default_s
+    text = re.sub(r"([0-9]+(?:\.[0-9]+)?)d", lambda days: f"{float(days[1]) * _DAY_S:f}s", text)
+    return old.parse_duration(key, text)
+
+
 def _convert_heartbeat(old: ForeignConfig, server_key: str) -> Json:
-    """Convert a server's heartbeat settings. Unlike Go's durations, due's may have capital letters and days."""
     mechanism = old.take(f"{server_key}.heartbeatMechanism", "resp")
     key = f"{server_key}.heartbeatInterval"
-    text = old.take(key, "").lower()
-    text = re.sub(r"([0-9]+(?:\.[0-9]+)?)d", lambda days: f"{float(days[1]) * _DAY_S:f}s", text)
-
-    interval_s: float = _HEARTBEAT_S_DEFAULT
-    if text and not text.startswith("-"):
-        interval_s = old.parse_duration(key, text)
+    interval_s = _take_seconds(old, key, _HEARTBEAT_S_DEFAULT)
     if not interval_s:
         old.notes.append(f"{key}: relay cannot turn heartbeats off, so the interval is one day")
         interval_s = _DAY_S
     return {"heartbeat": "tick" if mechanism == "tick" else "resp", "heartbeat_s": interval_s}
 
 
-def _convert_origins(old: ForeignConfig, key: str) -> list[str]:
-    """Return the allowed origins. In due, ``*`` is a wildcard only on its own, and an empty list allows nobody."""
-    if not old.has(key):
-        return ["*"]
+def _convert_origins(old: ForeignConfig, key: str) -> Json:
+    """Return the ``websocket`` settings that restrict the origins.
 
-    origins = [origin for origin in old.texts(key) if origin == "*" or "*" not in origin]
-    if not origins:
-        old.notes.append(f"{key}: no origin can match, so the listener is closed (see `deny`)")
-    elif "*" not in origins:
-        old.notes.append(f"{key}: unlike due, relay also accepts its own origin, and clients that send none")
-    return origins
+    due compares the Origin header literally. ``*`` is a wildcard only on its own, and "" matches a missing header.
+    """
+    if not old.has(key):
+        return {}
+    listed = old.texts(key, keep_empty=True)
+    if "*" in listed:
+        return {}
+    origins = [origin for origin in listed if origin and "*" not in origin]
+    return {"origins": origins, "same_origin": False, "origin_required": "" not in listed}
 
 
 def _convert_listener(old: ForeignConfig, network: str, packet: Json) -> Json:
@@ -97,7 +119,7 @@ def _convert_listener(old: ForeignConfig, network: str, packet: Json) -> Json:
         raise ConfigError(f"{key}.addr: expected HOST:PORT")
 
     options = packet | _convert_heartbeat(old, key)
-    old.drop(f"{key}.authorizeTimeout", "relay does not disconnect clients that no handler binds to a user")
+    options["bind_timeout_s"] = _take_seconds(old, f"{key}.authorizeTimeout", default_s=0)
     make_address = udp_listen_address if network == "kcp" else listen_address
     address = make_address(host, int(port), old.notes)
     listener: Json = {"name": network, "address": address, "protocols": ["due"], "due": options}
@@ -106,9 +128,11 @@ def _convert_listener(old: ForeignConfig, network: str, packet: Json) -> Json:
         kcp = {"cipher": "null", "smux": False, "error_correction": "off", "mtu": old.take(f"{key}.mtu", 1400)}
         return listener | {"transport": "kcp", "kcp": kcp}
     if network == "ws":
-        websocket = {"path": old.take(f"{key}.path", "/"), "origins": _convert_origins(old, f"{key}.origins")}
+        websocket = WEBSOCKET_ONLY | _convert_origins(old, f"{key}.origins")
+        websocket["path"] = old.take(f"{key}.path", "/")
         listener |= {"protocols": ["due", "websocket"], "websocket": websocket}
-        if not websocket["origins"]:
+        if not websocket["origins"] and websocket["origin_required"]:
+            old.notes.append(AccessNote(f"{key}.origins: no origin can match, so the listener is closed (see `deny`)"))
             listener |= CLOSED
 
     tls = {"certificate": old.take(f"{key}.certFile", ""), "key": old.take(f"{key}.keyFile", "")}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_network
 from typing import Final
 
-from relay.config.imports.defaults import UNLIMITED, differing_defaults
+from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
 from relay.config.imports.source_file import ForeignConfig, Json, udp_listen_address
 from relay.errors import ConfigError
 
@@ -13,8 +13,19 @@ KCP: Final = {"cipher": "null", "smux": False, "error_correction": "10/3"}
 """The kcp-go settings that Majula uses."""
 ACCESS_SETTINGS: Final = {"auth": {"anonymous": {"enabled": False}}, "api": {"this_machine": "operate"}}
 _ORIGINAL_DEFAULTS: Final = {
-    "limits.connections_max": UNLIMITED,
-    "limits.connections_per_address_max": UNLIMITED,
+    **NO_CONNECTION_LIMITS,
+    **NO_CHANNEL_LIMITS,
+    "limits.accepts_per_s_max": "max_connections_per_sec for links, and no limit for clients",
+    "limits.registrations_max": UNLIMITED,
+    "limits.pending_pulls_max": UNLIMITED,
+    "limits.pending_bytes_max": UNLIMITED,
+    "slow.queue_bytes_max": "256 messages for a client",
+    "timing.heartbeat_s": "not to ping clients",
+}
+_SIGNALING_DEFAULTS: Final = {
+    **NO_CONNECTION_LIMITS,
+    "limits.frame_bytes_max": "set in its `websocket` section",
+    "timing.heartbeat_s": "set in its `websocket` section",
 }
 KEY_NOTE: Final = (
     "programs on this machine may operate the node without a key (api.this_machine); others need one now: "
@@ -156,7 +167,9 @@ def _convert_signaling_server(old: ForeignConfig) -> Json:
     old.drop("security", "pages of other origins need `websocket.origins`; rates are in `limits`")
     old.drop("monitoring", "Prometheus reads the metrics at /metrics")
     old.drop("logging", "use the `log` section")
-    return {"listeners": listeners, **ACCESS_SETTINGS}
+    settings = {"listeners": listeners, **ACCESS_SETTINGS}
+    old.notes += differing_defaults("Majula", _SIGNALING_DEFAULTS, settings)
+    return settings
 
 
 def _host_and_port(old: ForeignConfig, key: str) -> tuple[str, int]:

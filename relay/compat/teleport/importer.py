@@ -4,16 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.defaults import UNLIMITED, differing_defaults
-from relay.config.imports.source_file import ForeignConfig, Json, listen_address, udp_listen_address
+from relay.config.imports.defaults import NO_CALL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
+from relay.config.imports.source_file import AccessNote, ForeignConfig, Json, listen_address, udp_listen_address
 from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "tcp4", "tcp6", "unix", "unixpacket", "kcp", "udp", "udp4", "udp6", "quic")
 _ORIGINAL_DEFAULTS: Final = {
-    "limits.connections_max": UNLIMITED,
-    "limits.connections_per_address_max": UNLIMITED,
-    "limits.accepts_per_s_max": UNLIMITED,
-    "limits.deadline_s_default": UNLIMITED,
+    **NO_CONNECTION_LIMITS,
+    **NO_CALL_LIMITS,
+    "limits.frame_bytes_max": "1 GiB",
+    "limits.metadata_bytes_max": "the size that a frame allows",
+    "limits.inflate_ratio_max": UNLIMITED,
+    "slow.queue_bytes_max": "to block the sender",
+    "timing.handshake_timeout_s": UNLIMITED,
 }
 ADDRESS_SETTINGS: Final = ("listen_address", "listen_port")
 """The settings that hold a server's listen address, in Teleport 3 and later. A peer without them is only a client."""
@@ -45,6 +48,9 @@ def _convert_listener(old: ForeignConfig, prefix: str) -> Json:
     network = old.take(f"{prefix}network", "tcp")
     if network not in NETWORKS:
         raise ConfigError(f"{prefix}network: expected one of {', '.join(NETWORKS)}")
+
+    if old.seconds(f"{prefix}default_session_age", "0") > 0:
+        old.notes.append(AccessNote(f"{prefix}default_session_age: anonymous sessions do not expire; use tokens"))
 
     host = old.take(f"{prefix}local_ip", "0.0.0.0")
     listen_port = old.take(f"{prefix}listen_port", 0)

@@ -26,6 +26,26 @@ CLIENT_VISIBLE: Final = {
 """The settings, by section, whose defaults can reject or disconnect a client that worked with another server."""
 UNLIMITED: Final = "no limit"
 
+# Groups of relay's limits that other servers lack. An importer's table includes those that its clients can reach.
+NO_CONNECTION_LIMITS: Final = {
+    "limits.connections_max": UNLIMITED,
+    "limits.connections_per_address_max": UNLIMITED,
+    "limits.accepts_per_s_max": UNLIMITED,
+    "limits.sessions_per_user_max": UNLIMITED,
+    "limits.frame_bytes_max": UNLIMITED,
+    "slow.stalled_s_max": UNLIMITED,
+}
+NO_CHANNEL_LIMITS: Final = {
+    "limits.channels_max": UNLIMITED,
+    "limits.channel_members_max": UNLIMITED,
+    "limits.subscriptions_max": UNLIMITED,
+}
+NO_CALL_LIMITS: Final = {
+    "limits.pending_pulls_max": UNLIMITED,
+    "limits.pending_bytes_max": UNLIMITED,
+    "limits.deadline_s_default": UNLIMITED,
+}
+
 
 def differing_defaults(server: str, original: Mapping[str, object], converted: dict[str, Any]) -> Iterator[str]:
     """Yield a note with both values for each default of ``server`` that an import's result replaces with relay's.
@@ -49,7 +69,10 @@ def differing_defaults(server: str, original: Mapping[str, object], converted: d
 
 
 def default_notes(converted: dict[str, Any], notes: Sequence[str] = ()) -> Iterator[str]:
-    """Yield a note for each setting in ``CLIENT_VISIBLE`` that is left at its default and is not yet in ``notes``."""
+    """Yield a note for each setting in ``CLIENT_VISIBLE`` that is left at its default and is not yet in ``notes``.
+
+    This is for the importers of plugins, whose servers' defaults are unknown.
+    """
     mentioned = {note.partition(":")[0] for note in notes}
     defaults = Config()
     for section, names in CLIENT_VISIBLE.items():

@@ -30,8 +30,25 @@ _Loader.yaml_implicit_resolvers = {
 }
 
 
-def read_go_file(path: str) -> object:
-    """Parse a file, as YAML unless its extension names another format. Raises ``ConfigError``."""
+class _UntypedLoader(yaml.SafeLoader):
+    """Also recognizes the other spellings of Booleans and integers."""
+
+
+_UntypedLoader.yaml_implicit_resolvers = {
+    None: [
+        *_Loader.yaml_implicit_resolvers[None],
+        ("tag:yaml.org,2002:bool", re.compile(r"(True|TRUE|False|FALSE)\Z")),
+        ("tag:yaml.org,2002:int", re.compile(r"[-+]?(0x[0-9a-fA-F]{1,16}|0[0-7]{1,21}|[1-9][0-9_]{0,18})\Z")),
+    ]
+}
+
+
+def read_go_file(path: str, is_typed: bool = True) -> object:
+    """Parse a file, as YAML unless its extension names another format. Raises ``ConfigError``.
+
+    Args:
+        is_typed: False for a program that decodes into a map first, where a scalar's spelling decides its type.
+    """
     extension = Path(path).suffix.lower()
     if extension in (".json", ".toml", ".xml"):
         return read_file(path, settings=None)[0]
@@ -39,8 +56,9 @@ def read_go_file(path: str) -> object:
     text = read_text(path, FILE_BYTES_MAX, path)
     if extension == ".ini":
         return _parse_ini(text, path)
+    loader = _Loader if is_typed else _UntypedLoader
     try:
-        return next(yaml.load_all(text, _Loader), None)  # Go ignores any further documents.
+        return next(yaml.load_all(text, loader), None)  # Go ignores any further documents.
     except yaml.MarkedYAMLError as error:
         line = f":{error.problem_mark.line + 1}" if error.problem_mark else ""
         raise ConfigError(f"{path}{line}: {describe_yaml_error(error, text)}") from None

@@ -14,9 +14,9 @@ from typing import Final
 
 import attrs
 
-from relay.config.imports.defaults import UNLIMITED, differing_defaults
+from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
 from relay.config.imports.mosquitto_acl import UNRESTRICTED, Acl, Permissions, intersect_permissions
-from relay.config.imports.source_file import CLOSED, Json, listen_address
+from relay.config.imports.source_file import CLOSED, WEBSOCKET_ONLY, AccessNote, Json, listen_address
 from relay.config.loader.parsers import FILE_BYTES_MAX, read_text
 from relay.config.types import SECONDS_MAX
 from relay.core.auth.grant import check_user
@@ -26,20 +26,26 @@ from relay.errors import BadName, ConfigError
 U16: Final = 65_535
 FRAME_BYTES_MIN: Final = 1024
 _ORIGINAL_DEFAULTS: Final = {
-    "limits.connections_max": UNLIMITED,
-    "limits.connections_per_address_max": UNLIMITED,
-    "limits.accepts_per_s_max": UNLIMITED,
-    "limits.sessions_per_user_max": UNLIMITED,
-    "limits.subscriptions_max": UNLIMITED,
-    "limits.patterns_max": UNLIMITED,
-    "limits.channel_members_max": UNLIMITED,
+    **NO_CONNECTION_LIMITS,
+    **NO_CHANNEL_LIMITS,
     "limits.frame_bytes_max": "256 MiB in version 2.0",
+    "limits.patterns_max": UNLIMITED,
+    "limits.metadata_bytes_max": UNLIMITED,
+    "limits.detached_sessions_max": UNLIMITED,
+    "last_values.values_max": UNLIMITED,
+    "last_values.bytes_max": UNLIMITED,
+    "stored_sessions.sessions_max": UNLIMITED,
+    "stored_sessions.session_bytes_max": "1000 messages",
+    "slow.queue_bytes_max": "1000 messages",
+    "timing.handshake_timeout_s": 90,
     "mqtt.session_s_max": UNLIMITED,
+    "mqtt.receive_max": 20,
     "mqtt.in_flight_max": 20,
     "mqtt.in_flight_bytes_max": UNLIMITED,
     "mqtt.waiting_max": 1000,
     "mqtt.waiting_bytes_max": UNLIMITED,
     "mqtt.topic_aliases_max": 10,
+    "mqtt.levels_max": 200,
 }
 PERIODS_S: Final = {"h": 3600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 31_536_000}
 
@@ -60,12 +66,13 @@ _UNRELATED_TO_ACCESS: Final = re.compile(
     r"(log|autosave|persistence|memory|queue|sys|auto_id|max_queued|tls_engine)(_[\w.]+)?|user|pid_file"
     r"|connection_messages|set_tcp_nodelay|allow_duplicate_messages|upgrade_outgoing_qos|max_inflight_bytes"
     r"|check_retain_source|websockets_(log_level|headers_size)|dhparamfile|http_dir|(store_clean|retry)_interval"
-    r"|(auth|plugin)_opt_.+"
+    r"|(auth|plugin)_opt_.+|auth_plugin_deny_special_chars|retain_expiry_interval|packet_buffer_size"
 )
 """Matches the directives that do not affect access: those for logging, storage and the server's own buffers."""
 _NO_RESTRICTION: Final = re.compile(
     r"(use_\w+_as_\w+|require_certificate) (false|0)|(retain_available|allow_zero_length_clientid) (true|1)"
     r"|max_qos 2|tls_version tlsv1(\.[12])?|max_connections (-1|0)|(max_packet_size|message_size_limit) 0"
+    r"|tls_keyform pem|global_max_(clients|connections) -1"
 )
 """Matches the directives, with their values, that can safely be ignored.
 
@@ -139,6 +146,7 @@ class _Importer:
         if not listeners:
             raise ConfigError("\n".join(self.notes))
 
+        self.notes.append("listener: without an address, relay listens only on IPv4; add a listener for IPv6")
         self.notes.append("persistence: relay always stores sessions and retained messages; see `stored_sessions`")
 
         auth = {"anonymous": {"enabled": False}, "local_sys_topics": False, "static": list(self._users())}
@@ -223,10 +231,12 @@ class _Importer:
         host = host.strip().partition(" ")[0]
         if host.startswith("#"):
             host = ""
+        if _pop_if_equal(pending, "socket_domain", "ipv6"):
+            host = host or "::"
         address = f"unix:{host}" if port == 0 and host else listen_address(host, port, self.notes)
         listener: Json = {"name": f"mqtt-{port}", "address": address, "protocols": ["mqtt"]}
         if _pop_if_equal(pending, "protocol", "websockets"):
-            listener |= {"protocols": ["mqtt", "websocket"], "websocket": {"origins": ["*"], "native": False}}
+            listener |= {"protocols": ["mqtt", "websocket"], "websocket": WEBSOCKET_ONLY}
         _pop_if_equal(pending, "protocol", "mqtt")
         _pop_if_equal(pending, "socket_domain", "ipv4")
         listener |= _convert_tls(pending) | _convert_mqtt(pending)
@@ -241,13 +251,17 @@ class _Importer:
         if passwords is None and not allows_anonymous:
             unsupported.append("it has neither password_file nor allow_anonymous")
         if unsupported:
-            self.notes.append(f"listener {port} is closed to all clients (see its `deny`): {'; '.join(unsupported)}")
+            self.notes.append(
+                AccessNote(f"listener {port} is closed to all clients (see its `deny`): {'; '.join(unsupported)}")
+            )
             return listener | CLOSED
 
         access = _Access(passwords, acl, id_is_user)
         self._access.append(access)
         if allows_anonymous and passwords is None and acl is not None:
-            self.notes.append(f"listener {port}: the ACL's users have no passwords, so they cannot log in here")
+            self.notes.append(
+                AccessNote(f"listener {port}: the ACL's users have no passwords, so they cannot log in here")
+            )
         if allows_anonymous and not id_is_user:  # with use_username_as_clientid, Mosquitto requires a user name
             names = passwords is None and acl is None
             listener["anonymous"] = {
@@ -278,14 +292,18 @@ class _Importer:
             user, _, stored = (part.strip() for part in line.partition(":"))
             if user in seen:
                 hashes.pop(user, None)
-                self.notes.append(f"{location}: this user is listed twice and is left out; keep only the current entry")
+                self.notes.append(
+                    AccessNote(f"{location}: this user is listed twice and is left out; keep only the current entry")
+                )
                 continue
             seen.add(user)
             try:
                 check_user(user)
                 hashes[user] = parse(stored).line()
             except (ValueError, BadName):
-                self.notes.append(f"{location}: not a valid user with a $6$ or $7$ hash; use `relay config password`")
+                self.notes.append(
+                    AccessNote(f"{location}: not a valid user with a $6$ or $7$ hash; use `relay config password`")
+                )
         return hashes
 
     def _users(self) -> Iterator[Json]:
@@ -298,17 +316,22 @@ class _Importer:
         hashes = {user: stored for file in files for user, stored in file.items()}
         for user, stored in hashes.items():
             if any(file.get(user) != stored for file in files):
-                self.notes.append(f"user {user} is left out, because the listeners' password files differ for it")
+                self.notes.append(
+                    AccessNote(f"user {user} is left out, because the listeners' password files differ for it")
+                )
                 continue
             per_listener = [access.permissions(user) for access in self._access]
             if any(permissions != per_listener[0] for permissions in per_listener):
-                self.notes.append("per_listener_settings: users get only the permissions that all listeners give them")
+                self.notes.append(
+                    AccessNote("per_listener_settings: users get only the permissions that all listeners give them")
+                )
             yield {"name": user, "password_scrypt": stored, "permissions": intersect_permissions(per_listener)}
 
 
 def _read_lines(path: str) -> list[tuple[str, str]]:
     """Return the location and text of each line, skipping empty lines and comments."""
-    lines = enumerate((line.strip() for line in read_text(path, FILE_BYTES_MAX, path).split("\n")), 1)
+    text = read_text(path, FILE_BYTES_MAX, path, _errors="replace")  # Comments may be in any encoding.
+    lines = enumerate((line.strip() for line in text.split("\n")), 1)
     return [(f"{path}:{number}", line) for number, line in lines if line and not line.startswith("#")]
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from relay.config.auth import Permit
-from relay.config.imports.source_file import Json
+from relay.config.imports.source_file import AccessNote, Json
 from relay.core.authorization import is_allowed
 from relay.core.permissions import OWN_NAME, OWN_ROOM, permissions_for
 from relay.errors import BadName, ConfigError
@@ -109,7 +109,7 @@ class Acl:
                 if rule.access != DENY:
                     self._drop(rule, "permissions cannot depend on the client id; use %u if it equals the user name")
                     continue
-                self._notes.append(f"{rule.place}: these topics are denied for every client id")
+                self._notes.append(AccessNote(f"{rule.place}: these topics are denied for every client id"))
                 topic = re.sub(r"[^/]*%c.*", "#", topic)  # a client id can be anything, and can contain slashes
             yield rule._replace(topic=topic.replace("%u", user or ""))
 
@@ -137,7 +137,7 @@ class Acl:
         return patterns
 
     def _drop(self, rule: Rule, reason: str) -> None:
-        self._notes.append(f"{rule.place}: this rule is not granted: {reason}")
+        self._notes.append(AccessNote(f"{rule.place}: this rule is not granted: {reason}"))
 
 
 def intersect_permissions(permissions: list[Permissions]) -> Json:

@@ -13,7 +13,7 @@ import msgspec
 
 from relay.config.endpoints import endpoint_for
 from relay.config.imports.go_syntax import parse_integer, read_go_file
-from relay.core.auth.jwt_keys import SECRET_BYTES_MIN
+from relay.core.auth.jwt_keys import HMAC_ALGORITHMS, SECRET_BYTES_MIN
 from relay.errors import ConfigError
 
 T = TypeVar("T")
@@ -21,11 +21,17 @@ Json = dict[str, Any]
 """A parsed configuration, whose values may have any type."""
 CLOSED: Final[Json] = {"deny": ["0.0.0.0/0", "::/0"]}
 """Listener settings that deny all clients. They are used if a listener's access rules cannot be converted."""
+WEBSOCKET_ONLY: Final[Json] = {"origins": ["*"], "native": False, "required": True}
+"""The ``websocket`` section for a port on which the original accepts only its own protocol, from any origin."""
 UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 0.001, "s": 1, "m": 60, "h": 3600}
 _NUMBER: Final = r"\d+(?:\.\d*)?|\.\d+"
 _TIME: Final = f"({_NUMBER})({'|'.join(UNITS_S)})"
 PLACEHOLDER: Final = re.compile(r"\$\{(\w+)\}")
 _SHORT_BOOLEANS: Final = dict.fromkeys(("t", "y", "yes", "on"), True) | dict.fromkeys(("f", "n", "no", "off"), False)
+
+
+class AccessNote(str):
+    """A note about an access rule that could not be converted. It makes ``relay config import`` fail."""
 
 
 class ForeignConfig:
@@ -72,26 +78,29 @@ class ForeignConfig:
 
     def parse_duration(self, key: str, text: str) -> float:
         """Return the seconds in ``text``, the Go duration that was read from ``key``. Raises ``ConfigError``."""
-        text = text.removeprefix("+")
+        sign = -1 if text.startswith("-") else 1
+        text = re.sub(r"^[-+]", "", text)
         if text != "0" and re.fullmatch(_NUMBER, text):
             self.notes.append(f"{key}: a number without a unit is read as nanoseconds, as in Go")
             text += "ns"
         if not re.fullmatch(f"0|({_TIME})+", text):
             raise ConfigError(f"{key}: expected a time such as 10s")
-        return float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))
+        return sign * float(sum(float(number) * UNITS_S[unit] for number, unit in re.findall(_TIME, text)))
 
     def parts(self, key: str) -> list[str]:
         """Return the keys or list indexes directly under ``key``."""
         below = (name.removeprefix(f"{key}.") for name in self._unconverted if name.startswith(f"{key}."))
         return list(dict.fromkeys(name.partition(".")[0] for name in below))
 
-    def texts(self, key: str) -> list[str]:
+    def texts(self, key: str, keep_empty: bool = False) -> list[str]:
         """Consume the list of strings at ``key``.
 
         A single string is treated as a list of one, because XML cannot distinguish the two.
         """
         if key in self._unconverted:
             return [self.take(key, "")]
+        if keep_empty:
+            return [self.take(name, "") for name in self._keys if name.startswith(f"{key}.")]
         return [self.take(f"{key}.{index}", "") for index in self.parts(key)]
 
     def drop(self, key: str, why: str = "") -> None:
@@ -137,7 +146,7 @@ def secret_setting(text: str, notes: list[str]) -> str | Json:
 
 def hmac_issuer(secret: str, notes: list[str]) -> Json:
     """Return the settings of ``auth.jwt`` for a shared secret. If it is weak, add a message to ``notes``."""
-    issuer: Json = {"algorithms": ["HS256"], "secret": secret_setting(secret, notes)}
+    issuer: Json = {"algorithms": list(HMAC_ALGORITHMS), "secret": secret_setting(secret, notes)}
     if not PLACEHOLDER.fullmatch(secret) and len(secret.encode()) < SECRET_BYTES_MIN:
         issuer["allow_short_secret"] = True
         notes.append(f"auth.jwt: the secret can be guessed; change to one of at least {SECRET_BYTES_MIN} bytes")

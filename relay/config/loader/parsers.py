@@ -112,7 +112,7 @@ def _outline(tree: Tree, budget: Iterator[int]) -> object:
     return [(key, _outline(value, budget)) for (key, value), _ in zip(items, budget, strict=False)]
 
 
-def read_text(path: str, bytes_max: int, what: str) -> str:
+def read_text(path: str, bytes_max: int, what: str, _errors: str = "strict") -> str:
     """Read a text file of at most ``bytes_max`` bytes. Raises ``ConfigError``, with ``what`` as the prefix."""
     try:
         with open(path, "rb") as file:
@@ -124,7 +124,7 @@ def read_text(path: str, bytes_max: int, what: str) -> str:
     # Some Windows editors write UTF-16, always with a byte order mark.
     encoding = "utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        return data.decode(encoding)
+        return data.decode(encoding, _errors)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"{what}: not UTF-8 (byte {error.start}, line {line}); save the file as UTF-8") from None

@@ -20,6 +20,7 @@ from relay.node.checks.config import problems
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import ListenerHarness, request_head
 from relay.test.support.fixtures.payloads import Socket
+from relay.test.support.samples import due_frames
 from relay.test.support.scenarios.config_commands import CommandCase
 from relay.wire import kinds
 
@@ -68,9 +69,7 @@ class ImportCase(CommandCase):
         path = directory.absolute() / next(iter(files))
         # Importers look in the working directory first, where other tests may have left files.
         with contextlib.chdir(directory.parent):
-            result = self.run_command("import", server, str(path))
-        if result.exception is not None:
-            raise result.exception
+            result = self.run_import(server, str(path))
 
         config = load(self.file(result.output), {})
         self.assertEqual(problems(config), [])
@@ -127,6 +126,11 @@ class MosquittoTests(ImportCase):
         (listener,) = config.listeners
         self.assertEqual((listener.address, listener.anonymous.access), ("tcp:1883", "public"))
 
+    def test_comment_may_have_another_encoding(self):
+        path = Path(self.mktemp())
+        path.write_bytes(b"# K\xfcche\nlistener 1884\nallow_anonymous true")
+        self.assertIn("tcp:1884", self.run_import("mosquitto", str(path)).output)
+
     def test_defaults_are_mentioned(self):
         _, notes = self.mosquitto("listener 1883\nallow_anonymous true\nmax_connections 5")
         self.assertIn("limits.sessions_per_user_max: relay's default", notes)
@@ -168,6 +172,7 @@ class MosquittoTests(ImportCase):
         ):
             config, notes = self.mosquitto(f"listener 1883\nallow_anonymous true\n{line}")
             self.assertTrue(config.listeners[0].deny, line)
+            self.assertIn(line.split()[0], self.import_error)
             self.assertIn(line.split()[0], notes)
 
     def test_directives_that_restrict_nothing_leave_the_listener_open(self):
@@ -300,13 +305,83 @@ class CentrifugoTests(ImportCase):
 
     def test_unconverted_restriction_closes_the_listener(self):
         for key, value in (
-            ("separate_subscription_token_config", True),
-            ("client_connection_rate_limit", 5),
+            ("channel_namespace_boundary", "/"),
+            ("sse_handler_prefix", "/events"),
             ("future", "x"),
             ("channel_max_length", 20),
             ("subscribe_cel", "false"),
         ):
             self.assertTrue(self.centrifugo(**{key: value}).listeners[0].deny, key)
+            self.assertIn(key, self.import_error)
 
         usual = self.centrifugo(admin=True, log_level="info", engine="redis", redis_address="a", future=False)
         self.assertEqual((usual.listeners[0].deny, usual.auth.jwt[0].leeway_s), ((), 0))
+
+    def test_unused_separators_and_default_paths_are_accepted(self):
+        self.centrifugo(channel_user_boundary="@", rpc_namespace_boundary="/", sse_handler_prefix="/connection/sse")
+        self.assertEqual(self.import_error, "")
+
+    def test_custom_separator_of_user_channels_fails_the_import(self):
+        self.centrifugo(channel_user_boundary="@", allow_user_limited_channels=True)
+        self.assertIn("channel_user_boundary", self.import_error)
+
+    def test_connection_rate_limit(self):
+        self.assertEqual(self.centrifugo(client_connection_rate_limit=5).limits.accepts_per_s_max, 5)
+        self.assertEqual(self.import_error, "")
+
+    def test_alternatives_in_origins_are_expanded(self):
+        (listener,) = self.centrifugo(allowed_origins=["https://{a,b}.example"]).listeners
+        self.assertEqual(listener.websocket.origins, ("https://a.example", "https://b.example"))
+
+    def test_go_yaml_syntax(self):
+        text = "client_insecure: True\nfuture: False\nnamespaces: [{name: no}]\n---\n"
+        config, _ = self.convert("centrifugo", {"config.yaml": text})
+        self.assertEqual((config.channels[0].pattern, self.import_error), ("no.**", ""))
+
+    def test_static_headers_may_be_a_list(self):
+        http = {"static_headers": [{"key": "X-Key", "value": "k"}]}
+        tree = {"client": {"proxy": {"connect": {"enabled": True, "endpoint": "http://127.0.0.1:1", "http": http}}}}
+        config, _ = self.convert("centrifugo", {"config.json": json.dumps(tree)})
+        (header,) = config.auth.http[0].static_headers
+        self.assertEqual((header.name, header.value), ("x-key", "k"))
+
+
+class DueTests(ImportCase):
+    def listener(self, settings=""):
+        config, _ = self.convert("due", {"etc.toml": f"[network.ws.server]\n{settings}"})
+        self.assertEqual(self.import_error, "")
+        return config.listeners[0]
+
+    def accepted_origins(self, listed):
+        harness = harness_for(self.listener(f"origins = {json.dumps(listed)}"))
+        accepted = []
+        for origin in ("https://game.example", "http://relay.example:8080", None):
+            transport = harness.connect()
+            transport.feed(request_head("/", "", {"Origin": origin}))
+            if transport.take().startswith(b"HTTP/1.1 101"):
+                accepted.append(origin)
+        return accepted
+
+    def test_only_listed_origins_are_accepted(self):
+        self.assertEqual(self.accepted_origins(["https://game.example"]), ["https://game.example"])
+
+    def test_empty_origin_matches_a_missing_header(self):
+        self.assertEqual(self.accepted_origins([""]), [None])
+
+    def test_wildcard_accepts_every_client(self):
+        self.assertEqual(len(self.accepted_origins(["*"])), 3)
+
+    def test_native_protocol_is_not_offered(self):
+        transport = harness_for(self.listener()).connect()
+        transport.feed(request_head("/", kinds.SUBPROTOCOL_JSON))
+        self.assertNotIn(kinds.SUBPROTOCOL_JSON.encode(), transport.take())
+
+    def test_websocket_port_rejects_plain_tcp(self):
+        harness = harness_for(self.listener())
+        transport = harness.connect()
+        transport.feed(due_frames.HELLO)
+        harness.turn()
+        self.assertTrue(transport.ended)
+
+    def test_authorize_timeout(self):
+        self.assertEqual(self.listener('authorizeTimeout = "1M"').due.bind_timeout_s, 60)

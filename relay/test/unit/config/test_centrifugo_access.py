@@ -129,6 +129,37 @@ class AccessTests(ImportedCase):
         self.assertEqual(event["push"]["pub"]["info"]["conn_info"], {"name": "Ann"})
 
 
+class TokenTests(ImportedCase):
+    other_secret = "o" * 64
+
+    def start_with_separate_key(self):
+        self.start(separate_subscription_token_config=True, subscription_token_hmac_secret_key=self.other_secret)
+
+    def can_connect(self, token):
+        client = CentrifugeClient(self.node)
+        client.send({"id": 1, "connect": {"token": token}})
+        return any("connect" in reply for reply in client.receive())
+
+    def test_every_hmac_algorithm_is_accepted(self):
+        self.start(token_hmac_secret_key=self.other_secret)
+        for algorithm in ("HS256", "HS384", "HS512"):
+            self.assertTrue(self.can_connect(sign({"sub": "7"}, algorithm, self.other_secret)), algorithm)
+
+    def test_audience_is_ignored_by_default(self):
+        self.start()
+        self.assertTrue(self.can_connect(sign({"sub": "7", "aud": "shop"})))
+
+    def test_subscription_needs_the_separate_key(self):
+        self.start_with_separate_key()
+        claims = {"sub": "7", "channel": "a"}
+        self.assertEqual(error_code(self.connect(), "subscribe", token=sign(claims, key=self.other_secret)), OK)
+        self.assertEqual(error_code(self.connect(), "subscribe", token=sign(claims)), DENIED)
+
+    def test_subscription_key_cannot_log_in(self):
+        self.start_with_separate_key()
+        self.assertFalse(self.can_connect(sign({"sub": "7"}, key=self.other_secret)))
+
+
 class FileTests(ImportedCase):
     def test_missing_secret_keeps_the_permissions(self):
         (issuer,) = self.convert('{"allow_subscribe_for_client": true}').auth.jwt

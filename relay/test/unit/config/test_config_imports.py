@@ -85,9 +85,7 @@ class ImportTests(CommandCase):
         directory.mkdir()
         (directory / name).write_text(text, "utf-8")
 
-        result = self.run_command("import", server, str(directory / name))
-        if result.exception is not None:
-            raise result.exception
+        result = self.run_import(server, str(directory / name))
 
         (directory / "relay.yaml").write_text(result.output, "utf-8")
         config = config_load.read(str(directory / "relay.yaml"), {})
@@ -115,6 +113,7 @@ class ImportTests(CommandCase):
             self.assertFalse(config.auth.anonymous.enabled)
             self.assertEqual(bool(config.listeners[0].cable.shared_password), method == "static")
             self.assertEqual("no client can log in" in notes, method == "remote")
+            self.assertEqual(bool(self.import_error), method == "remote")
 
     def test_cable_clients_may_do_only_what_the_routes_need(self) -> None:
         """This holds for each way of logging in, and the API's ports route no messages from clients."""
@@ -279,6 +278,12 @@ class ImportTests(CommandCase):
             _, notes = self.imported(server.lower(), name, text)
             self.assertIn(f"per_address_max: relay's default of 1000 applies; {server}'s default is no limit", notes)
             self.assertEqual(notes.count("per_address_max"), 1)
+            self.assertEqual(notes.count("relay's default of"), notes.count(f"{server}'s default is"))
+
+    def test_teleport_session_age_fails_the_import_if_it_is_a_limit(self) -> None:
+        for age, is_limit in (("1h", True), ("0s", False), ("-1s", False)):
+            self.imported("teleport", "a.yaml", f"listen_port: 9090\ndefault_session_age: {age}")
+            self.assertEqual("default_session_age" in self.import_error, is_limit)
 
     def test_converted_setting_gets_no_note_about_defaults(self) -> None:
         _, notes = self.imported("mosquitto", "a.conf", "max_inflight_messages 5")
