@@ -6,6 +6,8 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.config._permit_sections import DeniedChannels
+from relay.config.auth import Permit
 from relay.test.support.clusters.whole_cluster import WholeCluster
 from relay.test.support.fixtures.mqtt import CONFIG, PUBACK, MqttClient, MqttNode, Published, ack, publish, subscribe
 
@@ -69,6 +71,11 @@ class Qos2Case(StoredSessionCase):
         self.last_packet_id = 0
         self.delivered = []
         self.unreleased = set()
+
+    def deny(self, channel):
+        """Let the clients that connect from now on subscribe to everything except ``channel``."""
+        for core in self.all.cores.values():
+            core.permit = Permit(subscribe=("**",), deny=DeniedChannels(subscribe=(channel,)))
 
     def listen(self, *filters):
         """Start a persistent session for ``ann``, and subscribe with QoS 2."""

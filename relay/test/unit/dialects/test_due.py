@@ -33,6 +33,10 @@ class BindTimeoutTests(FramedCase):
         self.use(due=Due(bind_timeout_s=3))
         self.client = self.door.connect()
 
+    def pass_time(self, seconds):
+        super().pass_time(seconds)
+        self.core.clock.advance(0)  # The core closes a connection in its next iteration.
+
     def bind(self, user):
         session = self.core.hub.sessions[self.session()]
         self.core.sessions.rebind(session, attrs.evolve(session.identity, user=user))

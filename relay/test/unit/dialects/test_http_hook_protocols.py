@@ -146,8 +146,6 @@ class WampTests(PublishTestsMixin, SynchronousTestCase):
     def setUp(self):
         node = WampNode()
         self.application = Application(node.core)
-        self.application.observer = node.core.connect("observer", realm="realm1")
-        node.core.node.subscribe_user("realm1", "observer", "room.1")
         self.client = node.client()
 
     def publish(self):

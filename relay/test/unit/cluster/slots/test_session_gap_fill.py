@@ -39,6 +39,15 @@ class GapFillTests(Qos2Case):
         self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
 
+    def test_denied_topic_is_not_replayed(self):
+        self.deny("disk.secret")
+        self.listen("disk/#")
+        self.all.kill(1)
+        self.send(b"secret", topic="disk/secret")
+        self.send(b"open")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"open"])
+
     def test_publications_before_the_subscription_are_not_replayed(self):
         self.send(b"old")
         self.listen("disk/a")

@@ -55,6 +55,15 @@ class DeliveryTests(JournalCase):
         self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4"])
 
+    def test_denied_topic_is_not_replayed(self):
+        self.deny("plain.secret")
+        self.listen("plain/#")
+        self.all.kill(1)
+        self.send(b"secret", topic="plain/secret")
+        self.send(b"open")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"open"])
+
     def test_continuous_traffic_during_a_partition(self):
         self.listen("plain/a")
         payloads = [b"%d" % number for number in range(30)]
