@@ -111,7 +111,7 @@ class StartUpTests(SynchronousTestCase):
         deleted = []
         hub = SimpleNamespace(
             unix_time=self.core.hub.unix_time,
-            config=SimpleNamespace(auth=SimpleNamespace(revocations_max=count_max)),
+            config=SimpleNamespace(auth=SimpleNamespace(revocations_max=count_max, logout_s_min=60)),
             shared_tables=SimpleNamespace(want=lambda table, name, value: deleted.append(name)),
         )
         sync = SharedTableSync(hub, self.core.sessions, revocations)
