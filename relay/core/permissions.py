@@ -312,6 +312,10 @@ class Permissions:
         """Restrict the patterns in ``wanted`` to the names on which ``action`` is allowed. See ``Rule.narrow``."""
         return self.rules[action].narrow(wanted)
 
+    def _narrow_subscription(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
+        """Like ``narrow``, but keep the patterns that overlap ``deny``, because the core filters their events."""
+        return self.rules["subscribe"]._narrow_filtered(wanted)
+
     def denied(self, action: Action, what: str) -> Denied:
         """Build a ``Denied`` error from the message ``what`` and the patterns allowed for ``action``."""
         return Denied(f"{what}; allowed: {self.rules[action]}")

@@ -250,7 +250,7 @@ def _readable_part(topic_filter: TopicFilter, identity: Any) -> TopicFilter:
     """
     if topic_filter.shared or topic_filter.core_names[0].startswith(RESERVED_PREFIX):
         return topic_filter
-    readable = identity.permissions.rule("subscribe")._narrow_filtered(topic_filter.core_names)
+    readable = identity.permissions._narrow_subscription(topic_filter.core_names)
     if topic_filter.core_names[0] in readable:
         return topic_filter
     return topic_filter.narrowed_to(
