@@ -51,6 +51,7 @@ from relay.wire.message import Fields, Message, latest_key, place_of
 if TYPE_CHECKING:
     from relay.core.authorization import ExternalAuthorizer
     from relay.core.identity import Identity
+    from relay.core.internode.interfaces import MigratingService
     from relay.core.lifecycle_events import LifecycleEvent
     from relay.core.realm import IRealmObserver, Realm
     from relay.hooks import Hooks
@@ -134,9 +135,11 @@ class Hub:
         "local_providers",
         "may_have_shared_subscriptions",
         "metrics",
+        "migrating_services",
         "migrations",
         "observers",
         "on_accepted",
+        "on_client_left",
         "on_delivered",
         "on_identity_changed",
         "on_lifecycle_event",
@@ -218,6 +221,10 @@ class Hub:
         self.on_lifecycle_event: Callable[[LifecycleEvent], None] | None = None
         self.realm_observer: IRealmObserver | None = None
         """Observes sessions, subscriptions and registrations. Set only while clients subscribe to WAMP meta events."""
+        self.migrating_services: dict[str, MigratingService] = {}
+        """The services whose state migrates with a session, by a name that is the same on all nodes."""
+        self.on_client_left: list[Callable[[Session], None]] = []
+        """Called before a session ends, if its client has closed it deliberately."""
         self.on_identity_changed: list[Callable[[Session, Identity], None]] = []
         """Callbacks that run when a session's identity changes. They receive the session and its previous identity.
 

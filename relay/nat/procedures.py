@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 RESULTS_MAX: Final = 4
 
 Name = Annotated[str, Meta(max_length=255)]
+CallId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,63}$")]
 
 
 @app.route(PREFIX)
@@ -52,6 +53,13 @@ class DirectProcedures:
     ) -> CallInvite:
         """Invite a user's clients, or one session, to a call. The reply describes the session that accepted."""
         return await self._signaling.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
+
+    @app.pull
+    async def rejoin(
+        self, ctx: app.Context, call: CallId, key: Name, user: Name = "", session: Name = "", device: Name = ""
+    ) -> CallInvite:
+        """Restore a call after either side has lost its session. The reply describes the other side's session."""
+        return await self._signaling.rejoin(ctx.session, user, session, device, call, key)
 
     @app.pull
     async def signal(self, ctx: app.Context, text: bytes) -> None:

@@ -18,10 +18,15 @@ Each participant is represented by a ``CallLeg`` on the node that hosts its sess
 different nodes or workers, each step is forwarded as an internode request with the target ``DIRECT``. A call reveals
 each participant's address to the other, so each needs the ``direct`` permission for the other user. See
 ``docs/guides/peer-to-peer.md``.
+
+A leg migrates with its session. If a session is lost, the other client gets ``$direct.end "CALL lost"``, and either
+client can restore both legs with ``$direct.rejoin``. That works like an invitation, with the same permission checks,
+and needs no state on any node: the clients recognize each other.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
@@ -33,15 +38,16 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.config.direct import Direct
-from relay.core.authorization import Delegation, authorize_async, consult_authorizer, session_may
+from relay.core.authorization import Delegation, authorize_async, consult_authorizer
 from relay.core.hub import error_message
 from relay.core.rpc.pending_calls import error_of
 from relay.interfaces import ISignaling
+from relay.nat.invitations import CallTarget, combined_error, combined_rejoin_error, eligible_sessions, first_accepted
 from relay.util.node_ids import NodeMask
 from relay.wire import handshake, internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
-from relay.wire.signaling import CallAccepted, CallInvite
+from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, CallAccepted, CallInvite
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -51,24 +57,19 @@ if TYPE_CHECKING:
 PREFIX: Final = "$direct"
 RING: Final = "$direct.ring"
 END: Final = "$direct.end"
+CHECK: Final = "$direct.check"
+"""Asks another node whether it still has a leg. It is not passed on to the client."""
+REJOIN_TIMEOUT_S: Final = 5.0
+LOCATE_INTERVAL_S: Final = 5.0
+"""How often a leg looks up the other session in the routing table, to notice that its node has failed."""
+END_RETRY_S: Final = 1.0
+END_ATTEMPTS_MAX: Final = 20
+LOST_METADATA: Final = {"reason": "lost"}
+"""Marks an end notification between nodes if the session was lost, rather than closed by its client."""
 INVITED_SESSIONS_MAX: Final = 16
 """The maximum number of a user's sessions that one node invites to a call. The newest sessions are chosen."""
 CALL_ID_BYTES_MAX: Final = 64
 """The number of bytes at the start of a forwarded body that are searched for the call ID."""
-
-
-class CallTarget(msgspec.Struct, frozen=True):
-    """The intended callee of a call.
-
-    ``ring`` is the invitation to send. ``may`` contains patterns for the users that the caller is permitted to call
-    (its ``direct`` permission).
-    """
-
-    ring: CallInvite
-    user: str
-    session: str
-    device: str
-    may: tuple[str, ...]
 
 
 @attrs.define(eq=False)
@@ -84,6 +85,18 @@ class CallLeg:
     is_caller: bool = False
     results: int = 0
     """The number of hole punching results that the session has reported."""
+    can_rejoin: bool = False
+    """Whether both clients support ``$direct.rejoin``."""
+
+
+class CallLegRecord(msgspec.Struct, frozen=True):
+    """An established ``CallLeg`` of a migrating session."""
+
+    call_id: str
+    peer_session_id: str
+    is_caller: bool
+    results: int
+    can_rejoin: bool
 
 
 @implementer(ISignaling)
@@ -110,7 +123,10 @@ class SignalingService:
         self._random_id = random_id
         self._calls: dict[str, dict[str, CallLeg]] = {}
         self._legs_by_session: dict[Session, dict[str, CallLeg]] = {}
+        self._pending_rejoins: Counter[Session] = Counter()
         hub.system_procedure_guards[PREFIX] = lambda session, name: None
+        hub.migrating_services[self.name] = self
+        hub.on_client_left.append(self._leave_all)
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -121,16 +137,8 @@ class SignalingService:
         ``details`` contains the fields that the caller supplied for the invitation: its application data (``info``) and
         the transports that it supports (``ways``). Raises ``RelayError``.
         """
-        if bool(user) == bool(session):
-            raise errors.BadBody("$direct.call needs one of user and session")
-        if user:
-            await authorize_async(caller, "direct", "user", user)
-        else:
-            await consult_authorizer(caller, "direct", "session", session)  # its node checks the permissions
-        limit = self.config.calls_per_session_max
-        own_legs = self._legs_by_session.get(caller, {}).values()
-        if sum(1 for leg in own_legs if leg.is_caller or leg.peer_session_id) >= limit:
-            raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
+        await _authorize_call(caller, user, session)
+        self._check_session_limit(caller)
 
         leg = self._add_leg(self._random_id(), caller)
         realm = caller.realm.name
@@ -139,18 +147,14 @@ class SignalingService:
         invite.info = details.info
         target = CallTarget(invite, user, session, device, Delegation.of(caller, "direct").patterns)
 
-        node_masks = self._find_nodes(
-            realm, Target(internode.SESSION, session) if session else Target(internode.USER, user)
-        )
-        request = Message(kinds.PULL, RING, msgspec.json.encode(target), kinds.JSON)
-        attempts = [
-            self._call_remote(node_mask, realm, "", request).addCallback(handshake.read, CallInvite)
-            for node_mask in node_masks
-        ]
+        node_masks = self._find_callee_nodes(realm, target)
+        attempts = self._invite_remotely(node_masks, realm, RING, target)
 
         try:
-            accepted = await _first_accepted([Deferred.fromCoroutine(self._invite(realm, target)), *attempts])
-            leg.peer_session_id = accepted.session
+            local_attempt = Deferred.fromCoroutine(self._invite(realm, target))
+            accepted = await first_accepted([local_attempt, *attempts], combined_error)
+            self._require_local(caller)
+            self._establish(leg, accepted.session, can_rejoin=_can_rejoin(details.ways, accepted.ways))
         finally:
             accepted_by = leg.peer_session_id if leg.call_id in self._legs_by_session.get(caller, ()) else ""
             self._end_local_legs(_end_message(leg.call_id), accepted_by)
@@ -160,6 +164,35 @@ class SignalingService:
                 )
             if not leg.peer_session_id:
                 self._remove_leg(leg)
+        return self._with_local_servers(accepted)
+
+    async def rejoin(self, sender: Session, user: str, session: str, device: str, call: str, key: str) -> CallInvite:
+        """Restore a call with the client that recognizes ``call`` and ``key``, and describe its current session.
+
+        Raises:
+            Gone: The other client has closed the call.
+            Conflict: The call has failed on the other side.
+            RelayError: The other client cannot be reached, or the call is no longer allowed.
+        """
+        await _authorize_call(sender, user, session)
+        self._check_session_limit(sender, replaced_call=call)
+
+        realm = sender.realm.name
+        invite = _describe_session(sender, call, ())
+        invite.info = key
+        target = CallTarget(invite, user, session, device, Delegation.of(sender, "direct").patterns)
+
+        self._pending_rejoins[sender] += 1
+        try:
+            attempts = self._invite_remotely(self._find_callee_nodes(realm, target), realm, _REJOIN, target)
+            local_attempt = Deferred.fromCoroutine(self._invite_to_rejoin(realm, target))
+            accepted = await first_accepted([local_attempt, *attempts], combined_rejoin_error)
+        finally:
+            self._pending_rejoins[sender] -= 1
+            if not self._pending_rejoins[sender]:
+                del self._pending_rejoins[sender]
+
+        self._add_rejoined_leg(call, sender, accepted.session)
         return self._with_local_servers(accepted)
 
     def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
@@ -180,12 +213,7 @@ class SignalingService:
                 self._remove_leg(leg)
             return failure
 
-        if leg.peer_session_id not in self._calls[leg.call_id]:
-            for node_mask in self._find_nodes(sender.realm.name, Target(internode.SESSION, leg.peer_session_id)):
-                return self._call_remote(node_mask, sender.realm.name, leg.peer_session_id, message).addErrback(
-                    peer_gone
-                )
-        return execute(self._deliver, leg.peer_session_id, message).addErrback(peer_gone)
+        return self._send_to_session(sender.realm.name, leg.peer_session_id, message).addErrback(peer_gone)
 
     def describe(self, session: Session) -> CallInvite:
         """Return the description of ``session`` that the other party of a call would receive."""
@@ -198,41 +226,65 @@ class SignalingService:
             raise errors.NoReceiver(f"there is no call {call!r}: it has ended or has not been accepted yet")
         return leg
 
-    def leave(self, session: Session, call: str) -> None:
-        """End one of the session's calls and notify the other party."""
+    def leave(self, session: Session, call: str, *, is_lost: bool = False) -> None:
+        """End one of the session's calls and notify the other party. ``is_lost`` is set if its session was lost."""
         leg = self._legs_by_session.get(session, {}).get(call)
         if leg is None:
             return
         self._remove_leg(leg)
         if leg.peer_session_id:
-            realm = session.realm.name
             end = _end_message(call, session)
-            self._end_local_legs(end, "")
-            for node_mask in self._find_nodes(realm, Target(internode.SESSION, leg.peer_session_id)):
-                self._call_remote(node_mask, realm, "", end).addErrback(_ignore_relay_error)
+            if is_lost:
+                end.fields = {kinds.METADATA: LOST_METADATA}
+            self._send_end(session.realm.name, leg.peer_session_id, end, END_ATTEMPTS_MAX)
 
     def session_ended(self, session: Session, text: str) -> None:
-        """End all calls of a session that has ended (plugin hook)."""
-        for call in list(self._legs_by_session.get(session, ())):
-            self.leave(session, call)
+        """Report the remaining calls of a session that has ended as lost (plugin hook)."""
+        self._leave_all(session, is_lost=True)
+
+    def export_session(self, session: Session) -> bytes:
+        """Remove the legs of a session that is migrating to another node, and return the established ones."""
+        records = []
+        for leg in list(self._legs_by_session.get(session, {}).values()):
+            self._remove_leg(leg)
+            if leg.peer_session_id:
+                record = CallLegRecord(leg.call_id, leg.peer_session_id, leg.is_caller, leg.results, leg.can_rejoin)
+                records.append(record)
+        return msgspec.json.encode(records) if records else b""
+
+    def import_session(self, session: Session, state: bytes) -> None:
+        """Restore the legs of a session that has migrated here. Those beyond ``calls_max`` are reported as lost."""
+        for record in msgspec.json.decode(state, type=list[CallLegRecord]):
+            leg = CallLeg(record.call_id, session, record.peer_session_id, record.is_caller, record.results)
+            has_capacity = self._has_capacity_for(leg.call_id)
+            self._index_leg(leg)
+            if has_capacity:
+                self._establish(leg, record.peer_session_id, can_rejoin=record.can_rejoin)
+            else:
+                self.leave(session, leg.call_id, is_lost=True)
+                self._notify_end(leg, is_lost=True)
 
     def pull(
         self, realm: str, session: str, message: Message, reply: Callable[[Message], object]
     ) -> Callable[[], None]:
         """Handle a signaling request from another node, and return a function that cancels it."""
         if message.name == RING:
-            invitation = Deferred.fromCoroutine(self._invite(realm, handshake.read(message, CallTarget)))
-            invitation.addCallbacks(
-                lambda invite: reply(handshake.write(kinds.REPLY, invite)),
-                lambda failure: reply(error_message(_combined_error([failure.value]), 0)),
-            )
-            return invitation.cancel
-        if message.name == END:
-            self._end_local_legs(message, session)
+            inviting = self._invite(realm, handshake.read(message, CallTarget))
+            combine_errors = combined_error
+        elif message.name == _REJOIN:
+            inviting = self._invite_to_rejoin(realm, handshake.read(message, CallTarget))
+            combine_errors = combined_rejoin_error
         else:
             self._deliver(session, msgspec.structs.replace(message, kind=kinds.PUSH, seq=0))
-        reply(Message(kinds.REPLY))
-        return lambda: None
+            reply(Message(kinds.REPLY))
+            return lambda: None
+
+        invitation = Deferred.fromCoroutine(inviting)
+        invitation.addCallbacks(
+            lambda invite: reply(handshake.write(kinds.REPLY, invite)),
+            lambda failure: reply(error_message(combine_errors([failure.value]), 0)),
+        )
+        return invitation.cancel
 
     # --- this node's sessions -------------------------------------------------------------------------------------
 
@@ -244,24 +296,70 @@ class SignalingService:
         async def invite_leg(leg: CallLeg) -> CallInvite:
             reply = await self._node.pull_session(leg.session, message, self.config.ring_s)
             path_types = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
-            leg.peer_session_id = target.ring.session  # set now, because its very next frame may use the call
+            self._require_local(leg.session)
+            # The leg is established now, because the client's very next frame may use the call.
+            self._establish(leg, target.ring.session, can_rejoin=_can_rejoin(target.ring.ways, path_types))
             return _describe_session(leg.session, call, path_types)
 
-        legs = [self._add_leg(call, session) for session in _eligible_sessions(self._hub, realm, target)]
+        sessions = eligible_sessions(self._hub, realm, target)[:INVITED_SESSIONS_MAX]
+        legs = [self._add_leg(call, session) for session in sessions]
         try:
-            return await _first_accepted([Deferred.fromCoroutine(invite_leg(leg)) for leg in legs])
+            return await first_accepted([Deferred.fromCoroutine(invite_leg(leg)) for leg in legs], combined_error)
         finally:
             for leg in legs:
                 if not leg.peer_session_id:
                     self._remove_leg(leg)
                     self._notify_end(leg)
 
+    async def _invite_to_rejoin(self, realm: str, target: CallTarget) -> CallInvite:
+        """Ask the matching local sessions whether their client is in the call, and describe the one that is."""
+        call = target.ring.call
+        message = handshake.write(kinds.PULL, self._with_local_servers(target.ring), name=_REJOIN)
+
+        async def invite_session(session: Session) -> CallInvite:
+            await self._node.pull_session(session, message, REJOIN_TIMEOUT_S)
+            self._add_rejoined_leg(call, session, target.ring.session)
+            return _describe_session(session, call, ())
+
+        sessions = eligible_sessions(self._hub, realm, target)
+        attempts = [Deferred.fromCoroutine(invite_session(session)) for session in sessions]
+        return await first_accepted(attempts, combined_rejoin_error)
+
     def _deliver(self, session: str, message: Message) -> None:
+        """Handle a message from the other party for the local ``session``. Raises ``RelayError``."""
         call = _parse_call_id(message.body)
         leg = self._calls.get(call, {}).get(session)
+        if leg is None and message.sender is not None and self._is_migrating(session):
+            raise errors.Unavailable("the other side's session is migrating; try again")
+        if message.name == END:
+            self._end_local_legs(message, session)
+            return
+
         if leg is None or message.sender is None or leg.peer_session_id != message.sender.session:
             raise errors.NoReceiver(f"there is no call {call!r}: the other side has left")
-        self._node.push_session(leg.session, message)
+        if message.name != CHECK:
+            self._node.push_session(leg.session, message)
+
+    def _is_migrating(self, session_id: str) -> bool:
+        session = self._hub.sessions.get(session_id)
+        if session is not None:
+            return session.migration is not None
+        return self._hub.migrations is not None and session_id in self._hub.migrations.departed
+
+    def _require_local(self, session: Session) -> None:
+        if self._hub.sessions.get(session.id) is not session:
+            raise errors.Unavailable("a session has ended or migrated while the call was being set up; try again")
+
+    def _check_session_limit(self, session: Session, replaced_call: str = "") -> None:
+        limit = self.config.calls_per_session_max
+        legs = [leg for leg in self._legs_by_session.get(session, {}).values() if leg.call_id != replaced_call]
+        call_count = sum(1 for leg in legs if leg.is_caller or leg.peer_session_id)
+        if call_count + self._pending_rejoins[session] >= limit:
+            raise errors.LimitExceeded(f"at most {limit} calls per session (direct.calls_per_session_max)")
+
+    def _leave_all(self, session: Session, *, is_lost: bool = False) -> None:
+        for call in list(self._legs_by_session.get(session, ())):
+            self.leave(session, call, is_lost=is_lost)
 
     def _end_local_legs(self, end: Message, accepted_by: str) -> None:
         """Handle another node's notification that a call has ended.
@@ -277,11 +375,14 @@ class SignalingService:
                 has_ended = leg.peer_session_id == end.sender.session
             if has_ended:
                 self._remove_leg(leg)
-                self._notify_end(leg)
+                self._notify_end(leg, is_lost=end.get(kinds.METADATA) == LOST_METADATA)
 
-    def _notify_end(self, leg: CallLeg) -> None:
+    def _notify_end(self, leg: CallLeg, *, is_lost: bool = False) -> None:
+        end = _end_message(leg.call_id)
+        if is_lost:
+            end.body += b" " + _LOST
         if not leg.session.ended:
-            self._node.push_session(leg.session, _end_message(leg.call_id))
+            self._node.push_session(leg.session, end)
 
     def _with_local_servers(self, invite: CallInvite) -> CallInvite:
         """Add this node's STUN and TURN details to an invitation for a local client."""
@@ -290,14 +391,39 @@ class SignalingService:
         return msgspec.structs.replace(invite, stun=(*self.config.ice_servers, *stun), turn=turn, address=address)
 
     def _add_leg(self, call: str, session: Session) -> CallLeg:
-        if call not in self._calls and len(self._calls) >= self.config.calls_max:
+        if not self._has_capacity_for(call):
             text = f"the node's limit of {self.config.calls_max} calls is reached (direct.calls_max)"
             raise errors.LimitExceeded(text, temporary=True)
-        leg = self._calls.setdefault(call, {})[session.id] = CallLeg(call, session)
-        self._legs_by_session.setdefault(session, {})[call] = leg
+        leg = CallLeg(call, session)
+        self._index_leg(leg)
         return leg
 
+    def _add_rejoined_leg(self, call: str, session: Session, peer_session_id: str) -> None:
+        self._require_local(session)
+        self._establish(self._add_leg(call, session), peer_session_id, can_rejoin=True)
+
+    def _has_capacity_for(self, call: str) -> bool:
+        return call in self._calls or len(self._calls) < self.config.calls_max
+
+    def _index_leg(self, leg: CallLeg) -> None:
+        self._calls.setdefault(leg.call_id, {})[leg.session.id] = leg
+        self._legs_by_session.setdefault(leg.session, {})[leg.call_id] = leg
+
+    def _is_current(self, leg: CallLeg) -> bool:
+        """Return False if the leg has been removed, or replaced by a rejoin."""
+        return self._calls.get(leg.call_id, {}).get(leg.session.id) is leg
+
+    def _establish(self, leg: CallLeg, peer_session_id: str, *, can_rejoin: bool) -> None:
+        leg.peer_session_id = peer_session_id
+        leg.can_rejoin = can_rejoin
+        # For clients that cannot rejoin, a brief loss of the link between the nodes would end an idle call.
+        if can_rejoin and self._hub.remote_nodes is not None:
+            self._schedule_peer_check(leg, confirmed_nodes=[])
+
     def _remove_leg(self, leg: CallLeg) -> None:
+        if not self._is_current(leg):
+            return
+
         call_legs = self._calls.get(leg.call_id, {})
         if call_legs.pop(leg.session.id, None) and not call_legs:
             del self._calls[leg.call_id]
@@ -307,6 +433,65 @@ class SignalingService:
             del self._legs_by_session[leg.session]
 
     # --- other nodes ----------------------------------------------------------------------------------------------
+
+    def _schedule_peer_check(self, leg: CallLeg, confirmed_nodes: list[NodeMask]) -> None:
+        self._hub.wheel.call_later(LOCATE_INTERVAL_S, lambda: self._check_peer(leg, confirmed_nodes))
+
+    def _check_peer(self, leg: CallLeg, confirmed_nodes: list[NodeMask]) -> None:
+        """Report a call as lost if its other leg has vanished. A node that crashes sends no end notification.
+
+        No request is sent while the other session stays on the node that last confirmed the leg.
+        """
+        if not self._is_current(leg):
+            return
+        realm = leg.session.realm.name
+        nodes = self._find_nodes(realm, Target(internode.SESSION, leg.peer_session_id))
+        if nodes and nodes == confirmed_nodes:
+            self._schedule_peer_check(leg, confirmed_nodes)
+            return
+
+        def failed(failure: Failure) -> None:
+            failure.trap(errors.RelayError)
+            if failure.check(errors.NoReceiver) and self._is_current(leg):
+                self._remove_leg(leg)
+                self._notify_end(leg, is_lost=True)
+            else:
+                self._schedule_peer_check(leg, confirmed_nodes=[])
+
+        check = Message(kinds.PUSH, CHECK, leg.call_id.encode(), kinds.TEXT, sender=leg.session.sender)
+        response = self._send_to_session(realm, leg.peer_session_id, check)
+        response.addCallbacks(lambda _: self._schedule_peer_check(leg, nodes), failed)
+
+    def _send_end(self, realm: str, session: str, end: Message, attempts_left: int) -> None:
+        """Send an end notification, and repeat it while ``session`` is migrating or its node does not respond."""
+
+        def retry(failure: Failure) -> None:
+            failure.trap(errors.RelayError)
+            if attempts_left > 1:
+                self._hub.wheel.call_later(END_RETRY_S, lambda: self._send_end(realm, session, end, attempts_left - 1))
+
+        self._send_to_session(realm, session, end).addErrback(retry)
+
+    def _send_to_session(self, realm: str, session: str, message: Message) -> Deferred[Any]:
+        """Pass ``message`` to ``_deliver`` on the node that hosts ``session``."""
+        node_masks = self._find_nodes(realm, Target(internode.SESSION, session))
+        if node_masks:
+            return self._call_remote(node_masks[0], realm, session, message)
+        return execute(self._deliver, session, message)
+
+    def _find_callee_nodes(self, realm: str, target: CallTarget) -> list[NodeMask]:
+        if target.session:
+            return self._find_nodes(realm, Target(internode.SESSION, target.session))
+        return self._find_nodes(realm, Target(internode.USER, target.user))
+
+    def _invite_remotely(
+        self, node_masks: list[NodeMask], realm: str, procedure: str, target: CallTarget
+    ) -> list[Deferred[CallInvite]]:
+        request = Message(kinds.PULL, procedure, msgspec.json.encode(target), kinds.JSON)
+        return [
+            self._call_remote(node_mask, realm, "", request).addCallback(handshake.read, CallInvite)
+            for node_mask in node_masks
+        ]
 
     def _find_nodes(self, realm: str, target: Target) -> list[NodeMask]:
         """Return the remote nodes that host ``target``.
@@ -349,79 +534,24 @@ class SignalingService:
 _NODE_LOST: Final = "the connection to the other side's node was lost"
 
 
+async def _authorize_call(caller: Session, user: str, session: str) -> None:
+    if bool(user) == bool(session):
+        raise errors.BadBody("a call needs one of user and session")
+    if user:
+        await authorize_async(caller, "direct", "user", user)
+    else:
+        await consult_authorizer(caller, "direct", "session", session)  # its node checks the permissions
+
+
+def _can_rejoin(caller_ways: tuple[str, ...], callee_ways: tuple[str, ...]) -> bool:
+    return _REJOIN_WAY in caller_ways and _REJOIN_WAY in callee_ways
+
+
 def _describe_session(session: Session, call: str, path_types: tuple[str, ...]) -> CallInvite:
     address = "" if session.peer is None else session.peer.address
     return CallInvite(
         call, session.id, session.user, session.device, ways=path_types, address=address.removeprefix("::ffff:")
     )
-
-
-def _eligible_sessions(hub: Hub, realm: str, target: CallTarget) -> list[Session]:
-    """Return the local sessions to invite, newest first. Raises ``Denied`` or ``NoReceiver``."""
-    local_realm = hub.realms.get(realm)
-    caller = target.ring
-    if local_realm is None or target.session:
-        candidates = [hub.sessions.get(target.session)]
-    else:
-        candidates = list(local_realm.users.get(target.user, ()))
-
-    connected = [
-        session
-        for session in reversed(candidates)
-        if session is not None
-        and session.realm is local_realm
-        and session.peer is not None
-        and session.id != caller.session
-        and target.device in ("", session.device)
-    ]
-    if target.session and connected:
-        Delegation("direct", target.may, caller.user).require_session(target.session, connected[0])
-    if not connected:
-        description = f"user {target.user}" if target.user else f"session {target.session}"
-        raise errors.NoReceiver(f"{description} is not connected")
-
-    permitted = [
-        session for session in connected if session_may(session, "direct", "user", caller.user or caller.session)
-    ]
-    if not permitted:
-        raise errors.Denied("the other side has no permission `direct` for this user")
-    return permitted[:INVITED_SESSIONS_MAX]
-
-
-async def _first_accepted(attempts: list[Deferred[CallInvite]]) -> CallInvite:
-    """Return the first acceptance and cancel the other invitations. Raise one combined error if all fail."""
-    accepted: Deferred[CallInvite] = Deferred()
-    refusals: list[BaseException | None] = []
-
-    def refused(failure: Failure) -> None:
-        refusals.append(failure.value)
-        if len(refusals) == len(attempts) and not accepted.called:
-            accepted.errback(_combined_error(refusals))
-
-    for attempt in attempts:
-        attempt.addCallbacks(lambda invite: None if accepted.called else accepted.callback(invite), refused)
-    try:
-        return await accepted
-    finally:
-        for attempt in attempts:
-            attempt.cancel()
-
-
-def _combined_error(refusals: list[BaseException | None]) -> errors.RelayError:
-    """Combine the errors from all of a user's clients into one."""
-    relay_errors = [error for error in refusals if isinstance(error, errors.RelayError)]
-    rejections = [error for error in relay_errors if not isinstance(error, errors.NoReceiver)]
-    if relay_errors and not rejections:
-        return relay_errors[0]
-    if rejections and all(isinstance(error, errors.NoProvider) for error in rejections):
-        return errors.Refused("none of the user's clients accepts direct connections")
-    if any(isinstance(error, errors.DeadlineExceeded) for error in rejections):
-        return errors.Refused("no client accepted the call in time", temporary=True)
-    reportable = (errors.Refused, errors.Denied, errors.LimitExceeded, errors.Unavailable)
-    for error in rejections:
-        if isinstance(error, reportable):
-            return error
-    return errors.Refused("the call was declined")
 
 
 def _parse_call_id(text: bytes) -> str:

@@ -234,6 +234,9 @@ class Peer(BufferedPeer):
             if not self._pauses and self._io is not None:
                 self._io.resumeProducing()
 
+    def is_reading_paused(self) -> bool:
+        return bool(self._pauses)
+
     async def challenge(self, question: Any) -> Any:
         """Send an authentication challenge and return the response.
 

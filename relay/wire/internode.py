@@ -233,6 +233,8 @@ ROOMS: Final = "rooms"
 """Feature flag: the node supports the target ``ROOM``."""
 _EMPTY_ROOMS: Final = "empty rooms"
 """Feature flag: the node can create a room without a player."""
+_ROOM_EVENT_COPIES: Final = "room event copies"
+"""Feature flag, and the ``move`` of a ``ROOM`` target: the event goes to every node that may have the session."""
 _PRESENCE_UPDATES: Final = "presence updates"
 """Feature flag: the node accepts ``updated`` events for the target ``WATCHERS``. Others mistake them for ``left``."""
 

@@ -13,8 +13,15 @@ from msgspec import Meta
 PUNCH: Final = "punch"
 """The name of the transport that Python clients support, which is UDP hole punching.
 
-A client that announces no supported transports is taken to be a browser.
+A client that does not announce it is taken to be a browser.
 """
+
+_REJOIN_WAY: Final = "rejoin"
+"""The entry in ``ways`` of a client that can continue a call in a new session."""
+_REJOIN: Final = "$direct.rejoin"
+"""The procedure that restores a call. A client calls it on the node, and the node calls it on the other client."""
+_LOST: Final = b"lost"
+"""Follows the call ID in a ``$direct.end`` push if the other client has not asked to end the call."""
 
 Ways = Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=8)]
 

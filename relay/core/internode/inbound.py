@@ -169,7 +169,8 @@ class LocalNode:
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:
         origin_mask = self.source.node
-        self.source.node = 0
+        if target.move != internode._ROOM_EVENT_COPIES:  # A migrating session selects one copy by its source.
+            self.source.node = 0
         if self._hub.rooms is not None:
             self._hub.rooms.told(origin_mask, realm, target, message)
         return 0, 0

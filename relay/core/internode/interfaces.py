@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from twisted.internet.defer import Deferred
 
 from relay.interfaces import ISharedTables
 from relay.util.node_ids import NodeId, NodeMask
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+
+
+class MigratingService(Protocol):
+    """A service whose state for a session follows that session to another node or worker."""
+
+    def export_session(self, session: Session) -> bytes:
+        """Remove the state of a departing session, and return it in serialized form, or b"" if there is none."""
+
+    def import_session(self, session: Session, state: bytes) -> None:
+        """Restore the state of a session that has arrived. Its client has not been welcomed yet."""
 
 
 class PeerRequests(Protocol):

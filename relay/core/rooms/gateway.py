@@ -6,6 +6,7 @@ A *seat* is a member's place in a room. The room keeps it reserved for a while i
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -20,8 +21,8 @@ from relay.core.authorization import authorize_async, is_allowed, session_may, s
 from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.room_types import RoomTypes
-from relay.core.rooms.transport import RoomTransport
-from relay.util.node_ids import NodeMask
+from relay.core.rooms.transport import LOCAL, RoomTransport
+from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import kinds, rooms
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
     from relay.core.identity import Identity
+    from relay.core.sessions.connection import Connection
     from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.rooms")
@@ -55,10 +57,19 @@ class RoomLocation:
     Attributes:
         node: The node that sent the room's most recent message.
         silent: The number of seconds since that message.
+        has_sent_state: Whether the room has sent a state, which the client confirms, in the current second.
     """
 
     node: NodeMask
     silent: int = 0
+    has_sent_state: bool = False
+
+
+class SeatsRecord(msgspec.Struct, frozen=True):
+    """The rooms of a migrating session with their nodes, if known, and the rooms from which it is barred."""
+
+    nodes_by_room: dict[str, NodeId | None]
+    barred: set[str]
 
 
 class RoomGateway:
@@ -69,10 +80,13 @@ class RoomGateway:
 
     name = "$rooms"
 
-    def __init__(self, hub: Hub, channels: Channels, nodes: RoomTransport) -> None:
+    def __init__(
+        self, hub: Hub, channels: Channels, nodes: RoomTransport, connections: Mapping[Session, Connection]
+    ) -> None:
         self.locations: dict[Session, dict[str, RoomLocation]] = {}
         self._hub = hub
         self._channels = channels
+        self._connections = connections
         self._nodes = nodes
         self._barred: WeakKeyDictionary[Session, set[str]] = WeakKeyDictionary()
         """For each session, the rooms from which it was removed because it lost its permission.
@@ -80,6 +94,7 @@ class RoomGateway:
         Those rooms may still be reserving a seat for the session, and may still send it messages.
         """
         hub.on_identity_changed.append(self._recheck)
+        hub.migrating_services[self.name] = self
 
     def _recheck(self, session: Session, before: Identity) -> None:
         """Remove a session from the rooms that its permissions no longer let it join.
@@ -125,11 +140,14 @@ class RoomGateway:
         location.node = node
         location.silent = 0
         if action in (rooms.STATE, rooms.EVENT):
+            location.has_sent_state |= action == rooms.STATE
             self._deliver(session, message)
-        elif (session.peer is None) != (action == messages.HEARTBEAT_AWAY):
-            self._nodes.to_room(
-                node, session, room, Message(kinds.PUSH, messages.BACK if session.peer else messages.AWAY)
-            )
+            return
+
+        is_connected = self._is_connected(session)
+        if is_connected == (action == messages.HEARTBEAT_AWAY):
+            correction = messages.BACK if is_connected else messages.AWAY
+            self._nodes.to_room(node, session, room, Message(kinds.PUSH, correction))
 
     def input(self, session: Session, message: Message) -> None:
         """Forward a push to ``$room.input`` to its room. Raises ``RelayError`` if it is invalid.
@@ -149,11 +167,12 @@ class RoomGateway:
             self._nodes.to_room(location.node, session, room, push)
 
     def check_heartbeats(self) -> None:
-        """Remove sessions from rooms that have been silent for ``rooms.lost_s``. Called once a second."""
+        """Probe the members, and remove them from rooms that are silent for ``rooms.lost_s``. Called once a second."""
         for session, locations in list(self.locations.items()):
             if self._hub.sessions.get(session.id) is not session:
                 del self.locations[session]  # the session has migrated to another node
                 continue
+            self._probe(session, locations)
             for room, location in list(locations.items()):
                 location.silent += 1
                 if location.silent > self._hub.config.rooms.lost_s:
@@ -176,6 +195,46 @@ class RoomGateway:
         """
         self._notify_rooms(session, messages.AWAY)
         self.locations.pop(session, None)
+
+    def export_session(self, session: Session) -> bytes:
+        """Remove and return the seats of a session that is migrating to another node."""
+        locations = self.locations.pop(session, {})
+        barred = self._barred.pop(session, set())
+        if not locations and not barred:
+            return b""
+        node_ids = self._nodes.node_ids_by_mask()
+        nodes_by_room = {room: node_ids.get(location.node) for room, location in locations.items()}
+        return msgspec.json.encode(SeatsRecord(nodes_by_room, barred))
+
+    def import_session(self, session: Session, state: bytes) -> None:
+        """Restore the seats of a session that has migrated here, and the permissions that depend on them."""
+        record = msgspec.json.decode(state, type=SeatsRecord)
+        masks: dict[NodeId | None, NodeMask] = {node: mask for mask, node in self._nodes.node_ids_by_mask().items()}
+        for room, node in record.nodes_by_room.items():
+            if room not in self.locations.get(session, ()):
+                location = self._enter_room(session, room)
+                # If the node is unreachable, the room either reports its new location or times out as lost.
+                location.node = masks.get(node, LOCAL)
+        for room in record.barred:
+            self.bar(session, room)
+
+    def _probe(self, session: Session, locations: dict[str, RoomLocation]) -> None:
+        """Tell a session's rooms if its client has stopped confirming their states."""
+        expects_response = False
+        for location in locations.values():
+            expects_response |= location.has_sent_state
+            location.has_sent_state = False
+
+        connection = self._connections.get(session)
+        if connection is None or connection.is_unresponsive:
+            return
+        connection.probe(expects_response=expects_response)
+        if not self._is_connected(session):
+            self._notify_rooms(session, messages.AWAY)
+
+    def _is_connected(self, session: Session) -> bool:
+        connection = self._connections.get(session)
+        return connection is not None and not connection.is_unresponsive
 
     def _deliver(self, session: Session, message: Message) -> None:
         hub = self._hub

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred, DeferredLock
@@ -32,6 +32,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
+    from relay.core.sessions.connection import Connection
     from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.rooms")
@@ -60,6 +61,7 @@ class RoomManager:
         hub: Hub,
         node: INode,
         channels: Channels,
+        connections: Mapping[Session, Connection],
         classes: RoomTypes,
         draining: Callable[[], bool],
         random_bytes: Callable[[int], bytes],
@@ -78,7 +80,7 @@ class RoomManager:
         self._next: IDelayedCall | None = None
         environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub))
         self.host = RoomHost(environment, classes, draining)
-        self.gateway = RoomGateway(hub, channels, nodes)
+        self.gateway = RoomGateway(hub, channels, nodes, connections)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
 
         hub.system_procedure_guards[rooms.PREFIX] = _check_access

@@ -20,7 +20,7 @@ from relay.core.hub import error_message
 from relay.core.rooms.messages import NodeRequest
 from relay.core.rpc.pending_calls import error_of
 from relay.util.node_ids import NodeMask
-from relay.wire import internode, kinds
+from relay.wire import internode, kinds, rooms
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
@@ -88,8 +88,25 @@ class RoomTransport:
                 node = hub.remote_nodes.find(realm, Target(internode.SESSION, session))
             if node == LOCAL:
                 return False
-        self.send(node, realm, Target(internode.ROOM, room, text=session, node=node), message)
+
+        target = Target(internode.ROOM, room, text=session, node=node)
+        if node != LOCAL and message.name == rooms.EVENT:
+            target = self._include_other_hosts(realm, target)
+        self.send(target.node, realm, target, message)
         return True
+
+    def _include_other_hosts(self, realm: str, target: Target) -> Target:
+        """Address an event to both nodes of a session that may be migrating, because events are never repeated."""
+        remote_nodes = self._hub.remote_nodes
+        assert remote_nodes is not None
+        session_target = Target(internode.SESSION, target.text)
+        node_mask = target.node
+        while other_node := remote_nodes.find(realm, session_target, passed=node_mask):
+            node_mask |= other_node
+
+        if node_mask == target.node or not remote_nodes.knows(internode._ROOM_EVENT_COPIES):
+            return target
+        return msgspec.structs.replace(target, node=node_mask, move=internode._ROOM_EVENT_COPIES)
 
     def send(self, node: NodeMask, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
         """Send a one-way message to ``node``. It is lost if the link fails."""

@@ -77,6 +77,9 @@ intervals.
 """
 PERIODS_TO_CLOSE_WHEN_BUSY: Final = 4 * PERIODS_TO_CLOSE
 """The limit while the node is behind with reading, because a client may then only seem to be silent."""
+PROBES_TO_PING: Final = 2
+PROBES_TO_UNRESPONSIVE: Final = 4
+"""The number of calls to ``Connection.probe``, a second apart, for which a client may owe a response."""
 
 
 @implementer(IConnection)
@@ -91,6 +94,7 @@ class Connection(TimerEntry):
         "_rate_limiter",
         "_received_at_last_check",
         "_silent_periods",
+        "_silent_probes",
         "client",
         "heard",
         "idle_s",
@@ -112,6 +116,7 @@ class Connection(TimerEntry):
         self._early_frames: list[Message] | None = None
         self.heard = True
         self._silent_periods = 0
+        self._silent_probes = 0
         self._period_s = 0.0
         self.client = ""
         """The client's self-reported name and version."""
@@ -249,11 +254,8 @@ class Connection(TimerEntry):
             self.close(kinds.HANDSHAKE_TIMEOUT, "the client sent no hello in time (timing.handshake_timeout_s)")
             return
 
-        if self.heard:
-            self.heard = False
-            self._silent_periods = 0
-        else:
-            self._silent_periods += 1
+        self._reset_silence_if_heard()
+        self._silent_periods += 1
         is_busy = self._admission.hub.overload.is_delaying_input
         if self._silent_periods >= (PERIODS_TO_CLOSE_WHEN_BUSY if is_busy else PERIODS_TO_CLOSE):
             self.close(kinds.IDLE, "the client sent nothing for too long, not even an answer to a ping")
@@ -274,6 +276,37 @@ class Connection(TimerEntry):
         if session.unacked or is_ping_due:
             session.send_ack(kinds.PING)
         self._admission.hub.wheel.add(self, self._period_s)
+
+    def probe(self, *, expects_response: bool) -> None:
+        """Check for a dead connection sooner than the heartbeat does. Call this once a second.
+
+        Calls are counted instead of seconds, so that a stall of this process does not count against the client.
+
+        Args:
+            expects_response: Whether the client was sent something that it must confirm, since the previous call.
+        """
+        if self.heard:
+            self._reset_silence_if_heard()
+            return
+        is_paused = isinstance(self.peer, BufferedPeer) and self.peer.is_reading_paused()
+        if is_paused or self._admission.hub.overload.is_delaying_input:
+            return  # The response may be waiting to be read.
+
+        if expects_response or self._silent_probes:
+            self._silent_probes += 1
+        if self._silent_probes == PROBES_TO_PING and self.session is not None:
+            self.session.send_ack(kinds.PING)
+
+    @property
+    def is_unresponsive(self) -> bool:
+        """Whether the client has failed a ``probe``. The connection stays open, because it may only be slow."""
+        return self._silent_probes >= PROBES_TO_UNRESPONSIVE and not self.heard
+
+    def _reset_silence_if_heard(self) -> None:
+        if self.heard:
+            self.heard = False
+            self._silent_periods = -1  # The current period does not count, because it had input.
+            self._silent_probes = 0
 
     # --- the handshake --------------------------------------------------------------------------------------------
 
@@ -605,6 +638,9 @@ def _handle_goodbye(connection: Connection, session: Session, goodbye: Goodbye) 
     text = f"the client left: {goodbye.text}" if goodbye.text else "the client left"
     if _is_final(goodbye):
         admission.sessions.discard_will(session)
+    if not goodbye.reconnect and goodbye.reason in (kinds.NORMAL, kinds.IDLE):  # A closed page reports IDLE.
+        for callback in admission.hub.on_client_left:
+            callback(session)
 
     if connection.session is session:
         connection._shut_down(text, goodbye.reconnect, away_s_for(goodbye.reason))

@@ -629,6 +629,10 @@ class BufferedPeer:
         """Estimate the memory of the output that has not left the process."""
         raise NotImplementedError
 
+    def is_reading_paused(self) -> bool:
+        """Return whether the node has stopped reading from the client."""
+        return False
+
     def abort(self) -> None:
         """Drop the connection and its unsent output."""
         raise NotImplementedError

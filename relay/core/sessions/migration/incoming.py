@@ -349,6 +349,9 @@ class IncomingMigration:
         clients = self._migrations.router.queues.proxy
         if clients is not None:
             import_consumers(clients, session, final_state.consumed)
+        for name, service in self._hub.migrating_services.items():
+            if name in final_state.services:
+                service.import_session(session, final_state.services[name])
 
         self._send_marker(session, "")
         if session.device:

@@ -177,6 +177,7 @@ class FinalState(msgspec.Struct, frozen=True):
         lagging: Whether the old node could not confirm that it was up to date with the shared histories.
         announced: The number with which the session's location was last announced to all nodes (see ``fences``), or 0
             if it has never been announced.
+        services: The state that each of ``Hub.migrating_services`` holds for the session.
     """
 
     sent: int
@@ -195,6 +196,7 @@ class FinalState(msgspec.Struct, frozen=True):
     positions: dict[str, tuple[str, int]] = {}
     lagging: bool = False
     announced: int = 0
+    services: dict[str, bytes] = {}
 
 
 class CloseRecord(msgspec.Struct, frozen=True):

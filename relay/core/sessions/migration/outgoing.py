@@ -298,6 +298,7 @@ class OutgoingMigration:
             positions=positions.of(session),
             lagging=not caught_up,
             announced=migrations.fences.announcement_numbers.get(session, 0),
+            services=_export_services(session),
         )
 
         self._members = migrations.router.presence.member_entries(session)
@@ -415,6 +416,11 @@ class OutgoingMigration:
             ),
             self._migrations.dialects.get(session, ""),
         )
+
+
+def _export_services(session: Session) -> dict[str, bytes]:
+    states = {name: service.export_session(session) for name, service in session.hub.migrating_services.items()}
+    return {name: state for name, state in states.items() if state}
 
 
 def _subscription_record(session: Session, name: str) -> messages.SubscriptionRecord:

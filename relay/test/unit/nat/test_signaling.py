@@ -2,82 +2,15 @@
 
 from __future__ import annotations
 
-from itertools import count
-from typing import Any
-
 import msgspec
-from twisted.trial.unittest import SynchronousTestCase
 
-from relay.app import Application
-from relay.config import Config
-from relay.config.auth import EVERYTHING, Permit
-from relay.config.direct import Direct
-from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
-from relay.errors import Denied, LimitExceeded, NoReceiver, Refused, RelayError, Unavailable
-from relay.nat.ice.strategies import StrategyStats
-from relay.nat.procedures import RESULTS_MAX, DirectProcedures
-from relay.nat.signaling import SignalingService
+from relay.config.auth import Permit
+from relay.errors import Denied, LimitExceeded, NoReceiver, Refused, Unavailable
+from relay.nat.procedures import RESULTS_MAX
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.core import Core, FakeClient
+from relay.test.support.fixtures.calls import CallTestCase
+from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
-from relay.wire.message import Message
-
-
-class CallTestCase(SynchronousTestCase):
-    """Connects ann and bob. ``permits`` restricts the users that it names."""
-
-    permits: dict[str, Permit] = {}
-
-    def setUp(self):
-        self.core = core = Core(Config())
-        core.identify = lambda hello, peer: Identity(
-            hello.user, "default", permissions_for(self.permits.get(hello.user, EVERYTHING), hello.user), "test"
-        )
-        self.calls = self.install(core)
-        self.ann = core.connect("ann")
-        self.bob = core.connect("bob")
-
-    def install(self, core: Core, letter: str = "c") -> SignalingService:
-        """Install a signaling service whose call IDs start with ``letter``."""
-        numbers = count(1)
-        calls = SignalingService(
-            core.hub,
-            core.node,
-            Direct(calls_max=3, calls_per_session_max=2, ring_s=5),
-            lambda: (("stun:h:1",), False),
-            lambda: f"{letter}{next(numbers)}",
-        )
-        core.add_collaborators(signaling=calls)
-        application = Application(core.node, core.config.handlers, core.clock, core.hub.metrics)
-        application.add(DirectProcedures(calls, StrategyStats()), own=True)
-        core.hub.local_providers.update(application.providers())
-        self.addCleanup(application.stop)
-        core.hooks.session_ended = calls.session_ended
-        return calls
-
-    def call(self, caller: FakeClient, **target: Any) -> int:
-        return caller.send(kinds.PULL, "$direct.call", target)
-
-    def receive_invitation(self, guest: FakeClient) -> tuple[Message, Any]:
-        """Return the client's only invitation, and its decoded body."""
-        (invitation,) = [message for message in guest.receive() if message.kind == kinds.PULL]
-        self.assertEqual(invitation.name, "$direct.ring")
-        return invitation, msgspec.json.decode(invitation.body)
-
-    def establish_call(self) -> str:
-        """Set up a call between ann and bob, and return its ID."""
-        seq = self.call(self.ann, user="bob")
-        invitation, ring = self.receive_invitation(self.bob)
-        self.bob.send(kinds.REPLY, seq=invitation.seq)
-        self.assertEqual(msgspec.json.decode(self.ann.reply_to(seq).body)["call"], ring["call"])
-        self.ann.receive()
-        return str(ring["call"])
-
-    def assert_rejected(self, guest: FakeClient, seq: int, error: type[RelayError]) -> str:
-        answer = guest.reply_to(seq)
-        self.assertEqual((answer.kind, answer.get(kinds.ERROR_CODE)), (kinds.ERROR, error.code))
-        return answer.body.decode()
 
 
 class SignalingTests(CallTestCase):
