@@ -128,6 +128,11 @@ class Driver:
             self.run(lambda now: self.core.requests.abandon(waiter, now))
             raise
 
+    def _expect_traffic(self) -> None:
+        """Probe the connection as soon as it falls silent, instead of waiting for the next heartbeat."""
+        if self.core.link._expect_traffic():
+            self.run(lambda now: None)  # Reschedules the timer.
+
     def position(self, channel: str) -> Position | None:
         """Return the position up to which the application has handled a channel with history."""
         core = self.core

@@ -105,6 +105,8 @@ class DirectSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     The conversation ends if the limit is exceeded.
     """
+    rejoin_timeout_s: float = 60.0
+    """How long a conversation without a working path waits for the clients to reconnect, before it fails."""
 
 
 Function = TypeVar("Function", bound=Callable[..., Any] | None)

@@ -36,6 +36,8 @@ LOSSY: Final = ("udp", "quic")
 EARLY_MAX: Final = 1000
 FIRST_S: Final = 30.0
 """How long to wait for the first snapshot."""
+_PROBED_RATE_MIN: Final = 1.0
+"""In a room with fewer steps per second, silence is normal and does not cause a probe."""
 _REJOINING: Final = "rejoining"
 """Takes the place of a membership's session ID while the room is being rejoined."""
 
@@ -74,6 +76,7 @@ class Rooms:
         self._pending_joins = 0
         self._abandoned_member = ""
         Pushes(driver, f"{rooms.PREFIX}.*", self._handle_push)
+        driver.core.subscriptions._seat_checks.append(self._is_rejoining)
 
     async def join_or_create(
         self, room: str, properties: Properties | None = None, **more: Unpack[JoinOptions]
@@ -150,6 +153,11 @@ class Rooms:
             joined.end("left")  # The room is notified when its next snapshot arrives.
             raise
         return joined
+
+    def _is_rejoining(self) -> bool:
+        """Return whether a seat has yet to be reclaimed in the current session."""
+        welcome = self.driver.core.link.welcome
+        return welcome is not None and any(joined._session != welcome.session for joined in self.joined.values())
 
     def _handle_push(self, event: Event) -> None:
         name = event.name
@@ -356,6 +364,8 @@ class JoinedRoom:
         )
         self._sent_at = self._driver.runtime.now()
         self._driver.tell(message)
+        if self.rate >= _PROBED_RATE_MIN:
+            self._driver._expect_traffic()
 
     def _poll(self) -> None:
         now = self._driver.runtime.now()

@@ -1,4 +1,4 @@
-import type { Client, Fields, Incoming, Value } from "./relay.js";
+import type { Client, Fields, Incoming, RelayError, Value } from "./relay.js";
 
 /** An invitation to a conversation, which identifies the caller. */
 export interface Ring {
@@ -17,8 +17,8 @@ export interface DirectEvents {
   push: CustomEvent<Incoming>;
   /** The other client has added a media track. */
   track: Event & { track: MediaStreamTrack; streams: readonly MediaStream[] };
-  /** The conversation has ended. */
-  closed: CustomEvent<{ reason: string }>;
+  /** The conversation has ended. `error` is set unless either side closed it, or closed its client. */
+  closed: CustomEvent<{ reason: string; error?: RelayError }>;
 }
 
 /** A peer-to-peer conversation with another client. Messages arrive exactly once and in order on either path. */
@@ -27,6 +27,7 @@ export class Direct extends EventTarget {
   /** The conversation's ID. To call a procedure of the other client, use `pull`. */
   readonly call: string;
   readonly user: string;
+  /** The other client's session ID. It changes if that client continues in a new session. */
   readonly session: string;
   readonly device: string;
   /** The `info` value that the caller passed to `Client.direct`. */

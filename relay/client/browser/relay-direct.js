@@ -14,7 +14,8 @@ import {
 } from "./relay-form.js";
 
 const BEAT_MS = 1000; // The interval between keepalive probes on the direct path.
-const SILENCE_MS = 4000; // The direct path is considered broken after this long without a response.
+const SILENCE_MS = 3500; // The direct path is considered broken at the first probe after this long without a response.
+const DOUBT_MS = 500; // If a probe is unanswered for this long, the connection to the node is checked too.
 const REPORT_MS = 20; // Acknowledgements are delayed this long, to combine them.
 const LINE_MAX = 60_000; // Longer lines go through the node, because some browsers cannot receive them.
 const BUFFERED_MAX = 4 * 1024 * 1024; // Beyond this much buffered in the data channel, lines go through the node.
@@ -24,6 +25,16 @@ const BATCHES_MAX = 4; // The limit on batches in flight through the node.
 const ENVELOPE_BYTES = 512; // The space reserved for the frame that carries a batch.
 const AGAIN_MS_MIN = 2000;
 const AGAIN_MS_MAX = 60_000;
+const REJOIN_WAY = "rejoin"; // Announces that a client can continue a conversation in a new session.
+const CALLER_REJOIN_MS = 100;
+const CALLEE_REJOIN_MS = 300; // Longer than the caller's delay, so that one request is usually enough.
+const REJOIN_MS_MAX = 4000;
+const WATCH_MS = 1000;
+const ENDED_MAX = 256; // This many ended conversations are remembered, to answer a client that tries to rejoin one.
+const ERROR_CHARACTERS_MAX = 200;
+const CODES = { denied: 21, noReceiver: 30, conflict: 36, gone: 37, connectionClosed: 44 };
+
+const failure = (code, text) => new RequestError(text, code, false, "unknown");
 
 /** A conversation with another client. Events: `path`, `push` (one with no handler), `track` and `closed`. */
 export class Direct extends EventTarget {
@@ -40,12 +51,13 @@ export class Direct extends EventTarget {
     this.closed = false;
     this.path = "node";
     this.connection = null; // the RTCPeerConnection
-    this._stun = (ring.stun ?? []).map((url) => ({ urls: atNode(url, client) }));
-    this._turn = ring.turn ?? false;
+    this._setServers(ring);
     this._counted = new Counted({ write: (line) => this._write(line), deliver: (text) => this._frame(text) });
     this._channel = null;
     this._generation = 0;
     this._heardAt = 0;
+    this._probedAt = 0;
+    this._roundTripMs = 0;
     this._tracks = [];
     this._lines = []; // Lines waiting to be sent through the node.
     this._batches = 0;
@@ -54,7 +66,14 @@ export class Direct extends EventTarget {
     this._pushes = new Map();
     this._procedures = new Map();
     this._againMs = AGAIN_MS_MIN;
-    this.relayed = true; // Whether the node still knows the conversation.
+    this.relayed = true; // False once the path through the node has ended for good.
+    this._relayError = undefined; // Why it has ended, unless a client closed it.
+    this._isAccepted = calling; // The node rejects the callee's frames until it has the reply to the invitation.
+    this._canRejoin = ring.ways?.includes(REJOIN_WAY) ?? false;
+    this._rejoinKey = calling ? `${client.session} ${ring.session}` : `${ring.session} ${client.session}`;
+    this._interruption = null; // {timer, error} from the loss of either session until the call has been rejoined.
+    this._msWithoutPath = 0;
+    this._watching = setInterval(() => this._checkPath(), WATCH_MS);
     if (calling) this._attempt(1);
   }
 
@@ -96,8 +115,106 @@ export class Direct extends EventTarget {
   /** Ends the conversation on both sides. */
   close() {
     if (this.closed) return;
-    this.client.call("$direct.end", this.call).catch(() => {}); // The node may already have ended it.
+    this._sendEnd();
     this._end("closed here");
+  }
+
+  _fail(error) {
+    this._sendEnd(error);
+    this._end(error.message, error);
+  }
+
+  _sendEnd(error) {
+    const ignore = () => {}; // The node may already have ended the call.
+    if (error && this._canRejoin) {
+      const signal = JSON.stringify({ error: error.message.slice(0, ERROR_CHARACTERS_MAX) });
+      this.client.call("$direct.signal", `${this.call} ${signal}`).catch(ignore);
+    }
+    this.client.call("$direct.end", this.call).catch(ignore);
+  }
+
+  _setServers(ring) {
+    this._stun = (ring.stun ?? []).map((url) => ({ urls: atNode(url, this.client) }));
+    this._turn = ring.turn ?? false;
+  }
+
+  // --- continuing in a new session -----------------------------------------------------------------------------------
+
+  /** Starts rejoining the call, because the node no longer knows it. */
+  _interrupt() {
+    if (this.closed || this._interruption || !this.relayed) return;
+    if (!this._canRejoin) {
+      const text = "a session was lost, and the other client needs relay 0.4 to continue";
+      this._unreachable(failure(CODES.connectionClosed, text));
+      return;
+    }
+    this._lines = [];
+    this._interruption = {};
+    this._scheduleRejoin(this.calling ? CALLER_REJOIN_MS : CALLEE_REJOIN_MS);
+  }
+
+  _scheduleRejoin(delayMs) {
+    this._interruption.timer = setTimeout(() => this._rejoin(Math.min(2 * delayMs, REJOIN_MS_MAX)), delayMs);
+  }
+
+  async _rejoin(retryMs) {
+    const interruption = this._interruption;
+    const target = this.user ? { user: this.user, device: this.device } : { session: this.session };
+    try {
+      this._resume(await this.client.call("$direct.rejoin", { call: this.call, key: this._rejoinKey, ...target }));
+    } catch (error) {
+      if (this._interruption !== interruption) return;
+      interruption.error = error;
+      // An external authorizer may allow calls in one direction only, so a callee that is denied waits for the caller.
+      const isDenied = error.code === CODES.denied && this.calling;
+      if (error.code === CODES.gone) this._unreachable();
+      else if (error.code === CODES.conflict || isDenied) this._unreachable(error);
+      else this._scheduleRejoin(retryMs);
+    }
+  }
+
+  /** Continues with the other client's current session, and resends what may have been lost. */
+  _resume(peer) {
+    if (this.closed) {
+      this._sendEnd(failure(CODES.connectionClosed, "it was closed while it was interrupted"));
+      return;
+    }
+    if ((peer.user ?? "") !== this.user) {
+      throw failure(CODES.conflict, "a client has reconnected as another user, so the conversation cannot continue");
+    }
+    this._stopRejoining();
+    this.session = peer.session;
+    this._setServers(peer);
+
+    // If the other client asked to rejoin, the node must get this client's reply first.
+    setTimeout(() => {
+      if (this.closed) return;
+      this._lines = [];
+      this._counted.again();
+      if (this.calling && this.path !== "direct") this._attempt(this._generation + 1);
+    });
+  }
+
+  _stopRejoining() {
+    clearTimeout(this._interruption?.timer);
+    this._interruption = null;
+  }
+
+  /** Fails the conversation if it has been without a working path for too long. */
+  _checkPath() {
+    const { options, state, welcome } = this.client;
+    if (this.path === "direct" || (state === "open" && !this._interruption)) {
+      this._msWithoutPath = 0;
+      return;
+    }
+    const resumeWindowMs = this._interruption ? 0 : (welcome.resume_window_ms ?? 0);
+    const timeoutMs = Math.max(options.rejoinTimeoutMs, resumeWindowMs);
+    if (this._msWithoutPath >= timeoutMs) {
+      const text = `the other client was unreachable for ${timeoutMs} ms (rejoinTimeoutMs)`;
+      const cause = this._interruption?.error;
+      this._fail(failure(CODES.connectionClosed, cause ? `${text}: ${cause.message}` : text));
+    }
+    this._msWithoutPath += WATCH_MS;
   }
 
   // --- choosing a path -----------------------------------------------------------------------------------------------
@@ -113,7 +230,9 @@ export class Direct extends EventTarget {
         return;
       }
     }
+    if (this._interruption) return; // The line is sent again after the rejoin.
     this._lines.push(line);
+    this.client._expectTraffic();
     if (this._lines.length === 1) queueMicrotask(() => this._flush());
   }
 
@@ -126,6 +245,7 @@ export class Direct extends EventTarget {
         size += this._lines[count++].length + 1;
       }
       const text = `${this.call} ${this._lines.splice(0, count).join("\n")}`;
+      const wasAccepted = this._isAccepted;
       this._batches += 1;
       this.client.call("$direct.send", text).then(
         () => {
@@ -134,30 +254,44 @@ export class Direct extends EventTarget {
         },
         (error) => {
           this._batches -= 1;
-          if (!error.temporary) this._unreachable(error);
-          else if (this.path === "node" && !this.closed) setTimeout(() => this._repeat(), REPEAT_MS);
+          if (error.code === CODES.noReceiver && wasAccepted) this._interrupt();
+          else if (!error.temporary) this._unreachable(error);
+          else if (this.relayed && !this.closed) this._repeating ??= setTimeout(() => this._repeat(), REPEAT_MS);
         },
       );
     }
   }
 
-  /** Retransmits the unacknowledged frames after a temporary failure. */
+  /** Retransmits the unacknowledged frames after a temporary failure. Long ones use the node on either path. */
   _repeat() {
-    if (this.path !== "node" || this.closed) return;
+    this._repeating = undefined;
     this._lines = [];
     this._counted.again();
   }
 
   /** Stops using the path through the node, which ends the conversation unless the direct path is open. */
   _unreachable(error) {
+    if (this.closed || !this.relayed) return;
+    if (error) this._sendEnd(error);
     this._lines = [];
     this.relayed = false;
-    if (this.path !== "direct") this._end(error?.message ?? "the other side has left");
+    this._relayError = error;
+    this._stopRejoining();
+    if (this.path !== "direct") this._endWithoutPath();
+  }
+
+  _endWithoutPath() {
+    const cleanReason = this.client.state === "closed" ? "closed here" : "the other side has left";
+    this._end(this._relayError?.message ?? cleanReason, this._relayError);
   }
 
   _use(path) {
     if (this.path === path || this.closed) return;
     this.path = path;
+    if (path === "node" && !this.relayed) {
+      this._endWithoutPath();
+      return;
+    }
     if (path === "node") this._lines = [];
     this._counted.again();
     this.dispatchEvent(new CustomEvent("path", { detail: { path } }));
@@ -168,7 +302,7 @@ export class Direct extends EventTarget {
       this._counted.take(line);
     } catch (error) {
       this.client._complain({ kind: "push", name: "$direct.frames" }, error);
-      this.close();
+      this._fail(error);
       return;
     }
     this._reporting ??= setTimeout(() => {
@@ -226,7 +360,12 @@ export class Direct extends EventTarget {
     for (const track of this._tracks) connection.addTrack(...track);
   }
 
-  async _signalled({ generation, description, candidate }) {
+  async _signalled({ generation, description, candidate, error }) {
+    if (error !== undefined) {
+      const text = `the conversation has failed on the other side: ${error}`;
+      this._end(text, failure(CODES.connectionClosed, text));
+      return;
+    }
     if (generation > this._generation) this._attempt(generation);
     await this._connecting;
     if (generation !== this._generation || this.closed) return;
@@ -251,7 +390,13 @@ export class Direct extends EventTarget {
   _beat(channel) {
     if (this.closed || channel !== this._channel || channel.readyState !== "open") return;
     if (this.path === "direct" && performance.now() - this._heardAt > SILENCE_MS) this._use("node");
+    if (this.closed) return;
     channel.send("?");
+    const sentAt = performance.now();
+    setTimeout(() => {
+      if (!this.closed && this.path === "direct" && this._heardAt < sentAt) this.client._expectTraffic();
+    }, this._roundTripMs + DOUBT_MS);
+    this._probedAt = sentAt;
     setTimeout(() => this._beat(channel), BEAT_MS);
   }
 
@@ -260,6 +405,7 @@ export class Direct extends EventTarget {
     if (data === "?") channel.send("!");
     else if (data === "!") {
       this._heardAt = performance.now();
+      this._roundTripMs = this._heardAt - this._probedAt;
       this._againMs = AGAIN_MS_MIN;
       this._use("direct");
     } else this._line(data);
@@ -268,29 +414,30 @@ export class Direct extends EventTarget {
   _broken(connection) {
     if (this.closed || this.connection !== connection) return;
     this._use("node");
-    if (this.relayed === false) {
-      this._end("the other side has left");
-      return;
-    }
-    if (!this.calling || this._retrying) return;
+    if (this.closed || !this.calling || this._retrying) return;
     this._retrying = setTimeout(() => {
       this._retrying = undefined;
-      if (!this.closed) this._attempt(this._generation + 1);
+      if (!this.closed && this.path !== "direct") this._attempt(this._generation + 1);
     }, this._againMs);
     this._againMs = Math.min(this._againMs * 2, AGAIN_MS_MAX);
   }
 
-  _end(reason) {
+  /** Ends the conversation locally. `cause` is the error, unless a client has closed it. */
+  _end(reason, cause) {
     if (this.closed) return;
     this.closed = true;
     clearTimeout(this._retrying);
     clearTimeout(this._reporting);
+    clearTimeout(this._repeating);
+    clearInterval(this._watching);
+    this._stopRejoining();
+    const isClean = !cause && !this._counted.kept.length;
     this.connection?.close();
     const error = new RequestError(`the direct conversation has ended: ${reason}`, 44, false, "unknown");
     this._counted.fail(error);
     for (const seq of [...this._requests.keys()]) this._settle(seq, ({ reject }) => reject(error));
-    this.onend?.();
-    this.dispatchEvent(new CustomEvent("closed", { detail: { reason } }));
+    this.onend?.(isClean);
+    this.dispatchEvent(new CustomEvent("closed", { detail: { reason, error: cause } }));
   }
 
   // --- messages ------------------------------------------------------------------------------------------------------
@@ -366,6 +513,8 @@ export class Directs extends Map {
   constructor(client) {
     super();
     this.client = client;
+    this.ways = [REJOIN_WAY];
+    this._endedCleanly = new Map(); // "CALL KEY" -> boolean, oldest first
     const rest = (event) => {
       const at = event.value.indexOf(" ");
       return [this.get(event.value.slice(0, at < 0 ? undefined : at)), event.value.slice(at + 1)];
@@ -378,13 +527,41 @@ export class Directs extends Map {
       const [direct, text] = rest(event);
       for (const line of direct ? text.split("\n") : []) if (!direct.closed) direct._line(line);
     });
-    client.onPush("$direct.end", (event) => rest(event)[0]?._unreachable());
+    client.onPush("$direct.end", (event) => {
+      const [direct, reason] = rest(event);
+      if (reason === "lost") direct?._interrupt();
+      else direct?._unreachable();
+    });
+    client.own.set("$direct.rejoin", (peer) => this._acceptRejoin(peer));
+    client.addEventListener("reset", () => this.forEach((direct) => direct._interrupt()));
+    client.addEventListener("closed", ({ detail }) => {
+      const error = detail.name === "normal" ? undefined : client._farewell(detail);
+      this.forEach((direct) => direct._unreachable(error));
+    });
+  }
+
+  _acceptRejoin(peer) {
+    const hasEndedCleanly = this._endedCleanly.get(`${peer.call} ${peer.info}`);
+    if (hasEndedCleanly) throw failure(CODES.gone, "the other side has closed the conversation");
+    if (hasEndedCleanly === false) {
+      throw failure(CODES.conflict, "the other side has ended the conversation, and messages may have been lost");
+    }
+    const direct = this.get(peer.call);
+    if (!direct?.relayed || direct._rejoinKey !== peer.info) {
+      throw failure(CODES.noReceiver, "this client is not in that conversation");
+    }
+    direct._resume(peer);
   }
 
   begin(ring, calling) {
     const direct = new Direct(this.client, ring, calling);
     this.set(ring.call, direct);
-    direct.onend = () => this.delete(ring.call);
+    direct.onend = (isClean) => {
+      this.delete(ring.call);
+      this._endedCleanly.set(`${ring.call} ${direct._rejoinKey}`, isClean);
+      const [oldest] = this._endedCleanly.keys();
+      if (this._endedCleanly.size > ENDED_MAX) this._endedCleanly.delete(oldest);
+    };
     return direct;
   }
 }

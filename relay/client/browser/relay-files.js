@@ -46,7 +46,10 @@ function meter(name, size, onProgress) {
 
 /** Sends the chunks that `to` lacks, resuming after temporary errors. */
 async function carry(client, source, to, { onProgress, signal, wait = false, patienceMs = 60_000 }) {
-  const report = meter(source.offer.name, source.offer.size, onProgress);
+  const report = meter(source.offer.name, source.offer.size, (progress) => {
+    if (progress.path !== "direct") client._expectTraffic();
+    onProgress?.(progress);
+  });
   const state = { transfer: "", done: 0, window: 0, report, signal };
   let [most, stuckAt, damaged] = [-1, 0, 0];
   for (;;) {
@@ -255,6 +258,7 @@ class Receiver {
     const view = new DataView(piece.buffer, piece.byteOffset);
     const [mark, chunk, offset, data] = [hex(piece.subarray(0, 8)), view.getUint32(8), view.getUint32(12), piece.subarray(HEAD)];
     const transfer = this.find(user, mark);
+    if (path !== "direct") this.client._expectTraffic();
     const { size, begun, have } = transfer;
     if (offset + data.length > chunkBytes(size, chunk)) throw failure("badBody", `the sender sends more than the ${size} bytes that it has offered`);
     if (have.has(chunk)) return this.window();

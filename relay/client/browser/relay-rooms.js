@@ -16,6 +16,7 @@ const CONFIRM_S = 0.1;
 const LOOK_MS = 250;
 const FIRST_S = 30;
 const EARLY_MAX = 1000;
+const PROBED_RATE_MIN = 1; // In a room with fewer steps per second, silence is normal and does not cause a probe.
 const NOT_FOUND = 35;
 const CONFLICT = 36;
 const GONE = 37;
@@ -131,6 +132,7 @@ class Joined {
     this._saidAt = seconds();
     // If the send queue is full, the input is sent again later.
     client.push({}, "$room.input", { room: this.name, tick: this.tick, ...input }, options).catch(() => {});
+    if (this.rate >= PROBED_RATE_MIN) client._expectTraffic();
   }
 
   _look() {
@@ -168,6 +170,7 @@ export class Rooms {
   constructor(client) {
     Object.assign(this, { client, joined: new Map(), _early: [], _asking: 0, _abandoned: "" });
     for (const what of ["state", "event", "left"]) client.onPush(`$room.${what}`, ({ value }) => this._handOn(what, value));
+    client._isRejoiningRooms = () => [...this.joined.values()].some((joined) => joined._session !== client.session);
   }
 
   /** Joins the fullest matching room that has a free seat, or else creates one. */

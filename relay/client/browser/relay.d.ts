@@ -43,6 +43,8 @@ export interface Options {
   positionCheckMs?: number;
   /** The limit on live events buffered while missed ones are being fetched. */
   heldMax?: number;
+  /** How long a conversation without a working path waits for the clients to reconnect. The default is 60,000. */
+  rejoinTimeoutMs?: number;
   /** Called for each outgoing message to get its W3C Trace Context. */
   trace?(): { traceparent?: string; tracestate?: string } | undefined;
 }

@@ -40,8 +40,10 @@ const DEFAULTS = {
   positionsMax: 10_000,
   positionCheckMs: 60_000,
   heldMax: 10_000,
+  rejoinTimeoutMs: 60_000,
 };
 const TIMER_MS_MAX = 2 ** 31 - 1; // Timers with a longer delay fire immediately.
+const DENIED = 21;
 const EXPIRED = 22; // The error code for an expired token.
 const NEW_TOKEN = new Set([4, 13]); // The goodbye reasons for an expired or revoked token.
 const SIGNED_OUT = new Set([20, 21]); // The error codes with which a token function refuses: unauthenticated, denied.
@@ -62,6 +64,16 @@ const RENEW_MS = 250; // A cluster elects a leader in less time than this.
  * reconnect attempt starts every 2.5 s.
  */
 const [EVERY_MS, BUSY_MS, QUIET_MS, ANSWER_MS, AGAIN_MS] = [1000, 10_000, 2000, 5000, 2500];
+
+/** While traffic is expected, a connection that is silent for this long is probed. See `_probeTimeoutMs`. */
+const PROBE_QUIET_MS = 1200;
+const PROBE_TIMEOUT_MS = 3000;
+const PROBE_DOUBLINGS_MAX = 4;
+const FAILURE_MEMORY_MS = 60_000;
+const UPLINK_BYTES_PER_MS_MIN = 24; // The assumed speed of the uplink, unless a higher one has been measured.
+const SAMPLE_MS = 1000;
+const SAMPLE_LIFETIME_MS = 5000;
+const STALL_MS = 500; // If a probe's timer is this late, the page has stalled, and gets this long to read the response.
 
 /**
  * Merges the options of several listeners into one subscription: presence if any wants it, the most recent role, info
@@ -94,6 +106,8 @@ const segment = (text) => text.replace(/[%.*\p{Cc}]/gu, (character) => [...new T
 const keyOf = (member) => member.id ?? member.session;
 
 const hasSameInfo = (one, other) => JSON.stringify([one.role, one.info]) === JSON.stringify([other.role, other.info]);
+
+const sizeOf = (frames) => frames.reduce((size, frame) => size + frame.text.length, 0);
 
 const isSignedOut = (error) => error instanceof RelayError && SIGNED_OUT.has(error.code);
 
@@ -149,6 +163,10 @@ export class Client extends EventTarget {
     this._awaitingUser = null; // The frames that wait until a new session's user is known.
     this._tokenFailure = null; // Why the token function provided nothing for the latest handshake.
     this.serving = new Map(); // The server's seq -> {abort}, for incoming calls.
+    this._probe = "none"; // "wanted" while traffic is expected, and "pending" once the ping has been sent.
+    this._timeouts = { count: 0, latestAt: -Infinity }; // The connections that have recently timed out.
+    this._uplink = { bytesPerMs: 0, sampleBytes: 0, sampleStartedAt: -Infinity };
+    this._isRejoiningRooms = () => false; // Set by relay-rooms.js. A subscription's permission may depend on a seat.
     this.unreportedBytes = 0;
     this.onnetwork = () => this._changed();
     this.onpage = (event) => event.persisted && this._turned(event.type === "pagehide");
@@ -388,7 +406,8 @@ export class Client extends EventTarget {
   async direct(target, { info } = {}) {
     const directs = await this._conversations();
     const wanted = typeof target === "string" ? { user: target } : target;
-    return directs.begin(await this.call("$direct.call", { ...wanted, info }, { timeoutMs: RING_MS }), true);
+    const request = { ...wanted, info, ways: directs.ways };
+    return directs.begin(await this.call("$direct.call", request, { timeoutMs: RING_MS }), true);
   }
 
   /** Accepts conversations, calling `handler(direct)` for each that `accept(invitation)` does not decline. */
@@ -399,6 +418,8 @@ export class Client extends EventTarget {
       const direct = directs.begin(ring, false);
       call.signal.addEventListener("abort", () => direct._end("another client took the call"), { once: true });
       await handler(direct);
+      setTimeout(() => (direct._isAccepted = true)); // After the reply has been sent.
+      return { ways: directs.ways };
     });
   }
 
@@ -569,6 +590,8 @@ export class Client extends EventTarget {
     this._leave(this.round);
     this.socket = null;
     clearTimeout(this.heartbeat);
+    clearTimeout(this._probeTimer);
+    this._probe = "none";
     clearTimeout(this.attempt);
     if (this.state === "closed") return;
     this.state = "away";
@@ -695,7 +718,7 @@ export class Client extends EventTarget {
   _end(bye) {
     this.state = "closed";
     this.positions.close();
-    for (const timer of [this.heartbeat, this.redial, this.attempt, this.renewal]) clearTimeout(timer);
+    for (const timer of [this.heartbeat, this._probeTimer, this.redial, this.attempt, this.renewal]) clearTimeout(timer);
     for (const { renewal } of this.subscriptions.values()) clearTimeout(renewal);
     for (const name of ["online", "offline"]) globalThis.removeEventListener?.(name, this.onnetwork);
     for (const name of ["pagehide", "pageshow"]) globalThis.removeEventListener?.(name, this.onpage);
@@ -768,9 +791,61 @@ export class Client extends EventTarget {
 
   _learn(count) {
     if (count > this.reported) {
-      this.kept.splice(0, count - this.reported);
+      this._measureUplink(sizeOf(this.kept.splice(0, count - this.reported)));
       this.reported = count;
     }
+  }
+
+  _measureUplink(acknowledgedBytes) {
+    const now = performance.now();
+    const elapsedMs = now - this._uplink.sampleStartedAt;
+    this._uplink.sampleBytes += acknowledgedBytes;
+    if (elapsedMs >= SAMPLE_MS) {
+      this._uplink = { bytesPerMs: this._uplink.sampleBytes / elapsedMs, sampleBytes: 0, sampleStartedAt: now };
+    }
+  }
+
+  /** Probes the connection as soon as it falls silent, unless a false alarm would end the session. */
+  _expectTraffic() {
+    if (this.state !== "open" || this._probe !== "none" || !this.welcome.secret) return;
+    this._probe = "wanted";
+    this._probeWhenSilent();
+  }
+
+  _probeWhenSilent() {
+    const waitMs = this.heardAt + PROBE_QUIET_MS - performance.now();
+    if (waitMs > 0) {
+      this._probeTimer = setTimeout(() => this._probeWhenSilent(), waitMs);
+      return;
+    }
+
+    const timeoutMs = this._probeTimeoutMs();
+    const deadline = performance.now() + timeoutMs;
+    this._probe = "pending";
+    this._probeTimer = setTimeout(() => {
+      if (performance.now() - deadline < STALL_MS) this._dropSilentConnection();
+      else this._probeTimer = setTimeout(() => this._dropSilentConnection(), STALL_MS);
+    }, timeoutMs);
+    this._report("ping");
+  }
+
+  /** Allows for the data that precedes the ping. Repeated timeouts double the result, since the node may be slow. */
+  _probeTimeoutMs() {
+    const isMeasured = performance.now() - this._uplink.sampleStartedAt < SAMPLE_LIFETIME_MS;
+    const bytesPerMs = Math.max(UPLINK_BYTES_PER_MS_MIN, isMeasured ? this._uplink.bytesPerMs / 2 : 0);
+    const timeoutMs = Math.max(PROBE_TIMEOUT_MS, sizeOf(this.kept) / bytesPerMs);
+    const repeatedTimeouts = Math.max(0, this._recentTimeouts() - 1);
+    return timeoutMs * 2 ** Math.min(repeatedTimeouts, PROBE_DOUBLINGS_MAX);
+  }
+
+  _recentTimeouts() {
+    return performance.now() - this._timeouts.latestAt < FAILURE_MEMORY_MS ? this._timeouts.count : 0;
+  }
+
+  _dropSilentConnection() {
+    this._timeouts = { count: this._recentTimeouts() + 1, latestAt: performance.now() };
+    this.socket?.close(4008, "nothing heard");
+    this._lost({ code: 4008 });
   }
 
   /**
@@ -789,8 +864,7 @@ export class Client extends EventTarget {
     const tick = (slept) => {
       if (this.state !== "open") return;
       if (left <= 0) {
-        this.socket?.close(4008, "nothing heard");
-        this._lost({ code: 4008 });
+        this._dropSilentConnection();
         return;
       }
       this._write(encodeMessage({ kind: "ping", received: this.received }));
@@ -814,6 +888,10 @@ export class Client extends EventTarget {
     const now = performance.now();
     if (now - this.heardAt > EVERY_MS) this.busyFrom = now;
     this.heardAt = now;
+    if (this._probe === "pending") {
+      clearTimeout(this._probeTimer);
+      this._probe = "none";
+    }
     if (this.state === "open") this._watch();
     const number = KINDS[message.kind] ?? message.kind;
     if (number >= SESSION_KIND_MIN) {
@@ -1135,6 +1213,11 @@ export class Client extends EventTarget {
   _subscribeAgain(name, entry, session) {
     const isWanted = () => this.subscriptions.get(name) === entry && this.state !== "closed";
     if (session !== this.positions.session || !isWanted()) return;
+    const precedesSeats = this._isRejoiningRooms();
+    const retryAfterSeats = () => {
+      if (this._isRejoiningRooms()) setTimeout(retryAfterSeats, RENEW_MS);
+      else this._subscribeAgain(name, entry, session);
+    };
     this._subscribe(name, entry).catch((error) => {
       if (!isWanted()) return;
       if (session !== this.positions.session) {
@@ -1146,6 +1229,8 @@ export class Client extends EventTarget {
       const hasToken = entry.tokenError !== error;
       if (hasToken && error.code === 43 && error.temporary) {
         setTimeout(() => this._subscribeAgain(name, entry, session), RENEW_MS);
+      } else if (hasToken && error.code === DENIED && precedesSeats) {
+        retryAfterSeats();
       } else if (hasToken ? !error.temporary && !isActive : isSignedOut(error)) {
         if (isActive) this._request({ kind: "unsubscribe", name }).catch((failure) => this._complain(message, failure));
         this._ended(message, entry, error);

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Self
 
 from relay._aliases import renamed_parameters
+from relay.client.direct._rejoin import _Rejoiner
 from relay.client.direct.interfaces import AttemptResult, DirectPath, PathOwner
 from relay.client.direct.path_selection import PathSelector
 from relay.client.direct.sequencing import FrameEncoding
@@ -31,7 +32,7 @@ from relay.errors import (
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import check_name
-from relay.wire.signaling import CallInvite
+from relay.wire.signaling import _REJOIN_WAY, CallInvite
 
 
 class Direct:
@@ -43,7 +44,7 @@ class Direct:
 
     Attributes:
         user: The other client's user.
-        session: The other client's session ID.
+        session: The other client's session ID. It changes if that client continues in a new session.
         device: The other client's device name.
         info: On the invited side, the value that the caller passed to ``Client.direct``.
         calling: Whether this client started the conversation.
@@ -65,7 +66,13 @@ class Direct:
         self.calling = calling
         self._driver = driver
         self._listener: ConversationListener = ConversationListener(driver, invite, form, lambda: self.paths)
-        self.paths: PathSelector = PathSelector(driver, invite.call, calling, form, make, self._listener)
+        self._invite = invite
+        self._rejoiner: _Rejoiner | None = None
+        if _REJOIN_WAY in invite.ways:
+            self._rejoiner = _Rejoiner(driver, invite, calling, self._handle_rejoin, self._handle_refused_rejoin)
+        self.paths: PathSelector = PathSelector(
+            driver, invite.call, calling, form, make, self._listener, _rejoiner=self._rejoiner
+        )
         self._listener.hold("new")
 
     @property
@@ -169,7 +176,7 @@ class Direct:
         self.paths.end(None)
 
     async def wait_closed(self) -> RelayError | None:
-        """Wait until the conversation ends. Return the error, or None if either side closed it or left."""
+        """Wait until the conversation ends. Return the error, or None if either side closed it or its client."""
         await self._listener.gone.wait()
         return self._listener.error
 
@@ -178,6 +185,18 @@ class Direct:
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+    def _handle_rejoin(self, peer: CallInvite) -> None:
+        """Continue with the other client's current session, and with the servers of this client's current node."""
+        self.session = self._invite.session = peer.session
+        self._invite.address = peer.address
+        self._invite.stun = peer.stun
+        self._invite.turn = peer.turn
+        self._listener._sender_fields = {**self._listener._sender_fields, kinds.FROM_SESSION: peer.session}
+        self.paths._resume_relaying()
+
+    def _handle_refused_rejoin(self, error: RelayError | None) -> None:
+        self.paths.unreachable(error)
 
 
 class ConversationListener:
@@ -280,7 +299,7 @@ class ConversationListener:
         message.fields = {**message.fields, **self._sender_fields} if message.fields else self._sender_fields
 
         if message.kind == kinds.PUSH:
-            callback = self.pushes.get(message.name) or self.pushes.get("**")
+            callback = self.pushes.get(message.name, self.pushes.get("**"))
             self._driver.callbacks.call(callback, Event(message))
         elif message.kind == kinds.PULL:
             # On Twisted, the handler can finish and remove its key before spawn() returns.

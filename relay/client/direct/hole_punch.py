@@ -28,7 +28,7 @@ from msgspec import Meta
 
 from relay._aliases import renamed_parameters
 from relay.client.direct import kcp_link
-from relay.client.direct.interfaces import BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
+from relay.client.direct.interfaces import _DOUBTFUL_BEATS, BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
 from relay.client.direct.sequencing import Line
 from relay.client.direct.sockets import Sockets
 from relay.client.direct.timers import Timers
@@ -313,6 +313,8 @@ class HolePunchPath:
         assert self._link is not None
         self._missed_keepalives = 0 if self._link.answered else self._missed_keepalives + 1
         self._link.answered = False
+        if self._missed_keepalives == _DOUBTFUL_BEATS:
+            self._owner._probe_node()
         if self._missed_keepalives >= SILENT_BEATS:
             self._fail()
         else:

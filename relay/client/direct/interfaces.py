@@ -15,6 +15,8 @@ BEAT_S: Final = 0.5
 """The interval between keepalive probes, which also keep NAT mappings open."""
 SILENT_BEATS: Final = 8
 """A path is considered broken after this many unanswered probes."""
+_DOUBTFUL_BEATS: Final = 2
+"""After this many unanswered probes, the connection to the node is checked too."""
 
 
 class AttemptResult(msgspec.Struct, frozen=True):
@@ -68,6 +70,9 @@ class PathOwner(Protocol):
 
     def broken(self) -> None:
         """Called when an open path stops working."""
+
+    def _probe_node(self) -> None:
+        """Check the connection to the node, because the path is silent and the network may have changed."""
 
     def heard(self, lines: list[Line]) -> None:
         """Called with the records that arrived on the path."""

@@ -19,9 +19,9 @@ from relay.client.driver import Driver
 from relay.client.events import Call, Event
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.subscriptions import Registration
-from relay.errors import ConfigError, Refused, RelayError, RemoteProtocolError
+from relay.errors import ConfigError, Conflict, Gone, NoReceiver, Refused, RelayError, RemoteProtocolError
 from relay.wire import handshake
-from relay.wire.signaling import PUNCH, CallAccepted, CallInvite
+from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, PUNCH, CallAccepted, CallInvite
 
 if TYPE_CHECKING:
     from relay.client.api import Pulling
@@ -31,6 +31,9 @@ EARLY_MAX: Final = 8192
 
 A notification is early if it arrives before the client has processed the response to its invitation.
 """
+_ENDED_MAX: Final = 256
+"""The number of ended conversations that are remembered, to answer a client that tries to rejoin one."""
+_WAYS: Final = (PUNCH, _REJOIN_WAY)
 
 
 class ConversationManager:
@@ -46,6 +49,9 @@ class ConversationManager:
         self._pending_invites = 0
         self._early_events: deque[Event] = deque(maxlen=EARLY_MAX)
         self._invite_route: LocalRoute | None = None
+        self._ended_cleanly: dict[tuple[str, str], bool] = {}  # By call ID and rejoin key, oldest first.
+        rejoin_registration = Registration(driver, _REJOIN, self._handle_rejoin, None)
+        driver.core.calls.pulls.add(_REJOIN, LocalRoute(_REJOIN, rejoin_registration))
         for name in ("signal", "frames", "end"):
             driver.core.calls.listen(LocalRoute(f"$direct.{name}", self))
 
@@ -53,7 +59,7 @@ class ConversationManager:
         """Invite another client and wait until it accepts."""
         self._pending_invites += 1
         try:
-            reply = await self._call_node("$direct.call", {**target, "ways": [PUNCH]}, timeout_s=timeout_s)
+            reply = await self._call_node("$direct.call", {**target, "ways": _WAYS}, timeout_s=timeout_s)
         finally:
             self._pending_invites -= 1
             early = list(self._early_events)
@@ -100,6 +106,8 @@ class ConversationManager:
 
         if event.name == "$direct.signal":
             paths.signalled(payload)
+        elif event.name == "$direct.end" and payload == _LOST:
+            paths._interrupt_relaying()
         elif event.name == "$direct.end":
             paths.unreachable()
         else:
@@ -129,7 +137,24 @@ class ConversationManager:
         runtime = self._driver.runtime
         # Deferred until this reply is sent, because until then the node rejects the conversation's messages.
         runtime.call_at(runtime.now(), lambda: self._spawn(self._run_handler(handler, direct)))
-        return CallAccepted((PUNCH,))
+        return CallAccepted(_WAYS)
+
+    def _handle_rejoin(self, request: Call) -> None:
+        peer = handshake.read(request.message, CallInvite)
+        has_ended_cleanly = self._ended_cleanly.get((peer.call, peer.info))
+        if has_ended_cleanly:
+            raise Gone("the other side has closed the conversation")
+        if has_ended_cleanly is not None:
+            raise Conflict("the other side has ended the conversation, and messages may have been lost")
+
+        if peer.call in self._conversations:
+            direct, _ = self._conversations[peer.call]
+            rejoiner = direct._rejoiner
+            is_open = direct.paths._can_relay and not direct.paths.over
+            if is_open and rejoiner is not None and rejoiner.key == peer.info:
+                rejoiner.accept(peer)
+                return
+        raise NoReceiver("this client is not in that conversation")
 
     async def _run_handler(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
         if direct.paths.over:
@@ -161,8 +186,13 @@ class ConversationManager:
         return None
 
     async def _remove_when_closed(self, call: str, direct: Direct) -> None:
-        await direct.wait_closed()
+        error = await direct.wait_closed()
         del self._conversations[call]
+        if direct._rejoiner is not None:
+            self._ended_cleanly[call, direct._rejoiner.key] = error is None and not direct.paths.counted.kept_bytes
+        if len(self._ended_cleanly) > _ENDED_MAX:
+            oldest = next(iter(self._ended_cleanly))
+            del self._ended_cleanly[oldest]
 
     def _spawn(self, coroutine: Any) -> None:
         self._driver.callbacks.spawn(coroutine, "the handler of a conversation")

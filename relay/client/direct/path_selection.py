@@ -6,7 +6,10 @@
 
 The relayed path goes through the node. The caller, which is the client that started the conversation, gives each
 attempt a number (``generation``). When the other client sees a higher number, it abandons its current attempt and
-starts a new one. A conversation ends if the node no longer relays it and no direct path is open.
+starts a new one.
+
+If either client loses its session, the relayed path is *interrupted* until the clients have rejoined the call. A
+conversation fails if it has no working path for ``rejoin_timeout_s``.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from relay.client.direct import relayed_path
+from relay.client.direct._rejoin import _Rejoiner
 from relay.client.direct.interfaces import AttemptResult, DirectPath, PathOwner
 from relay.client.direct.sequencing import FrameEncoding, Line, SequencedChannel
 from relay.client.direct.timers import Timers
@@ -39,6 +43,7 @@ HASTE_S: Final = 4.0
 
 Such a caller is not backing off, and each attempt forces the other client to open sockets and send probes.
 """
+_ERROR_CHARACTERS_MAX: Final = 200
 
 
 class PathListener(Protocol):
@@ -62,6 +67,7 @@ class PathSelector:
 
     Args:
         make: A factory for direct path attempts. It is None if only the relayed path can be used.
+        _rejoiner: None if the other client is too old to rejoin a call.
 
     Attributes:
         attempts: The results of recent attempts.
@@ -75,6 +81,8 @@ class PathSelector:
         form: FrameEncoding,
         make: Callable[[PathOwner], DirectPath] | None,
         to: PathListener,
+        *,
+        _rejoiner: _Rejoiner | None = None,
     ) -> None:
         self._options = options = driver.core.options.direct
         self.counted = SequencedChannel(self._write, to.frame, relayed_path.WINDOW_BYTES, options.held_bytes_max)
@@ -89,7 +97,11 @@ class PathSelector:
         self._listener = to
         self._timers = Timers(driver.runtime)
         self._session = self._current_session_id()
-        self._can_relay = True  # Whether the node still knows the conversation.
+        self._can_relay = True  # False once the relayed path has ended for good.
+        self._relay_error: RelayError | None = None  # Why it has ended, unless the other client closed it.
+        self._rejoiner = _rejoiner
+        self._is_interrupted = False
+        self._seconds_without_path = 0.0
         self._path: DirectPath | None = None
         self._generation = 0
         self._attempt_times: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
@@ -106,6 +118,10 @@ class PathSelector:
         """Handle a signal (a message for setting up a direct path) that the node forwarded from the other client."""
         try:
             signal = msgspec.json.decode(text, type=dict[str, Any])
+            if "error" in signal:
+                self._can_relay = False
+                self.end(ConnectionClosed(f"the conversation has failed on the other side: {signal['error']}"))
+                return
             generation = msgspec.convert(signal.get("generation"), int)
             if generation > self._generation and not self._is_caller:
                 now = self._driver.runtime.now()
@@ -121,7 +137,13 @@ class PathSelector:
 
     def unreachable(self, error: RelayError | None = None) -> None:
         """Stop using the relayed path because the node no longer knows the conversation."""
+        if not self._can_relay:
+            return
+        if error is not None:
+            self._send_end(error)
         self._can_relay = False
+        self._relay_error = error
+        self._stop_rejoining()
         self.node.clear()
         if not self.direct:
             self.end(error)
@@ -140,13 +162,12 @@ class PathSelector:
             final_ack = (0, self.counted.received, b"")
             self.node.write(final_ack)
             self.node.flush(everything=True)
-            relayed_path.request_from_node(
-                self._driver, Message(kinds.PULL, "$direct.end", self._call_id.encode(), kinds.TEXT)
-            )
+            self._send_end(error)
 
         if self._path is not None:
             self._path.close()
         self._timers.stop()
+        self._stop_rejoining()
         self._listener.ended(error)
 
     # --- PathOwner --------------------------------------------------------------------------------------------------
@@ -169,13 +190,13 @@ class PathSelector:
         """Fall back to the relayed path and, on the calling side, schedule another attempt."""
         self._path = None
         if not self._can_relay:
-            self.end(None)
+            self.end(self._relay_error)
             return
 
         self._switch_path(direct=False)
         if self._is_caller:
             delay_s = AGAIN_S[min(self._failures, len(AGAIN_S) - 1)]
-            self._timers.after("attempt", delay_s, self._start_attempt)
+            self._timers.after("attempt", delay_s, self._retry_attempt)
             self._failures += 1
 
     def heard(self, lines: list[Line]) -> None:
@@ -200,6 +221,52 @@ class PathSelector:
             self._timers.after("flush", 0, self._flush)
 
     # --- internals --------------------------------------------------------------------------------------------------
+
+    def _probe_node(self) -> None:
+        self._driver._expect_traffic()
+
+    def _send_end(self, error: RelayError | None) -> None:
+        if error is not None and self._rejoiner is not None:
+            self.signal({"error": str(error)[:_ERROR_CHARACTERS_MAX]})
+        end = Message(kinds.PULL, "$direct.end", self._call_id.encode(), kinds.TEXT)
+        relayed_path.request_from_node(self._driver, end)
+
+    def _interrupt_relaying(self) -> None:
+        """Start rejoining the call, because the node no longer knows it."""
+        if self._is_interrupted or not self._can_relay:
+            return
+        if self._rejoiner is None:
+            self.unreachable(ConnectionClosed("a session was lost, and the other client needs relay 0.4 to continue"))
+            return
+        self._is_interrupted = True
+        self.node.clear()
+        self._rejoiner.start()
+
+    def _resume_relaying(self) -> None:
+        """Resend what may have been lost, now that the call has been rejoined."""
+        if self.over:
+            self._send_end(ConnectionClosed("it was closed while it was interrupted"))
+            return
+        self._session = self._current_session_id()
+        self._is_interrupted = False
+        self.node.clear()
+        self._retransmit()
+        if self._is_caller and not self.direct:
+            self._failures = 0
+            self._timers.after("attempt", AGAIN_S[0], self._retry_attempt)
+
+    def _stop_rejoining(self) -> None:
+        if self._rejoiner is not None:
+            self._rejoiner.stop()
+
+    @property
+    def _is_dependable(self) -> bool:
+        """Whether the conversation has a working path, and could outlive its direct path."""
+        return self._can_relay and (self.direct or not self._is_interrupted)
+
+    def _retry_attempt(self) -> None:
+        if not self.direct and not self._is_interrupted:
+            self._start_attempt()
 
     def _start_attempt(self) -> None:
         if self._path_factory is None or not self._can_relay:
@@ -230,7 +297,7 @@ class PathSelector:
         is_written = False
         if self.direct and self._path is not None:
             is_written = self._path.write(record)
-        if not is_written:
+        if not is_written and not self._is_interrupted:
             self.node.write(record)
         self.soon()
 
@@ -245,7 +312,9 @@ class PathSelector:
         if self.over:
             return
         if isinstance(error, NoReceiver):
-            self.unreachable()
+            self._interrupt_relaying()
+        elif self._driver.core.closing:
+            return  # The conversation is about to end with the client.
         elif not error.temporary:
             self.unreachable(error)
         else:
@@ -256,12 +325,22 @@ class PathSelector:
         return "" if welcome is None else welcome.session
 
     def _check_session(self) -> None:
-        """Check periodically whether the client has a new session, and if so stop using the relayed path.
+        """Check periodically whether the client has a new session, or has been without a path for too long."""
+        self._timers.after("watch", REPEAT_S, self._check_session)
+        if self._current_session_id() != self._session:
+            self._interrupt_relaying()
 
-        The relayed path belongs to the old session and ends with it. The node cannot report that to the new session, so
-        the client has to poll.
-        """
-        if self._current_session_id() == self._session:
-            self._timers.after("watch", REPEAT_S, self._check_session)
-        else:
-            self.unreachable(ConnectionClosed("the conversation has ended with the session"))
+        link = self._driver.core.link
+        if self.direct or (link.state == "ready" and not self._is_interrupted):
+            self._seconds_without_path = 0.0
+            return
+
+        timeout_s = self._options.rejoin_timeout_s
+        if not self._is_interrupted and link.welcome is not None:
+            timeout_s = max(timeout_s, link.welcome.resume_window_ms / 1000)  # The session may still be resumed.
+        if self._seconds_without_path >= timeout_s:
+            text = f"the other client was unreachable for {timeout_s:g} s (direct.rejoin_timeout_s)"
+            if self._is_interrupted and self._rejoiner is not None and self._rejoiner.last_error is not None:
+                text += f": {self._rejoiner.last_error}"
+            self.end(ConnectionClosed(text))
+        self._seconds_without_path += REPEAT_S

@@ -105,6 +105,9 @@ class RelayedPath:
                 self._driver, Message(kinds.PULL, "$direct.send", body, self._codec), self._handle_response
             )
 
+        if self._batches_in_flight:
+            self._driver._expect_traffic()
+
     def _handle_response(self, error: RelayError | None) -> None:
         self._batches_in_flight -= 1
         if error is None:

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from relay.client.direct.interfaces import BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
+from relay.client.direct.interfaces import _DOUBTFUL_BEATS, BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
 from relay.client.direct.sequencing import Line, TextEncoding
 from relay.client.direct.timers import Timers
 from relay.client.runtime import Runtime
@@ -251,6 +251,8 @@ class WebRtcPath:
             self._owner.heard(records)
 
     def _heartbeat(self) -> None:
+        if self._is_open and self._missed_heartbeats == _DOUBTFUL_BEATS:
+            self._owner._probe_node()
         self._missed_heartbeats += 1
         if self._missed_heartbeats > (SILENT_BEATS if self._is_open else ATTEMPT_BEATS_MAX):
             self._fail()

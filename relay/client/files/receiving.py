@@ -188,6 +188,8 @@ class Receiver:
         Return the sender's new window, which is the number of bytes that it may have in flight.
         """
         transfer = self._get_transfer(user, piece.transfer)
+        if path != "direct":
+            self._client._driver._expect_traffic()
         if transfer.finishing is None:
             transfer.part.write(piece)
             self._on_progress(Progress(transfer.offer.name, transfer.part.verified_bytes, transfer.offer.size, path))

@@ -81,6 +81,7 @@ async def send(
         RelayError: If the transfer fails or is declined.
     """
     check_file_name(name or path.name)
+    on_progress = partial(_expect_traffic_and_report, client, on_progress)
     descriptor = os.open(path, os.O_RDONLY | platforms.O_NONBLOCK | platforms.O_BINARY)
     try:
         source = await asyncio.to_thread(FileSource, descriptor, name or path.name)
@@ -109,6 +110,12 @@ async def send(
         return uploader.stored or read_answer(await client.call(f"{STORE}.done", upload.transfer), StoredFileInfo)
     finally:
         os.close(descriptor)
+
+
+def _expect_traffic_and_report(client: Client, on_progress: Callable[[Progress], object], progress: Progress) -> None:
+    if progress.path != "direct":
+        client._driver._expect_traffic()
+    on_progress(progress)
 
 
 class FileSource:

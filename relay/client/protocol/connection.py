@@ -28,6 +28,7 @@ from typing import NamedTuple, Protocol
 
 from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions, Identity
+from relay.client.protocol._probe_timeout import _ProbeTimeout
 from relay.client.protocol.connect_race import ConnectRace
 from relay.client.protocol.credentials import _SIGNED_OUT, Credentials
 from relay.client.protocol.effects import Changed, Closed, Effect, Gap, Hangup, Send
@@ -118,6 +119,7 @@ class ClientConnection:
         self._resume_key: _ResumeKey | None = None
         self.credentials = Credentials(identity, effects)
         self._heartbeat = HeartbeatMonitor()
+        self._probe_timeout = _ProbeTimeout()
         self._is_ack_requested = False
         self._ping_seq = 0
         self._welcomed_at = 0.0
@@ -292,13 +294,23 @@ class ClientConnection:
             self._race.give_up(reason)
             self._retry(reason, now)
         elif self.state == "ready":
-            if self._heartbeat.ask(now):
-                self.ping()
-            else:
-                goodbye = handshake.Goodbye(kinds.IDLE, "idle", reconnect=True)
-                self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
-                self._effects.append(Hangup(self.attempt, abort=True))
-                self._retry(f"the server sent nothing for {now - self._heartbeat.heard_at:.1f} s", now)
+            self._handle_silence(now)
+
+    def _handle_silence(self, now: float) -> None:
+        """Send a ping, or reconnect if the previous one has timed out."""
+        heartbeat = self._heartbeat
+        if heartbeat._is_probe_wanted:
+            assert self._outbound.ledger is not None
+            heartbeat._start_probe(now, self._probe_timeout.seconds(self._outbound.ledger.kept_bytes, now))
+            self.ping()
+        elif heartbeat.ask(now):
+            self.ping()
+        elif not heartbeat._extend_after_stall(now):
+            self._probe_timeout.record_failure(now)
+            goodbye = handshake.Goodbye(kinds.IDLE, "idle", reconnect=True)
+            self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
+            self._effects.append(Hangup(self.attempt, abort=True))
+            self._retry(f"the server sent nothing for {now - heartbeat.heard_at:.1f} s", now)
 
     # --- called by the session layer --------------------------------------------------------------------------------
 
@@ -312,6 +324,15 @@ class ClientConnection:
         if self.state == "ready" and not self._is_ack_requested:
             self._is_ack_requested = True
             self.ping()
+
+    def _expect_traffic(self) -> bool:
+        """Request a probe at the next silence, and return whether that changes ``next_wake``.
+
+        A session that cannot be resumed is not probed, because a false alarm would end it.
+        """
+        if self.state != "ready" or self._outbound.ledger is None:
+            return False
+        return self._heartbeat._expect_traffic()
 
     def finish(self, error: RelayError | None = None) -> None:
         """Send a goodbye and close permanently."""
@@ -363,7 +384,9 @@ class ClientConnection:
         received = message.get(kinds.RECEIVED)
         if received is not None:
             self._is_ack_requested = False
+            bytes_before = resume_buffer.kept_bytes
             if resume_buffer.acknowledge(received):
+                self._probe_timeout.record_acknowledgement(bytes_before - resume_buffer.kept_bytes, now)
                 self._outbound.flush(now)
 
     def _handle_welcome(self, welcome: handshake.Welcome, now: float) -> None:

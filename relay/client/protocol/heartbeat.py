@@ -12,6 +12,9 @@ After a network outage, TCP may delay its next retransmission for as long as the
 takes only seconds, so it is faster than waiting for that retransmission. To notice an outage early, the client
 therefore also pings a *busy* stream connection after ``QUIET_S`` of silence. A connection is busy if it has been
 receiving data continuously, as in a game.
+
+Conversations, file transfers and rooms report that they *expect traffic*. The next ping is then a *probe*, which is
+sent after ``_PROBE_QUIET_S`` of silence and has a short timeout. An idle client is never probing.
 """
 
 from __future__ import annotations
@@ -26,6 +29,9 @@ BUSY_S: Final = 10.0
 EVERY_S: Final = 1.0
 BUSY_ANSWER_S: Final = 5.0
 """The ping timeout on a busy connection."""
+_PROBE_QUIET_S: Final = 1.2
+_STALL_S: Final = 0.5
+"""If a probe's timer is this late, the process has stalled. It gets this much time to read the response."""
 _INF: Final = float("inf")
 
 
@@ -43,6 +49,8 @@ class HeartbeatMonitor:
         "_busy_since",
         "_heartbeat_s",
         "_initial_interval_s",
+        "_is_probe_pending",
+        "_is_probe_wanted",
         "_ping_deadline",
         "_ping_interval_s",
         "_ping_timeout_s",
@@ -58,6 +66,8 @@ class HeartbeatMonitor:
         self._ping_interval_s = self._initial_interval_s = min(heartbeat_s, QUIET_S if datagrams else _INF)
         self._ping_timeout_s = min(heartbeat_s * (factor - 1.0), ANSWER_S if datagrams else _INF)
         self._ping_deadline: float | None = None  # The deadline for a pending ping.
+        self._is_probe_wanted = False
+        self._is_probe_pending = False
 
     def heard(self, now: float) -> None:
         """Record that data arrived."""
@@ -65,6 +75,7 @@ class HeartbeatMonitor:
             self._busy_since = now
         self.heard_at = now
         self._ping_deadline = None
+        self._is_probe_pending = False
 
     def happened(self) -> None:
         """Reset the ping interval, because a session frame arrived rather than just a heartbeat."""
@@ -72,6 +83,34 @@ class HeartbeatMonitor:
 
     def next(self) -> float:
         """Return when ``ask`` should next be called."""
+        if self._is_probe_wanted:
+            return min(self.heard_at + _PROBE_QUIET_S, self._next_heartbeat())
+        return self._next_heartbeat()
+
+    def _expect_traffic(self) -> bool:
+        """Request a probe at the next silence. Return False if one is already wanted or pending."""
+        if self._is_probe_wanted or self._is_probe_pending:
+            return False
+        self._is_probe_wanted = True
+        return True
+
+    def _start_probe(self, now: float, timeout_s: float) -> None:
+        """Record that a probe is being sent. It never postpones the deadline of a pending ping."""
+        deadline = now + min(timeout_s, self._ping_timeout_s)
+        if self._ping_deadline is None or deadline < self._ping_deadline:
+            self._ping_deadline = deadline
+        self._is_probe_wanted = False
+        self._is_probe_pending = True
+
+    def _extend_after_stall(self, now: float) -> bool:
+        """Postpone a probe's deadline if it passed while this process was stalled, and return whether it did."""
+        if not self._is_probe_pending or now - self._next_heartbeat() < _STALL_S:
+            return False
+        self._is_probe_pending = False  # It is extended only once.
+        self._ping_deadline = now + _STALL_S
+        return True
+
+    def _next_heartbeat(self) -> float:
         if self._ping_deadline is not None:
             return self._ping_deadline
         if self._is_busy():

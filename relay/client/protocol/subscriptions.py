@@ -24,7 +24,7 @@ from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
 from relay.client.protocol.requests import Request, Requests
-from relay.errors import ConnectionClosed, DeadlineExceeded, Expired, NotFound, RelayError, Unavailable
+from relay.errors import ConnectionClosed, DeadlineExceeded, Denied, Expired, NotFound, RelayError, Unavailable
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, PatternTable
@@ -65,6 +65,7 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
     requested: Options | None = None
     awaiting_response: tuple[_Interest[Options], ...] = ()
     expired: bool = False  # Whether it is waiting for a listener's new token.
+    precedes_seats: bool = False  # Whether the latest request was sent before the client had rejoined its rooms.
 
 
 def rank(pattern: str) -> tuple[bool, int, bool]:
@@ -158,6 +159,8 @@ class InterestRegistry(Generic[Options]):
         self._entries: dict[str, _Entry[Options]] = {}
         self._patterns: PatternTable[_Entry[Options]] = PatternTable()
         self._get_observer: Callable[[], InterestObserver[Options] | None] = get_observer
+        self._seat_checks: list[Callable[[], bool]] = []
+        """Functions that return whether a seat has yet to be reclaimed. A subscription may depend on that seat."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -367,8 +370,20 @@ class InterestRegistry(Generic[Options]):
             return
         self._send_request(entry, merged, now)
 
+    def _is_rejoining_rooms(self) -> bool:
+        return any(is_rejoining() for is_rejoining in self._seat_checks)
+
+    def _sync_after_seats(self, entry: _Entry[Options], now: float) -> None:
+        if self._requests.closed is not None:
+            return
+        if self._is_rejoining_rooms():
+            self._deadlines.add(now + AGAIN_S, lambda now: self._sync_after_seats(entry, now))
+        else:
+            self._sync(entry, now)
+
     def _send_request(self, entry: _Entry[Options], merged: Options, now: float) -> None:
         entry.requested = merged
+        entry.precedes_seats = entry.confirmed is None and self._is_rejoining_rooms()
         entry.awaiting_response = tuple(
             interest
             for interest in entry.wanted.values()
@@ -413,6 +428,9 @@ class InterestRegistry(Generic[Options]):
                 self._finish_changes(interest, None)
         elif isinstance(result, Unavailable) and result.temporary and was_established:
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
+            return
+        elif isinstance(result, Denied) and entry.precedes_seats:
+            self._sync_after_seats(entry, now)
             return
         elif self._request_new_token(entry, result):
             return

@@ -34,6 +34,7 @@ PUSH: Final = "tunnel"
 It is also the key under which the service name is stored in an invitation's ``info``.
 """
 ENVELOPE_BYTES: Final = 64
+_IDLE_POLL_S: Final = 1.0
 
 
 class DirectMuxSession:
@@ -102,6 +103,12 @@ class DirectMuxSession:
         else:
             self._blocked = False
             self.mux.writable(True)
+
+    async def _close_when_idle(self) -> None:
+        while not self.mux.over:
+            await asyncio.sleep(_IDLE_POLL_S)
+            if not self.mux.streams:
+                await self.close()
 
     async def _close_with_conversation(self) -> None:
         error = await self.direct.wait_closed()
@@ -237,7 +244,7 @@ class Forwards:
 
 
 class _SessionOpener:
-    """Holds the conversation for one forwarded port. If it has ended, a new one is opened when needed."""
+    """Holds the conversation for one forwarded port. If it is broken, a new one is opened when needed."""
 
     def __init__(
         self, open_session: Callable[[], Awaitable[DirectMuxSession]], on_access: Callable[[AccessRecord], object]
@@ -251,7 +258,20 @@ class _SessionOpener:
         async with self._lock:
             if self._session is None or self._session.mux.over:
                 self._session = await self._open_session()
+            elif not self._session.direct.paths._is_dependable:
+                self._session = await self._replace(self._session)
             return self._session
+
+    async def _replace(self, old: DirectMuxSession) -> DirectMuxSession:
+        """Open a new conversation, since the other client may have been restarted. Open streams keep the old one."""
+        try:
+            new = await self._open_session()
+        except RelayError as error:
+            if old.mux.over or not error.temporary:
+                raise
+            return old  # The other client may yet reconnect.
+        old._tasks.spawn(old._close_when_idle())
+        return new
 
 
 class _AcceptedConnection(asyncio.Protocol):

@@ -31,6 +31,7 @@ from relay.test.support.servers.node_process import NodeProcess
 
 WAIT_S = 60.0
 RELAYED = ClientOptions(direct=DirectSettings(attempts=False))
+NOT_RESUMABLE = ClientOptions(direct=DirectSettings(attempts=False), resume=False)
 
 
 def start_node(**config: Any) -> NodeProcess:
@@ -85,6 +86,11 @@ class ConversationChecks:
             self.check_backpressure,
             self.check_early_message,
             self.check_early_message_survives_refusal,
+            self.check_rejoin_in_a_new_session,
+            self.check_close_during_an_interruption,
+            self.check_lost_messages_are_an_error,
+            self.check_other_user_cannot_rejoin,
+            self.check_failure_reaches_the_other_side,
             *bad,
         ):
             try:
@@ -187,6 +193,43 @@ class ConversationChecks:
         received: list[Event] = []
         (await calls.call({"user": "bob"}, WAIT_S)).on_push("hello", received.append)
         await self.until(lambda: received)
+
+    def cut_connection(self, direct: Direct) -> None:
+        direct._driver._adapter.transport.abort()
+
+    async def check_rejoin_in_a_new_session(self) -> None:
+        ann, bob = await self.pair(
+            lambda direct: direct.register("who", lambda call: call.sender_session), NOT_RESUMABLE
+        )
+        old_session = bob.session
+        self.cut_connection(ann)
+        self.case.assertEqual((await ann.call("who")).value, bob.session)
+        self.case.assertNotEqual(bob.session, old_session)
+
+    async def check_close_during_an_interruption(self) -> None:
+        ann, bob = await self.pair(lambda direct: None, NOT_RESUMABLE)
+        self.cut_connection(ann)
+        await bob.close()
+        self.case.assertIsNone(await ann.wait_closed())
+
+    async def check_lost_messages_are_an_error(self) -> None:
+        ann, bob = await self.pair(lambda direct: None, NOT_RESUMABLE)
+        self.cut_connection(ann)
+        bob.tell("undelivered")
+        bob.abort()
+        self.case.assertIn("messages may have been lost", str(await ann.wait_closed()))
+
+    async def check_other_user_cannot_rejoin(self) -> None:
+        ann, _ = await self.pair(lambda direct: None, RELAYED)
+        eve = await self.client("eve")
+        with self.case.assertRaisesRegex(errors.Conflict, "another user"):
+            await eve.call("$direct.rejoin", {"call": ann._invite.call, "key": ann._rejoiner.key, "user": "bob"})
+        await ann.push("undisturbed")
+
+    async def check_failure_reaches_the_other_side(self) -> None:
+        ann, bob = await self.pair(lambda direct: None, RELAYED)
+        ann.paths.signalled(b"not JSON")
+        self.case.assertIn("failed on the other side", str(await bob.wait_closed()))
 
     async def check_refusals(self) -> None:
         ann = await self.client("ann")

@@ -123,3 +123,68 @@ class HeartbeatTests(unittest.TestCase):
         reports = [message.get(kinds.RECEIVED) for message in bench.sent]
         self.assertGreaterEqual(len(reports), 2)
         self.assertTrue(all(later - earlier <= 5 for earlier, later in zip([0, *reports], reports, strict=False)))
+
+
+class ProbeTests(unittest.TestCase):
+    def setUp(self):
+        self.client = ClientHarness().start(heartbeat_ms=25_000)
+        self.link = self.client.core.link
+
+    def seconds_until_disconnect(self):
+        started_at = self.client.now
+        self.link._expect_traffic()
+        while self.link.state == "ready":
+            self.client.wait(0.1)
+        return round(self.client.now - started_at)
+
+    def upload(self, size):
+        self.client.core.requests.tell(Message(kinds.PUBLISH, "a", bytes(size)), self.client.now)
+
+    def test_silence_is_noticed_in_seconds(self):
+        self.assertEqual(self.seconds_until_disconnect(), 4)
+
+    def test_steady_traffic_needs_no_ping(self):
+        for _ in range(20):
+            self.link._expect_traffic()
+            self.client.wait(1)
+            self.client.deliver(event("a"))
+        self.assertEqual(self.client.sent, [])
+
+    def test_client_that_becomes_idle_pings_once(self):
+        self.link._expect_traffic()
+        self.client.wait(2)
+        self.client.deliver(Message(kinds.PONG))
+        self.client.wait(24)
+        self.assertEqual(self.client.sent_kinds(), ["ping"])
+
+    def test_pending_heartbeat_is_hastened(self):
+        self.client.wait(26)
+        self.assertEqual(self.seconds_until_disconnect(), 3)
+
+    def test_slow_upload_gets_more_time(self):
+        self.upload(480_000)
+        self.assertEqual(self.seconds_until_disconnect(), 21)
+
+    def test_fast_upload_does_not(self):
+        for count in (1, 2, 3):
+            self.upload(480_000)
+            self.client.wait(1)
+            self.client.deliver(Message(kinds.PONG, fields={kinds.RECEIVED: count}))
+        self.upload(480_000)
+        self.assertEqual(self.seconds_until_disconnect(), 4)
+
+    def test_repeated_timeouts_back_off(self):
+        durations_s = []
+        for _ in range(4):
+            durations_s.append(self.seconds_until_disconnect())
+            self.client.reconnect(heartbeat_ms=25_000)
+        self.assertEqual(durations_s, [4, 4, 7, 13])
+
+    def test_stalled_client_reads_before_it_gives_up(self):
+        self.link._expect_traffic()
+        self.client.wait(2)
+        self.client.now += 10
+        self.client.wait(0.1)
+        self.assertEqual(self.link.state, "ready")
+        self.client.wait(1)
+        self.assertNotEqual(self.link.state, "ready")
