@@ -28,6 +28,14 @@ class Tournament(Table):
         await self.node.publish("plain.entrants", member.user)
 
 
+class Ticker(Room):
+    pattern = "ticker.*"
+    rate = 100
+
+    def step(self, tick, now):
+        self.send("tick", tick)
+
+
 class Shop:
     """Provides the procedures ``shop.…``, which use the node API."""
 

@@ -154,6 +154,11 @@ class Balancer(Endpoint):
             if not writer.is_closing():
                 writer.transport.abort()
 
+    def stall_connections(self):
+        """Make the current connections fall silent, as a change of network does."""
+        for writer in self._writers:
+            writer.transport.pause_reading()
+
     async def open_connection(self):
         return await asyncio.open_connection(HOST, self.target.port)
 

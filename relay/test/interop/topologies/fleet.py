@@ -51,7 +51,7 @@ def settings_of(topology):
         "channels": [{"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")],
         "limits": {"sessions_per_user_max": 2},
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
-        "rooms": {"classes": [f"{APPLICATION}:Table", f"{APPLICATION}:Tournament"]},
+        "rooms": {"classes": [f"{APPLICATION}:Table", f"{APPLICATION}:Tournament", f"{APPLICATION}:Ticker"]},
         "handlers": {"plugins": [f"{APPLICATION}:ShopPlugin"]},
         "proxy": {"pools": [{"name": "spare", "backends": [{"address": "tunnel:spare"}]}]},
         "tunnels": {

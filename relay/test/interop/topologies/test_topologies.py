@@ -2,7 +2,7 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.interop.topologies import admin, changes, features, steady, tunnels
+from relay.test.interop.topologies import admin, changes, features, following, steady, tunnels
 from relay.test.interop.topologies.runner import behaviours_in, run_topology
 from relay.test.support.requirements import require
 
@@ -11,7 +11,7 @@ class ConformanceTests(SynchronousTestCase):
     def assert_conforms(self, topology, *extra_modules):
         require("procfs")
         require("checkout")
-        results = run_topology(topology, behaviours_in(steady, changes, *extra_modules), freeze=False)
+        results = run_topology(topology, behaviours_in(steady, changes, following, *extra_modules), freeze=False)
         failures = [f"{name}:\n{failure}" for name, failure in results.items() if failure]
         if failures:
             self.fail("\n".join(failures))

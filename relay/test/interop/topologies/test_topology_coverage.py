@@ -6,7 +6,7 @@ import re
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema.catalog import OPERATIONS
-from relay.test.interop.topologies import admin, changes, features, steady, tunnels
+from relay.test.interop.topologies import admin, changes, features, following, steady, tunnels
 from relay.test.interop.topologies.runner import BEHAVIOURS
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
@@ -26,7 +26,7 @@ BEHAVIOURS_BY_GUIDE = {
     "identity-providers": [admin.issued_token_is_valid_until_revoked],
     "key-value": [steady.keys_are_shared, steady.election_has_one_winner, features.watcher_sees_a_lease_expire],
     "node-api": [features.plugin_reaches_all_processes],
-    "peer-to-peer": [steady.peers_exchange_signals],
+    "peer-to-peer": [steady.peers_exchange_signals, following.conversation_survives_a_crash],
     "permissions": [features.private_channel_ends_with_its_token],
     "plugins": [features.hook_rejects_before_anything_is_forwarded],
     "presence": [steady.presence_covers_all_members, features.changed_info_reaches_watchers],
