@@ -21,16 +21,18 @@ class Priority(IntEnum):
 
     INTERACTIVE = 0
     """Small reads, such as those of health checks and quiet clients, and lost connections."""
-    BULK = 1
+    MODERATE = 1
+    """Reads of medium size. A quiet client has one after a pause, and must not then stay behind every busy one."""
+    BULK = 2
     """Large reads."""
-    SETUP = 2
+    SETUP = 3
     """The expensive start of a new connection. It comes last, so that the connections already started can finish."""
 
 
 #: Each class is served until the queue as a whole has used this much processor time. Bulk reads get the most, because
 #: short iterations would spend most of their time on sending. Handshakes get the least, because each causes several
 #: times as much work in later iterations.
-SERVE_UNTIL_S = {Priority.INTERACTIVE: 0.015, Priority.BULK: 0.03, Priority.SETUP: 0.006}
+SERVE_UNTIL_S = {Priority.INTERACTIVE: 0.015, Priority.MODERATE: 0.02, Priority.BULK: 0.03, Priority.SETUP: 0.006}
 
 #: Once its time is over, a class still gets this much, so that it cannot starve.
 SHARE_S_MIN = 0.003

@@ -238,6 +238,9 @@ class TakingTurnsTests(ReactorTestCase):
     def test_small_read_overtakes_large_ones(self):
         self.assertEqual(self.order_of_delivery([8000, 8000, 8000, 10]), [10, 8000, 8000, 8000])
 
+    def test_moderate_read_overtakes_those_of_busy_connections(self):
+        self.assertEqual(self.order_of_delivery([60_000, 60_000, 8000]), [8000, 60_000, 60_000])
+
     def test_small_reads_do_not_starve_a_large_one(self):
         self.assertEqual(self.order_of_delivery([10, 10, 10, 8000]), [10, 8000, 10, 10])
 
