@@ -124,7 +124,7 @@ class QueueLoader:
         if window.skipped_delays is not None and window.skipped_delays.has_due_block:
             self._read_due_block(queue, window, window.skipped_delays, limit)
         elif refill_number:
-            self._refill_keys(queue, window, refill_number, min(limit, window.refill_count))
+            self._refill_keys(queue, window, window.refill_start(refill_number), min(limit, window.refill_count))
         elif not window.caught_up:
             self._read_next_page(queue, window, limit)
         else:
@@ -162,11 +162,9 @@ class QueueLoader:
 
         self._load(queue, window, after, min(limit, numbers[-1] - after), add_page)
 
-    def _refill_keys(self, queue: Queue, window: QueueWindow, needed_number: int, limit: int) -> None:
-        """Load the blocked messages that were skipped around ``needed_number``, whatever their ordering keys."""
+    def _refill_keys(self, queue: Queue, window: QueueWindow, start: int, limit: int) -> None:
+        """Load the blocked messages that were skipped from number ``start`` on, whatever their ordering keys."""
         cursor = window.cursor
-        lowest_start = needed_number - limit // 2
-        start = min(number for number in window.skipped_keys.values() if number >= lowest_start)
 
         def add_page(items: Sequence[QueueItem], is_last_page: bool) -> None:
             if window.cursor < cursor:  # after a rewind, the page may lack a requeued message
@@ -179,9 +177,7 @@ class QueueLoader:
             candidates = [item for item in items if item.ordering_key in keys and item.number <= end]
             self._offer_items(queue, window, candidates)
 
-            if end < needed_number:
-                window.refill_count = 1  # large messages filled the page, so start exactly at that number next time
-            elif keys <= window.skipped_keys.keys():  # no key could use the whole page
+            if keys <= window.skipped_keys.keys():  # no key could use the whole page
                 first_unused = max((window.skipped_keys[key] for key in keys), default=start)
                 window.refill_count = sum(item.number < first_unused for item in items) + REFILL_MARGIN
             else:
@@ -196,6 +192,11 @@ class QueueLoader:
     def _offer_items(self, queue: Queue, window: QueueWindow, items: Sequence[QueueItem]) -> None:
         now_ms = self._registry.now_ms()
         for item in items:
+            # Fast path: the window would skip the message, like an earlier one with the same ordering key.
+            first_skipped = window.skipped_keys.get(item.ordering_key)
+            is_skipped = first_skipped is not None and first_skipped <= item.number
+            if is_skipped and item.due_ms <= now_ms and not queue.claims:
+                continue
             if not window.knows(item.number):
                 self.offer(window, WindowEntry.of(queue, item), now_ms)
 

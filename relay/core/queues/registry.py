@@ -5,6 +5,9 @@ buffered until the next reactor iteration, and then go to the store as one batch
 The store reports completion once per batch. Batches that arrive during a commit are written together in the next
 commit. Pending writes are limited by ``pending_max``. While that many puts are pending, further puts are rejected.
 While that many settlements are pending, delivery pauses.
+
+Messages with the same ordering key are acknowledged one at a time, which would take a commit each. An ack that unblocks
+another message and needs no reply therefore waits up to ``ACK_DELAY_S`` for further ones.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ from relay.util.log_throttle import LogThrottle
 from relay.wire import names
 
 if TYPE_CHECKING:
+    from twisted.internet.interfaces import IDelayedCall
+
     from relay.core.hub import Hub
     from relay.interfaces import IQueueStore
     from relay.util.timer_wheel import TimerCall
@@ -50,6 +55,7 @@ NO_RULE: Final = QueueRule(pattern="**")
 
 SETTLE_RETRY_S: Final = 1.0
 """Seconds before retrying a settlement after a temporary store error."""
+ACK_DELAY_S: Final = 0.005
 MEMORY_POLL_S: Final = 0.1
 """Poll interval for queues that are waiting for memory."""
 
@@ -77,6 +83,7 @@ class QueueRegistry:
         self._puts: list[QueuePut] = []
         self._settlements: list[QueueSettlement] = []
         self._scheduled = False
+        self._delayed_flush: IDelayedCall | None = None
         self.putting = 0
         self.putting_bytes = 0
         self.settling = 0
@@ -198,15 +205,19 @@ class QueueRegistry:
         self._recounts[queue] = recount
         recount.step()
 
-    def settle(self, settle: QueueSettlement) -> None:
-        """Add a settlement to the next batch.
+    def settle(self, settle: QueueSettlement, may_wait: bool = False) -> None:
+        """Add a settlement to the next batch. If ``may_wait`` is true, that batch may be ``ACK_DELAY_S`` away.
 
         ``settle.context`` must be a pair: the message's in-memory entry, and a callback for the result or None.
         """
         self.settling += 1
         self._settlements.append(settle)
-        if not self._scheduled:
+        if self._scheduled:
+            return
+        if not may_wait or self.settling >= self._hub.config.queue_limits.pending_max:
             self._schedule()
+        elif self._delayed_flush is None:
+            self._delayed_flush = self._hub.clock.callLater(ACK_DELAY_S, self.flush)
 
     def is_store_backlogged(self, queue: Queue) -> bool:
         """Return whether delivery must pause because too many settlements, such as acks, are waiting to be stored.
@@ -242,6 +253,10 @@ class QueueRegistry:
     def flush(self) -> None:
         """Submit the buffered puts and settlements to the store."""
         self._scheduled = False
+        if self._delayed_flush is not None and self._delayed_flush.active():
+            self._delayed_flush.cancel()
+        self._delayed_flush = None
+
         puts = self._puts
         settlements = self._settlements
         if puts:

@@ -204,15 +204,17 @@ class SettlementHandler:
         """Settle a message permanently, as ``ACKED`` or ``DEAD``."""
         queue = entry.queue
         assert queue.window is not None
-        queue.window.settle(entry)
-        self._submit(
-            QueueSettlement(queue.realm, queue.name, entry.number, action, entry.deliveries, 0, reason), entry, done
-        )
+        unblocked = queue.window.settle(entry)
+        may_wait = unblocked is not None and action == ACKED and done is None
+        settlement = QueueSettlement(queue.realm, queue.name, entry.number, action, entry.deliveries, 0, reason)
+        self._submit(settlement, entry, done, may_wait)
 
-    def _submit(self, settlement: QueueSettlement, entry: WindowEntry, done: Done | None) -> None:
+    def _submit(
+        self, settlement: QueueSettlement, entry: WindowEntry, done: Done | None, may_wait: bool = False
+    ) -> None:
         entry.queue.settling += 1
         settlement.context = (entry, done)
-        self._registry.settle(settlement)
+        self._registry.settle(settlement, may_wait)
 
     def settled(self, settlement: QueueSettlement, entry: WindowEntry) -> None:
         """Update the queue after the store has completed or failed a settlement."""

@@ -53,6 +53,8 @@ STATES: Final = 7
 
 OVERHEAD_BYTES: Final = 128
 """Per-message overhead added to the frame size, matching the stores' accounting."""
+CATCH_UP_WINDOWS_MAX: Final = 16
+"""How far a refill may start before the message that is needed, in multiples of the window's size."""
 
 
 class WindowEntry(TimerEntry):
@@ -156,7 +158,8 @@ class QueueWindow:
 
     Attributes:
         size: Maximum number of ready messages. Delayed and blocked messages are each limited to half of this.
-            If some ordering keys have used up that half, the others share a second one.
+            If some ordering keys have used up that half, the others share a second one. Beyond that, each key may
+            have half of ``size`` blocked, within an equal share of ``bytes_max``.
         bytes_max: Maximum total size of the ready messages.
         total_bytes: The size of all messages in the window, including those being settled. It is part of
             ``memory.bytes``.
@@ -309,7 +312,31 @@ class QueueWindow:
         if blocked * 2 < self.size:
             return True
         fair_share = self.size // (2 * len(self.key_queues))
-        return blocked < self.size and len(key_queue.others) < fair_share
+        if blocked < self.size and len(key_queue.others) < fair_share:
+            return True
+        return len(key_queue.others) < self._read_ahead_count(key_queue)
+
+    def _read_ahead_count(self, key_queue: OrderingKeyQueue) -> int:
+        """Return how many blocked messages of one key fit in that key's share of ``bytes_max``."""
+        if self.total_bytes >= self.bytes_max:
+            return 0
+        share_bytes = self.bytes_max // len(self.key_queues)
+        return min(share_bytes // key_queue.first.size, self.size // 2)
+
+    def refill_start(self, needed_number: int) -> int:
+        """Return the number from which to read, on the way to ``needed_number``.
+
+        Keys that are a little behind and have space are refilled first. They then share the following reads, whereas
+        keys that drift apart each read the same messages again.
+        """
+        start = needed_number
+        lowest_start = needed_number - CATCH_UP_WINDOWS_MAX * self.size
+        for key, number in self.skipped_keys.items():
+            if lowest_start <= number < start:
+                key_queue = self.key_queues.get(key)
+                if key_queue is None or len(key_queue.others) * 2 < self._read_ahead_count(key_queue):
+                    start = number
+        return start
 
     def next_refill_number(self) -> int:
         """Return the first skipped number of the next key that needs a refill, or 0. Drop the keys that need none."""

@@ -5,6 +5,7 @@ import random
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.queues import QueueRule
+from relay.core.queues.registry import ACK_DELAY_S
 from relay.core.queues.skipped_delays import BLOCK_SIZE
 from relay.errors import Unavailable
 from relay.test.support.fixtures.queue import QueueCore
@@ -53,13 +54,24 @@ class BacklogTests(SynchronousTestCase):
             return keys[number - 1]
 
         self.assertEqual(sorted(self.acknowledge_all(), key=key_of), sorted(range(1, JOBS + 1), key=key_of))
-        self.assertLess(self.rows_read, 4 * JOBS)
+        self.assertLess(self.rows_read, 2 * JOBS)
 
     def test_mixed_ordering_keys(self):
         self.assert_delivered_in_order(random.Random(1).choices("abcde", k=JOBS))
 
     def test_ordering_keys_in_runs(self):
         self.assert_delivered_in_order(sorted(random.Random(1).choices("abcde", k=JOBS)))
+
+    def test_many_mixed_ordering_keys(self):
+        self.assert_delivered_in_order(random.Random(1).choices("abcdefghij", k=JOBS))
+
+    def test_blocked_jobs_beyond_the_window_fit_in_window_bytes(self):
+        core = QueueCore(QueueRule(pattern="jobs", window=16, window_bytes=50_000))
+        producer = core.connect("ann")
+        for key in "abcdefghij" * 20:
+            core.put(producer, body=bytes(1000), ordering_key=key)
+        core.worker()
+        self.assertApproximates(core.queues.registry.memory.bytes, 50_000, tolerance=1500)
 
     def test_due_jobs_are_loaded_without_the_later_ones(self):
         self.put_delayed(JOBS, delay_s=3600)
@@ -78,3 +90,38 @@ class BacklogTests(SynchronousTestCase):
             self.core.pass_time(2)
             delivered += self.acknowledge_all()
         self.assertEqual(sorted(delivered), due)
+
+
+class AckDelayTests(SynchronousTestCase):
+    """A worker holds the first of three jobs that have the same ordering key."""
+
+    def setUp(self):
+        self.core = QueueCore()
+        producer = self.core.connect("ann")
+        for _ in range(3):
+            self.core.put(producer, ordering_key="a")
+        self.worker = self.core.worker()
+
+    def acknowledge(self, *numbers, seq=0):
+        for number in numbers:
+            self.worker.send(kinds.ACK, "jobs", offset=number, seq=seq)
+            self.core.turn()
+
+    def stored_numbers(self):
+        items = []
+        self.core.queue_store.load("default", "jobs", after=0, limit=10, dead=False, done=items.extend)
+        return [item.number for item in items]
+
+    def test_acks_are_stored_together_after_the_delay(self):
+        self.acknowledge(1, 2)
+        self.assertEqual(self.stored_numbers(), [1, 2, 3])
+        self.core.clock.advance(ACK_DELAY_S)
+        self.assertEqual(self.stored_numbers(), [3])
+
+    def test_last_ack_of_a_key_is_not_delayed(self):
+        self.acknowledge(1, 2, 3)
+        self.assertEqual(self.stored_numbers(), [])
+
+    def test_ack_that_needs_a_reply_is_not_delayed(self):
+        self.acknowledge(1, seq=7)
+        self.assertEqual(self.stored_numbers(), [2, 3])
