@@ -116,16 +116,27 @@ def json_line_of(message: Message) -> bytes:
 
 
 class EncodedEvent(SharedEncoding):
-    """A message encoded once for all ``/events`` clients. ``event_id`` is its position in the channel's history."""
+    """A message encoded once for all ``/events`` clients.
+
+    Attributes:
+        event_id: The event's position in the channel's history, or "".
+        previous_id: The position of a client for which this is the next event, or None.
+        frames_with_id: The encoded event for such a client if it has no other channel, by the number of the format.
+    """
 
     def __init__(self, message: Message) -> None:
         super().__init__(message)
         self.event_id = ""
+        self.previous_id: str | None = None
+        self.frames_with_id: dict[int, bytes] = {}
         self.data = b""
         if message.kind in (kinds.EVENT, kinds.PUSH):
             offset = message.get(kinds.OFFSET)
             if offset:
-                self.event_id = f"{offset}-{message.get(kinds.EPOCH, '')}"
+                epoch = message.get(kinds.EPOCH, "")
+                self.event_id = f"{offset}-{epoch}"
+                if not message.flags & kinds.RETAINED:
+                    self.previous_id = f"{offset - 1}-{epoch}"
             elif message.kind == kinds.EVENT:
                 self.name = message.name
             self.data = json_line_of(message)
@@ -269,6 +280,17 @@ class EventStreamProtocol(HttpStreamProtocol):
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         assert isinstance(shared, EncodedEvent)
         message = shared.message
+        positions = self._positions
+        # Fast path: the stream has started, and this is the next event of a channel's history.
+        if positions.get(message.name, "") == shared.previous_id and self._buffered is None and not self._unanswered:
+            positions[message.name] = shared.event_id
+            if len(positions) == 1:
+                frame = shared.frames_with_id.get(self._format.number) or self._cache_frame_with_id(shared)
+            else:
+                frame = self._format.with_id(self.event_id, self._framed(shared))
+            self.line.write(frame)  # never dropped for a slow client
+            return
+
         kind = message.kind
         if shared.data:
             if self._buffered is not None:
@@ -311,6 +333,11 @@ class EventStreamProtocol(HttpStreamProtocol):
         frame = shared.frames.get(number)
         if frame is None:
             frame = shared.frames[number] = shared.frame(number)
+        return frame
+
+    def _cache_frame_with_id(self, shared: EncodedEvent) -> bytes:
+        frame = self._format.with_id(shared.event_id, self._framed(shared))
+        shared.frames_with_id[self._format.number] = frame
         return frame
 
     def _has_position_for(self, shared: EncodedEvent) -> bool:

@@ -62,7 +62,13 @@ class HttpStreamWriter(StreamOutput):
         return adapter.frame_prefix + frame + adapter.frame_suffix if frame else b""
 
     def write(self, head: bytes, body: bytes = b"", key: str | None = None, flags: int = 0) -> None:
-        self.outbox.send(self.framed(head + body), key, flags)
+        frame = head + body
+        if self.adapter.frame_prefix or self.adapter.frame_suffix:
+            frame = self.framed(frame)
+        if self._write_direct is None or self.outbox.paused:
+            self.outbox.send(frame, key, flags)
+        else:
+            self._write_direct(frame)
 
     def ping(self) -> None:
         """Send a keepalive. The client cannot reply, so it is considered alive as long as writes succeed."""

@@ -70,6 +70,21 @@ class ServerSentEventTests(SynchronousTestCase):
         ((_, _, data),) = resumed.events()
         self.assertEqual((data["body"], data["offset"]), (5, 3))
 
+    def test_clients_of_one_channel_get_their_own_ids_and_formats(self) -> None:
+        ann = self.node.connect()
+        epoch = ann.reply_to(ann.send(kinds.PUBLISH, "kept.a", "first")).get(kinds.EPOCH)
+        one_channel = self.node.ask("?channel=kept.a")
+        two_channels = self.node.ask("?channel=news.a&channel=kept.a")
+        json_lines = self.node.ask("?channel=kept.a&format=lines")
+        for listener in (one_channel, two_channels, json_lines):
+            listener.receive()
+
+        ann.send(kinds.PUBLISH, "kept.a", "second")
+
+        self.assertEqual([event_id for _, event_id, _ in one_channel.events()], [f"2-{epoch}"])
+        self.assertEqual([event_id for _, event_id, _ in two_channels.events()], [f",2-{epoch}"])
+        self.assertEqual([line["id"] for line in json_lines.lines()], [f"2-{epoch}"])
+
     def test_place_before_the_first_event(self) -> None:
         """The first ID lets a client resume even if it has received no events."""
         ann = self.node.connect()
