@@ -44,6 +44,7 @@ from relay.util.clock_watch import ClockWatch
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds, names
 from relay.wire._handler_errors import encode_error, error_fields
+from relay.wire._pattern_list import PatternList
 from relay.wire.contracts import DISCLOSE, Frame
 from relay.wire.filters import unwrap
 from relay.wire.message import Fields, Message, latest_key, place_of
@@ -117,6 +118,8 @@ class Hub:
     __slots__ = (
         "__weakref__",
         "_collaborators",
+        "_private_rule_patterns",
+        "_rule_patterns",
         "_rules",
         "active_observers",
         "authorizer",
@@ -240,6 +243,7 @@ class Hub:
         self.may_have_shared_subscriptions = False
         """Whether shared subscriptions may exist. If so, every publication is also offered to them."""
         self._rules: dict[str, ChannelRule] = {}
+        self._compile_rules()
 
     def start(self) -> None:
         """Look up the collaborators and start the timers. Call this before the first session begins."""
@@ -266,6 +270,14 @@ class Hub:
         """Apply a new configuration's limits and channel rules."""
         self.config = config
         self._rules.clear()
+        self._compile_rules()
+
+    def _compile_rules(self) -> None:
+        rules = self.config.channels
+        self._rule_patterns = PatternList((rule.pattern, rule) for rule in rules)
+        self._private_rule_patterns = PatternList(
+            (rule.pattern, rule) for rule in rules if rule.pattern.startswith(PRIVATE)
+        )
 
     def add_local_providers(self, local: Mapping[str, ILocalProvider], unknown: ILocalProvider | None = None) -> None:
         """Register procedures implemented in this node. ``unknown`` handles names that have no provider."""
@@ -281,13 +293,24 @@ class Hub:
         """
         rule = self._rules.get(name)
         if rule is None:
-            names.check_name(name)
-            names.refuse_own(name)
-            rule = _rule_for(self.config.channels, name)
+            rule = self.find_channel_rule(name)
             if len(self._rules) >= RULE_CACHE_MAX:
                 self._rules.clear()
             self._rules[name] = rule
         return rule
+
+    def find_channel_rule(self, name: str) -> ChannelRule:
+        """Return the first rule that matches a channel, like ``channel_rule`` but without using the cache.
+
+        A private Centrifuge channel such as ``$chat:1`` normally uses the rule for ``chat:1``. A matching rule whose
+        pattern includes the private prefix takes precedence.
+        """
+        names.check_name(name)
+        if name[0] in "$%":  # Most names need neither of these checks.
+            names.refuse_own(name)
+            if self._private_rule_patterns.find_first(name) is None:
+                name = name.removeprefix(PRIVATE)
+        return self._rule_patterns.find_first(name) or NO_RULE
 
     def forwarded_fields(
         self, fields: Fields | None, field_numbers: frozenset[int] = FORWARDED_FIELDS, by: Session | None = None
@@ -616,19 +639,6 @@ class Hub:
         if self.on_refused is not None:
             self.on_refused(session, message, error)
         session.send(error_message(error, message.seq, message.name if not message.seq else ""))
-
-
-def _rule_for(rules: tuple[ChannelRule, ...], name: str) -> ChannelRule:
-    """Return the first rule whose pattern matches the channel ``name``.
-
-    A private Centrifuge channel such as ``$chat:1`` normally uses the rule for ``chat:1``. A matching rule whose
-    pattern includes the private prefix takes precedence.
-    """
-    if name.startswith(PRIVATE) and not any(
-        rule.pattern.startswith(PRIVATE) and names.matches(rule.pattern, name) for rule in rules
-    ):
-        name = name.removeprefix(PRIVATE)
-    return next((rule for rule in rules if names.matches(rule.pattern, name)), NO_RULE)
 
 
 def _buffer_in_outboxes(receivers: Iterable[Session]) -> None:

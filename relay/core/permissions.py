@@ -169,7 +169,11 @@ class Rule:
         verdict = self._verdicts.get(name)
         if verdict is None:
             segments = name.split(".")
-            verdict = any(_covers(pattern, segments) for pattern in self._patterns)
+            verdict = False
+            for pattern in self._patterns:  # This takes half as long as ``any`` with a generator.
+                if _covers(pattern, segments):
+                    verdict = True
+                    break
             if len(self._verdicts) >= VERDICTS_MAX:
                 self._verdicts.clear()
             if len(name) <= NAME_BYTES_MAX:

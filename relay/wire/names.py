@@ -133,13 +133,20 @@ def to_name(text: str, separator: str = ".", wildcards: Mapping[str, str] = _NO_
     ``wildcards`` maps that protocol's wildcard segments to ``*`` or ``**``. The result may be too long, so validate it
     with ``check_name``.
     """
-    name = ".".join([wildcards.get(segment) or to_segment(segment) for segment in text.split(separator)])
+    if not wildcards and _NEEDS_ESCAPE.search(text) is None:
+        name = text.replace(separator, ".")
+    else:
+        name = ".".join([wildcards.get(segment) or to_segment(segment) for segment in text.split(separator)])
     return f"%24{name[1:]}" if name.startswith("$") else name
 
 
 def to_text(name: str, separator: str = ".", forbidden: str = "") -> str:
     """Convert ``name`` to a topic for a protocol that uses ``separator`` and disallows the ``forbidden`` characters."""
     reserved = separator + forbidden
+    regex = _rewrite_regex(reserved)
+    # Fast path: only the separators change.
+    if "%" not in name and regex.search(name) is None:
+        return name.replace(".", separator)
 
     def rewrite(match: re.Match[str]) -> str:
         if len(match[0]) == 1:
@@ -147,7 +154,6 @@ def to_text(name: str, separator: str = ".", forbidden: str = "") -> str:
         character = bytes.fromhex(match[0].replace("%", "")).decode()
         return match[0] if character in reserved else character
 
-    regex = _rewrite_regex(reserved)
     text = separator.join([regex.sub(rewrite, segment) for segment in name.split(".")])
     return f"${text[3:]}" if name.startswith("%24") else text
 

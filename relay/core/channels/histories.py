@@ -51,14 +51,14 @@ log = Logger(namespace="relay.core.histories")
 TTL_MS_MAX: Final = 100 * 366 * 24 * 3600 * 1000
 """TTLs are capped at a century, so that the expiry time fits in 63 bits."""
 POLICY_CACHE_MAX: Final = 10_000
-"""The size of the per-channel policy cache. The cache is cleared when it is full."""
+"""The size of the policy cache, which has one entry for each rule's pattern. It is cleared when it is full."""
 
 
 _SLOW_PATH_FLAGS: Final = kinds.NO_ECHO | kinds.RETAINED
 
 
 class HistoryPolicy:
-    """The storage settings of a channel with history, precomputed from its rule."""
+    """The storage settings that the channels of one rule share, precomputed from that rule."""
 
     __slots__ = (
         "durable",
@@ -181,13 +181,14 @@ class HistoryManager:
     def policy_for(self, name: str) -> HistoryPolicy | None:
         """Return the channel's history policy, or None if it has no history. Raises ``BadName``."""
         rule = self._hub.channel_rule(name)
-        policy = self._policies.get(name)
+        policy = self._policies.get(rule.pattern)
         if policy is None or policy.rule is not rule:
             if rule.history is None:
                 return None
             if len(self._policies) >= POLICY_CACHE_MAX:
                 self._policies.clear()
-            policy = self._policies[name] = HistoryPolicy(rule, rule.history, self._out_of_process, self._all_in_redis)
+            policy = HistoryPolicy(rule, rule.history, self._out_of_process, self._all_in_redis)
+            self._policies[rule.pattern] = policy
         return policy
 
     def store_for(self, policy: HistoryPolicy) -> IHistory:
@@ -236,7 +237,7 @@ class HistoryManager:
         Raises:
             Full: If the store is full.
         """
-        policy = self._policies.get(event.name)
+        policy = self._policies.get(rule.pattern)
         if (
             policy is None
             or policy.fast_append is None
@@ -276,7 +277,7 @@ class HistoryManager:
         Raises:
             RelayError: If the publication is rejected.
         """
-        policy = self._policies.get(message.name)
+        policy = self._policies.get(rule.pattern)
         if policy is None or policy.rule is not rule:
             policy = self.policy_for(message.name)
             assert policy is not None

@@ -45,6 +45,7 @@ from relay.wire.message import Message, Sender
 from relay.wire.text import decode_json
 
 if TYPE_CHECKING:
+    from relay.config import ChannelRule
     from relay.core.permissions import Action, Permissions
     from relay.core.router import Router
 
@@ -100,34 +101,39 @@ class CachedRoute:
         "name",
     )
 
-    def __init__(self, hub: Hub, kind: int, name: str, may_be_registered: Callable[[str], bool]) -> None:
-        """Raises ``RelayError`` if clients cannot use ``name``."""
-        rule = hub.channel_rule(name)
+    def __init__(
+        self, hub: Hub, kind: int, name: str, rule: ChannelRule, may_be_registered: Callable[[str], bool]
+    ) -> None:
+        # With more channels than the cache holds, this runs for nearly every publication.
         self.name = name
         self.action = ACTIONS[kind]
         self._may_be_registered = may_be_registered
         self.allowed_permissions: Permissions | None = None
-        self.inspected = is_inspected(hub, kind, name)
-        if kind == kinds.PUBLISH and hub.config.limits.realm_deliveries_per_s_max:
-            self.inspected = True  # Only ``Channels.publish`` applies the limit.
-
-        self.echo = kind != kinds.PUBLISH or rule.echo
-        self.durable = kind == kinds.PUBLISH and publish_batch.is_batchable(rule, hub.config.store.kind)
-        is_in_memory = rule.history is not None and rule.history.kind == "memory" and hub.config.store.kind != "redis"
-        self.has_memory_history = kind == kinds.PUBLISH and is_in_memory
+        self.inspected = False
+        self.echo = True
+        self.durable = False
+        self.has_memory_history = False
         self.history: IEventHistory | None = None
-        if kind == kinds.PUBLISH:
-            is_stored = rule.history is not None and not self.has_memory_history
-            self.is_eligible = self.durable or not (is_stored or rule.slow or rule.retained or rule.timestamp)
-        else:
-            self.is_eligible = kind == kinds.PULL or not any(
-                names.matches(push.pattern, name) for push in hub.config.pushes
-            )
-
-        self.local: ILocalProvider | None = hub.local_providers.get(name) if kind == kinds.PULL else None
+        self.local: ILocalProvider | None = None
         self.direct: Callable[[bytes, int], object] | None = None
-        if IDirectProvider.providedBy(self.local):
-            self.direct = IDirectProvider(self.local).direct(hub.config.limits.frame_bytes_max)
+
+        config = hub.config
+        if kind == kinds.PUBLISH:
+            self.echo = rule.echo
+            self.is_eligible = not (rule.slow or rule.retained or rule.timestamp)
+            if config.limits.realm_deliveries_per_s_max:
+                self.inspected = True  # Only ``Channels.publish`` applies the limit.
+            if rule.history is not None:
+                self.durable = publish_batch.is_batchable(rule, config.store.kind)
+                self.has_memory_history = rule.history.kind == "memory" and config.store.kind != "redis"
+                self.is_eligible = self.durable or (self.is_eligible and self.has_memory_history)
+        elif kind == kinds.PUSH:
+            self.is_eligible = not any(names.matches(push.pattern, name) for push in config.pushes)
+        else:
+            self.is_eligible = True
+            self.local = hub.local_providers.get(name)
+            if IDirectProvider.providedBy(self.local):
+                self.direct = IDirectProvider(self.local).direct(config.limits.frame_bytes_max)
 
     def permits(self, permissions: Permissions, user: str) -> bool:
         """Return whether ``permissions`` allow this route. For a push, ``user`` is the recipient.
@@ -161,6 +167,9 @@ class FastPath:
     """
 
     __slots__ = (
+        "_has_inspectors",
+        "_journal_filters",
+        "_may_be_registered",
         "_router",
         "calls_max",
         "config",
@@ -188,7 +197,9 @@ class FastPath:
         self.store_backlogs = router.sequencer.backlogs
         self.paths = [0] * len(PATHS)
         self._router = router
-        router.channels.journal.filters.on_changed.append(self.refresh)
+        self._may_be_registered = router.procedures.may_be_registered
+        self._journal_filters = router.channels.journal.filters
+        self._journal_filters.on_changed.append(self.refresh)
         self.refresh()
 
     def refresh(self) -> None:
@@ -201,6 +212,7 @@ class FastPath:
             hub.hooks.after_message,
             hub.active_observers,
         )
+        self._has_inspectors = any(self.inspectors)
         self.replies_inspected = is_inspected(hub, kinds.REPLY, "")
         self.routes: dict[bytes, CachedRoute] = {}
 
@@ -215,15 +227,23 @@ class FastPath:
 
         Returns None if the name is invalid, leaving the slow path to reject the frame.
         """
+        hub = self.hub
+        kind = key[0]
         try:
-            route = CachedRoute(self.hub, key[0], key[1:].decode(), self._router.procedures.may_be_registered)
+            name = key[1:].decode()
+            rule = hub.find_channel_rule(name)
         except (UnicodeDecodeError, errors.RelayError):
             return None
-        if key[0] == kinds.PUBLISH and self.hub.channel_rule(route.name).history is None:
+
+        route = CachedRoute(hub, kind, name, rule, self._may_be_registered)
+        if self._has_inspectors and is_inspected(hub, kind, name):
+            route.inspected = True
+        if self._journal_filters.by_realm and kind == kinds.PUBLISH and rule.history is None:
             # All realms share a route, so the Python code decides whether the session journal applies.
-            filters = self._router.channels.journal.filters
-            if any(filters.matches(realm, route.name) for realm in filters.by_realm):
-                route.is_eligible = False
+            for realm in self._journal_filters.by_realm:
+                if self._journal_filters.matches(realm, name):
+                    route.is_eligible = False
+                    break
 
         if len(self.routes) >= RULE_CACHE_MAX:
             self.routes.clear()

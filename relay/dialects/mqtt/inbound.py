@@ -19,6 +19,7 @@ of failure:
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING, Final
 
 from relay.dialects.length_prefixed import error_text
@@ -40,6 +41,7 @@ from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, name_of
 from relay.errors import BadName, Denied, RateExceeded, RelayError
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
@@ -55,6 +57,15 @@ Such a payload is empty or may be JSON, so ``codec_of`` chooses its codec.
 """
 CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 """A cache that maps recently published topics to their channel names."""
+
+# Matches topics that are certainly valid, and in which nothing has to be escaped.
+_match_plain_topic: Final = re.compile(rb"[\w/:@=-]{1,%d}" % NAME_BYTES_MAX).fullmatch
+
+
+def _cache_topic(topic: bytes, name: str) -> None:
+    if len(CHANNELS_BY_TOPIC) >= TOPICS_KNOWN_MAX:
+        CHANNELS_BY_TOPIC.clear()
+    CHANNELS_BY_TOPIC[topic] = name
 
 
 class InboundPublishes:
@@ -93,7 +104,7 @@ class InboundPublishes:
     def convert_simple_publish(self, first_byte: int, data: bytes, start: int, end: int) -> Message | None:
         """Convert a PUBLISH on the fast path.
 
-        This handles only packets with QoS 0 or 1, a cached topic and no properties.
+        This handles only packets with QoS 0 or 1, a cached or plain topic and no properties.
 
         Returns:
             The message for the core, or None if the packet must go through ``publish``.
@@ -102,8 +113,14 @@ class InboundPublishes:
             return None
         offset = start + 2 + (data[start] << 8 | data[start + 1])
         name = CHANNELS_BY_TOPIC.get(data[start + 2 : offset])
-        if name is None or offset > end or not self._can_use_topic_cache:
+        if offset > end or not self._can_use_topic_cache:
             return None
+        if name is None:
+            topic = data[start + 2 : offset]
+            if not _match_plain_topic(topic) or topic.count(b"/") >= QUICK_LEVELS:
+                return None
+            name = topic.decode().replace("/", ".")
+            _cache_topic(topic, name)
 
         packet_id = 0
         flags = kinds.UNRELIABLE
@@ -144,9 +161,7 @@ class InboundPublishes:
             if properties and self.calls.is_call(name, properties):
                 return self._start_call(name, packet)
             if topic.count("/") < QUICK_LEVELS:
-                if len(CHANNELS_BY_TOPIC) >= TOPICS_KNOWN_MAX:
-                    CHANNELS_BY_TOPIC.clear()
-                CHANNELS_BY_TOPIC[topic.encode()] = name
+                _cache_topic(topic.encode(), name)
         except RelayError as error:
             self.output.rejected(error, kinds.PUBLISH, topic)
             if qos:

@@ -420,10 +420,14 @@ class OnDiskTests(SynchronousTestCase):
         self.assertEqual(ann.reply_to(seqs[1]).get(kinds.OFFSET), 2)
         self.assertEqual(core.histories.waiting_bytes, 0)
 
+    def test_channels_of_one_rule_share_a_policy(self):
+        core = core_with_history()
+        self.assertIs(core.histories.policy_for("mem.1"), core.histories.policy_for("mem.2"))
+
     def test_plans_are_bounded(self):
         self.patch(histories, "POLICY_CACHE_MAX", 2)
         core = core_with_history()
-        for name in ("mem.1", "mem.2", "mem.3"):
+        for name in ("disk.1", "quiet.2", "mem.3"):
             self.assertIs(core.histories.policy_for(name), core.histories.policy_for(name))
         self.assertLessEqual(len(core.histories._policies), 2)
         core.hub.reconfigure(Config())

@@ -13,6 +13,7 @@ from twisted.trial.unittest import TestCase
 from relay.errors import BadName
 from relay.test.support.strategies import runs
 from relay.wire import names
+from relay.wire._pattern_list import PatternList
 from relay.wire.names import PatternTable, check_name, check_pattern, is_pattern, matches
 
 T = TypeVar("T")
@@ -262,3 +263,17 @@ class TableTests(TestCase):
         for number in range(names.CACHED_NAMES_MAX + 100):
             small.match(f"n{number}")
         self.assertLessEqual(len(small._cache), names.CACHED_NAMES_MAX)
+
+
+class PatternListTests(TestCase):
+    def test_first_match_agrees_with_matches(self):
+        patterns = ["a", "a.", "a*", "a.a", "a.*", "*.b.**", "a.**", "*.*", "*", "**"]
+        candidates = [
+            ".".join(parts) for size in (1, 2, 3) for parts in product(["a", "b", "", "a*", "aa"], repeat=size)
+        ]
+        for start in range(len(patterns) + 1):
+            selected = patterns[start : start + 4]
+            pattern_list = PatternList((pattern, pattern) for pattern in selected)
+            for name in candidates:
+                expected = next((pattern for pattern in selected if matches(pattern, name)), None)
+                self.assertEqual(pattern_list.find_first(name), expected, name)
