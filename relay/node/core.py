@@ -45,7 +45,6 @@ from relay.node.process.malloc_trim import HeapTrimmer, load_trim_function
 from relay.node.service import TICK_S, NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
-from relay.reactor.read_queue import ReadQueue
 from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
@@ -223,7 +222,8 @@ class CoreService(NodeService):
         self._next_tick_at = now_s + TICK_S
         iteration = getattr(self._reactor, "turn", None)  # Only relay's own reactor queues input.
         if iteration is not None:
-            self._measure_load(iteration.read_queue, TICK_S + metrics.lag_s)
+            read_queue = iteration.read_queue
+            self._record_load(read_queue.delay_s(), read_queue.setup_delay_s(), TICK_S + metrics.lag_s)
 
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()
@@ -231,13 +231,13 @@ class CoreService(NodeService):
         if self.hooks.tick is not None:
             self.hooks.tick(now_s)
 
-    def _measure_load(self, read_queue: ReadQueue, period_s: float) -> None:
+    def _record_load(self, input_delay_s: float, handshake_delay_s: float, period_s: float) -> None:
         """Report how busy the event loop has been, and make room for handshakes if they are late."""
         previous_runnable_s = self._runnable_s
         self._runnable_s = runnable_seconds()
-        self.hub.overload.record_input_delay(read_queue.delay_s(), period_s, self._runnable_s - previous_runnable_s)
+        self.hub.overload.record_input_delay(input_delay_s, period_s, self._runnable_s - previous_runnable_s)
 
-        is_in_storm = read_queue.setup_delay_s() > INPUT_DELAY_S_MAX
+        is_in_storm = handshake_delay_s > INPUT_DELAY_S_MAX
         self.flusher.at_once_max = FLUSHES_AT_ONCE_IN_STORM if is_in_storm else FLUSHES_AT_ONCE_MAX
 
 
