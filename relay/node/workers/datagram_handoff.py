@@ -13,8 +13,11 @@ from typing import Any
 from relay.node.service import NodeServices
 from relay.node.workers.http_handoff import HttpHandoff
 from relay.node.workers.links import WorkerLinkService
+from relay.protocols.datagram.reply_source import ControlMessage, source_of, with_source
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.listener_context import ListenerContext
+
+ForwardedDatagram = tuple[bytes, tuple[Any, ...], ControlMessage | None]
 
 
 class DatagramHandoff:
@@ -30,15 +33,15 @@ class DatagramHandoff:
     def open(self, deliver: Callable[[Batch], object]) -> None:
         """Register ``deliver`` to receive the datagrams that other workers forward."""
 
-        def received(worker: int, content: tuple[bytes, list[Any]], answer: object) -> None:
-            datagram, address = content
-            deliver([(datagram, tuple(address))])
+        def received(worker: int, content: ForwardedDatagram, answer: object) -> None:
+            datagram, address, source = content
+            deliver([(datagram, with_source(address, source))])
 
-        self._rpc.register(self._method, tuple[bytes, list[Any]], received)
+        self._rpc.register(self._method, ForwardedDatagram, received)
 
     def forward(self, worker: int, datagram: bytes, address: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""
-        self._rpc.notify(worker, self._method, (datagram, address))
+        self._rpc.notify(worker, self._method, (datagram, tuple(address), source_of(address)))
 
 
 def install_handoff(listener_context: ListenerContext, node: NodeServices) -> None:

@@ -27,6 +27,7 @@ from zope.interface import implementer
 
 from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
+from relay.protocols.datagram.reply_source import ReplyAddress, enable_packet_info, source_for_packet_info
 
 log = Logger(namespace="relay.protocols.datagrams")
 
@@ -53,7 +54,7 @@ _UDP_GRO: Final = 104
 _SO_SNDBUFFORCE: Final = 32
 _SO_RCVBUFFORCE: Final = 33
 _SIZE: Final = Struct("=H")
-_ANCILLARY_BYTES: Final = 64
+_ANCILLARY_BYTES: Final = 128
 
 Address = tuple[Any, ...]
 """A socket address: host and port, plus flow info and scope ID for IPv6."""
@@ -140,14 +141,20 @@ class DatagramSender:
 
     def _send_one(self, datagram: bytes, address: Address) -> None:
         try:
-            self._socket.sendto(datagram, address)
+            if type(address) is ReplyAddress:
+                self._socket.sendmsg((datagram,), (address.source,), 0, address)
+            else:
+                self._socket.sendto(datagram, address)
         except OSError:
             # The buffer is full, or the kernel is reporting an error for an earlier datagram.
             self.dropped += 1
 
     def _send_run(self, run: Sequence[bytes], size: int, address: Address) -> None:
+        ancillary = [(socket.IPPROTO_UDP, _UDP_SEGMENT, _SIZE.pack(size))]
+        if type(address) is ReplyAddress:
+            ancillary.append(address.source)
         try:
-            self._socket.sendmsg(run, [(socket.IPPROTO_UDP, _UDP_SEGMENT, _SIZE.pack(size))], 0, address)
+            self._socket.sendmsg(run, ancillary, 0, address)
         except BlockingIOError:
             self.dropped += len(run)
         except OSError:
@@ -186,6 +193,7 @@ class DatagramSocket(DatagramSender):
 
     def start(self) -> None:
         """Start reading."""
+        enable_packet_info(self._socket)
         self._reactor.addReader(self)
 
     def close(self) -> None:
@@ -217,10 +225,17 @@ class DatagramSocket(DatagramSender):
                 continue  # an ICMP error for a datagram sent earlier
 
             bytes_left -= size
-            if not ancillary:
+            segment_size = 0
+            for level, kind, data in ancillary:
+                if level == socket.IPPROTO_UDP:
+                    segment_size = int.from_bytes(data, sys.byteorder)
+                else:
+                    address = ReplyAddress(address)
+                    address.source = source_for_packet_info(level, kind, data)
+
+            if not segment_size:
                 batch.append((bytes(view[:size]), address))
                 continue
-            segment_size = int.from_bytes(ancillary[0][2], sys.byteorder) or size
             batch += [
                 (bytes(view[start : min(start + segment_size, size)]), address)
                 for start in range(0, size, segment_size)
