@@ -111,8 +111,10 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         metadata[key] = value
 
     timeout_s = options["timeout_s"]
+    waits_for_node = options.get("waits_for_node", False)
     settings = ClientOptions(
         connect_timeout_s=timeout_s,
+        connect_rounds_max=0 if waits_for_node else 1,
         request_timeout_s=timeout_s,
         tls=TlsFiles(ca=options["ca"]),
         secure=_load_secure_channel(options),
@@ -133,7 +135,7 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         realm=options["realm"],
         device=options["device"],
         options=settings,
-        on_state=_StateReporter(options["as_json"]),
+        on_state=_StateReporter(options["as_json"], waits_for_node),
         on_recovered=_report_recovery,
     )
     async with client:
@@ -152,19 +154,20 @@ def _load_secure_channel(options: Options) -> SecureChannel:
 class _StateReporter:
     """Reports disconnects and reconnects on standard error."""
 
-    def __init__(self, as_json: bool) -> None:
+    def __init__(self, as_json: bool, waits_for_node: bool = False) -> None:
         self._as_json = as_json
+        self._waits_for_node = waits_for_node
         self._has_connected = False
         self._is_reconnecting = False
 
     def __call__(self, changed: Changed) -> None:
         if changed.state == "ready":
-            if self._is_reconnecting and not self._as_json:
+            if self._has_connected and self._is_reconnecting and not self._as_json:
                 outcome = "nothing was missed" if changed.resumed else "as a new session; messages may have been missed"
                 print(f"relay: connected again, {outcome}", file=sys.stderr)
             self._has_connected = True
             self._is_reconnecting = False
-        elif changed.state == "waiting" and self._has_connected and not self._is_reconnecting:
+        elif changed.state == "waiting" and (self._has_connected or self._waits_for_node) and not self._is_reconnecting:
             self._is_reconnecting = True
             if not self._as_json:
                 print(f"relay: {changed.reason}; trying again", file=sys.stderr)

@@ -17,13 +17,14 @@ _drain = click.option(
     show_default=True,
     help="After Ctrl-C or SIGTERM, wait this many seconds for open connections. A second signal closes them.",
 )
+_wait = click.option("--wait", "waits_for_node", is_flag=True, help="If no node is reachable yet, keep trying.")
 _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and no line for each request.")
 
 
 @click.command()
 @click.argument("kind", required=False, type=click.Choice(["http", "tcp", "udp"]))
 @click.argument("target", required=False)
-@click.option("--name", default="", help="Name of the tunnel; for http its subdomain. Default: a random one.")
+@click.option("--name", default="", help="Name of the tunnel; for http its subdomain. Default: a generated one.")
 @click.option("--port", type=click.IntRange(1, 65_535), help="tcp, udp: the port at the node. Default: any free one.")
 @click.option("--host", default="", help="http: this host instead of NAME.DOMAIN.")
 @click.option("--host-header", default="", metavar="HOST", help="http: send this Host to the service, as in localhost.")
@@ -49,6 +50,7 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
     help="Let the node's operators open tunnels to TARGET (relay tunnel open).",
 )
 @click.option("--config", "file", type=click.Path(dir_okay=False), help="Tunnels and forwards from a file.")
+@_wait
 @_drain
 @_quiet
 @connection
@@ -70,6 +72,7 @@ def expose(**options: Any) -> None:
 @click.command()
 @click.argument("listen")
 @click.argument("service", metavar="USER:NAME")
+@_wait
 @_drain
 @_quiet
 @connection

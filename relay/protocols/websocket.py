@@ -27,14 +27,14 @@ from relay.core.sessions.outbox import CONTROL
 from relay.dialects.registry import DialectSpec, SubprotocolSelector, on_websocket
 from relay.dialects.relay_v1 import WebSocketBinary, WebSocketJson
 from relay.errors import RemoteProtocolError
-from relay.http import origin
-from relay.http.client_address import Headers
 from relay.protocols.dialect_output import StreamOutput, WebSocketOutput
 from relay.protocols.disabled_protocols import disabled_websocket_specs
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
+from relay.protocols.tunnel_websocket import TunnelUpgrade, is_tunnel_upgrade
+from relay.protocols.websocket_admission import check_path_and_origin, resolve_client_address
 from relay.wire import kinds, upgrade, websocket
 from relay.wire.handshake import Goodbye, write
 from relay.wire.websocket import Event, WebSocketMachine, server_frame
@@ -195,46 +195,6 @@ class DialectWebSocket(WebSocket):
         super().handle_events(events)
 
 
-def check_path_and_origin(
-    pending: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
-) -> tuple[int, str] | None:
-    """Check an upgrade request's ``path``, its Origin header (``page``) and its Host header (``host``).
-
-    Return None if the request is allowed, and otherwise an HTTP status and a message.
-    """
-    options = pending.listener_context.listener.websocket
-    websockets = pending.listener_context.websockets
-    if websockets is None or not websockets.selector.serves(path, subprotocols):
-        return 404, "this path does not accept WebSocket connections"
-    if not page:
-        if options.origin_required:
-            return 403, "an Origin header is required (websocket.origin_required of the listener)"
-        return None
-
-    is_own_page = options.same_origin and origin.same_host(page, host)
-    if not is_own_page and not origin.is_listed(options.origins, page):
-        return 403, f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
-    return None
-
-
-def resolve_client_address(pending: PendingConnection, headers: Headers) -> tuple[int, str] | None:
-    """Determine the client's real address, and record it in ``pending`` together with the headers to forward.
-
-    If a proxy has reported the client's address in ``headers``, admission control is applied to that address. Return an
-    HTTP status and a message if the client may not connect or has too many connections. Otherwise return None.
-
-    A web page that reaches this host through DNS rebinding is not treated as local, so it needs a token to log in.
-    Without a token, the page is rejected at login rather than here. Browsers hide the HTTP status of a failed upgrade,
-    so a rejection here could not tell the page the reason.
-    """
-    client = pending.listener_context.address_resolver.client(pending.host, headers, pending.local)
-    pending.local = client.local
-    pending.store_headers(headers)
-    if client.address != pending.host and not pending.set_proxied_host(client.address):
-        return 403, f"{client.address} may not connect, or has too many connections"
-    return None
-
-
 def build_websocket(
     pending: PendingConnection, transport: Any, spec: DialectSpec, write: Callable[[bytes], object] | None = None
 ) -> WebSocket:
@@ -273,6 +233,10 @@ class WebSocketAcceptor:
         Returns:
             An error response for the caller to send, or ``b""`` if the connection has been taken over.
         """
+        if is_tunnel_upgrade(pending, data[:end]):
+            switch_protocol(transport, TunnelUpgrade(pending), data)
+            return b""
+
         if self._star_origin:
             head = upgrade.without_star_origin(data[:end])
             data = head + data[end:]
@@ -302,6 +266,13 @@ class WebSocketAcceptor:
 
         switch_protocol(transport, self.build_handshake_protocol(pending), data)
         return b""
+
+    def take_over(self, pending: PendingConnection, transport: Any, head: bytes, data: bytes) -> None:
+        """Handle an upgrade request on a connection that has served HTTP. ``data`` is what followed its ``head``."""
+        protocol = (
+            TunnelUpgrade(pending) if is_tunnel_upgrade(pending, head) else self.build_handshake_protocol(pending)
+        )
+        switch_protocol(transport, protocol, head + data)
 
     def build_handshake_protocol(self, pending: PendingConnection) -> AutobahnProtocol:
         """Create the Autobahn protocol for a connection's handshake."""

@@ -21,10 +21,9 @@ from relay.protocols.listener_context import ListenerContext, PendingConnection,
 from relay.protocols.websocket import (
     WebSocket,
     build_websocket,
-    check_path_and_origin,
     frames_of,
-    resolve_client_address,
 )
+from relay.protocols.websocket_admission import check_path_and_origin, resolve_client_address
 from relay.wire import websocket
 from relay.wire.deflate import SharedCompressor
 

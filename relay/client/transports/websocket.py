@@ -42,7 +42,7 @@ class WebSocketFraming:
         self._opcode = websocket.TEXT if is_json else websocket.BINARY
         self._encode_payload = text.encode_json if is_json else binary.encode_frame
         self._decode_payload: Callable[[bytes], Message] = text.decode_json if is_json else binary.decode_frame
-        self._subprotocol = kinds.SUBPROTOCOL_JSON if is_json else kinds.SUBPROTOCOL_BINARY
+        self._subprotocol = self._choose_subprotocol(address)
         self._random_bytes = random_bytes
         self._machine = websocket.WebSocketMachine(server=False, message_bytes_max=frame_bytes_max)
         self._response_buffer = b""
@@ -51,6 +51,9 @@ class WebSocketFraming:
         key = b64encode(random_bytes(16))
         self._expected_accept = b64encode(hashlib.sha1(key + _GUID, usedforsecurity=False).digest()).decode()
         self.opening = self._build_request(address, key.decode())
+
+    def _choose_subprotocol(self, address: Address) -> str:
+        return kinds.SUBPROTOCOL_JSON if address.form == "json" else kinds.SUBPROTOCOL_BINARY
 
     def _build_request(self, address: Address, key: str) -> bytes:
         host = f"[{address.host}]" if ":" in address.host else address.host

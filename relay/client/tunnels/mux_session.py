@@ -6,7 +6,6 @@ It connects to the same port on the node as the client's main connection.
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import time
 from contextlib import suppress
@@ -15,11 +14,10 @@ from typing import cast
 from relay.client.aio import tls_context
 from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
-from relay.client.transports.stream import StreamFraming
+from relay.client.transports.websocket import Framing
+from relay.client.tunnels._framing import as_message, carrier_framing
 from relay.client.tunnels.service import reason_of
 from relay.errors import ConfigError, Gone, RelayError, Unavailable
-from relay.wire import kinds
-from relay.wire.message import Message
 from relay.wire.tunnels.frames import HELLO, PREFACE, WELCOME
 from relay.wire.tunnels.messages import Lease
 from relay.wire.tunnels.mux import PING_S, SILENCE_S, UNSENT_BYTES_MAX, Mux, StreamAcceptor
@@ -49,7 +47,8 @@ class ClientMuxSession:
 
         self.cut()
         hello = HELLO.pack(PREFACE, self.lease.ticket.encode(), self.mux.received)
-        connection = self._connection = _MuxConnection(self.mux, hello, address, self._options)
+        framing = carrier_framing(address, self.lease, hello, self._options)
+        connection = self._connection = _MuxConnection(self.mux, hello, address, framing)
         loop = asyncio.get_running_loop()
         tls = self._options.tls
         try:
@@ -104,25 +103,13 @@ class ClientMuxSession:
             self.mux.ping()
 
 
-class _RawFraming(StreamFraming):
-    """Passes raw bytes through ``SecureFraming`` by wrapping them as message bodies."""
-
-    def __init__(self, opening: bytes) -> None:
-        super().__init__("binary", 0)
-        self.opening = opening
-        self.encode = lambda message: message.body
-
-    def receive(self, data: bytes) -> list[Message]:
-        return [Message(kinds.PUSH, body=data)]
-
-
 class _MuxConnection(asyncio.Protocol):
     """One connection of a mux session.
 
     ``handshake_done`` is set when the handshake ends. If the handshake failed, ``refusal`` holds the cause.
     """
 
-    def __init__(self, mux: Mux, hello: bytes, address: Address, options: ClientOptions) -> None:
+    def __init__(self, mux: Mux, hello: bytes, address: Address, framing: Framing | None) -> None:
         self.handshake_done = asyncio.Event()
         self.lost = asyncio.Event()
         self.refusal: RelayError | None = None
@@ -132,11 +119,7 @@ class _MuxConnection(asyncio.Protocol):
         self._partial_welcome: bytes | None = b""
         """The part of the node's handshake response received so far, or None once it is complete."""
         self._transport: asyncio.Transport | None = None
-        self._secure = None
-        if address.key:
-            from relay.client.transports.secure import SecureFraming
-
-            self._secure = SecureFraming(_RawFraming(hello), address, options.secure, os.urandom)
+        self._framing = framing
 
     def abort(self, reason: RelayError | None = None) -> None:
         """Abort the connection and detach it from the multiplexer."""
@@ -148,7 +131,7 @@ class _MuxConnection(asyncio.Protocol):
                 self._mux.pipe.detach()
         if not self.handshake_done.is_set():
             self.refusal = reason or Unavailable(
-                f"{self._address} rejected the tunnel connection; tunnels do not work through an HTTP proxy"
+                f"{self._address} rejected the tunnel connection; behind an HTTP proxy, nodes need version 0.4"
             )
         self.handshake_done.set()
         self.lost.set()
@@ -158,18 +141,18 @@ class _MuxConnection(asyncio.Protocol):
         with suppress(AttributeError, OSError):  # Not a TCP socket, or the option is unsupported.
             handle = transport.get_extra_info("socket")
             handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
-        self._transport.write(self._hello if self._secure is None else self._secure.opening)
+        self._transport.write(self._hello if self._framing is None else self._framing.opening)
 
     def data_received(self, data: bytes) -> None:
         if self._transport is None:
             return
         try:
-            if self._secure is not None:
-                data = b"".join([message.body for message in self._secure.receive(data)])
-                self._transport.write(self._secure.output)
-                self._secure.output = b""
-                if self._secure.failed is not None:
-                    self.abort(self._secure.failed)
+            if self._framing is not None:
+                data = b"".join([message.body for message in self._framing.receive(data)])
+                self._transport.write(self._framing.output)
+                self._framing.output = b""
+                if self._framing.failed is not None:
+                    self.abort(self._framing.failed)
                     return
 
             if self._partial_welcome is not None:
@@ -210,4 +193,4 @@ class _MuxConnection(asyncio.Protocol):
 
     def _write(self, data: bytes) -> None:
         if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(data if self._secure is None else self._secure.encode(Message(kinds.PUSH, body=data)))
+            self._transport.write(data if self._framing is None else self._framing.encode(as_message(data)))

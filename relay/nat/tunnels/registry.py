@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from relay import errors
 from relay.config.tunnels import Tunnels
 from relay.core.authorization import allows_anything, authorize, session_may
+from relay.nat.tunnels.default_names import tunnel_name
 from relay.nat.tunnels.endpoints import AnyTunnel, Ingress, Tunnel, TunnelEndpoint
 from relay.nat.tunnels.mux_session import ServerMuxSession
 from relay.nat.tunnels.ownership import TAKEN_OVER, shared_settings
@@ -32,9 +33,6 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import INode
     from relay.util.timer_wheel import TimerWheel
-
-NAME_BYTES: Final = 5
-"""The number of random bytes in a generated tunnel name, which is enough to make the name unguessable."""
 
 MakeIngress = Callable[[TunnelEndpoint, Iterable[int] | int], Ingress]
 """Creates an ingress: the port or proxy route at which external clients reach a tunnel. Raises ``RelayError``.
@@ -105,7 +103,7 @@ class TunnelRegistry:
             self._check_quota(session)
             config = self.accounts.config
             windows = FlowWindows(config.streams_max, config.window_bytes_max, config.windows_bytes_max)
-            lease = Lease(create_ticket(self._process, self._random_bytes), config.away_s, windows)
+            lease = Lease(create_ticket(self._process, self._random_bytes), config.away_s, windows, websocket=True)
             mux_session = self.mux_sessions[lease.ticket] = ServerMuxSession(
                 lease, session, self._wheel.clock.seconds, self._call_soon, self._mux_session_ended
             )
@@ -304,7 +302,7 @@ class TunnelRegistry:
         """Authorize a request and return it with its name and host filled in. Raises ``Denied`` or ``BadBody``."""
         account = self.accounts.account_for(session.identity, self._wheel.clock.seconds())
         domain = self.accounts.config.domain
-        name = request.name or self._random_bytes(NAME_BYTES).hex()
+        name = tunnel_name(session, request, self._random_bytes)
         authorize(session, "expose", "tunnel", name)
         for network in (*request.allow, *request.deny):
             try:

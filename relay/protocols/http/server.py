@@ -223,6 +223,6 @@ class HttpServer:
             assert isinstance(request.client, ListenerHttpPeer) and self._listener_context.websockets is not None
             pending = request.client.pending
             pending.start_handshake_timeout(transport)
-            switch_protocol(transport, self._listener_context.websockets.build_handshake_protocol(pending), head + data)
+            self._listener_context.websockets.take_over(pending, transport, head, data)
 
         return Response(status=TAKEN_OVER, tunnel=take_over)

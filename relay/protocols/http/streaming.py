@@ -30,7 +30,8 @@ from relay.protocols.http.server import ListenerHttpPeer
 from relay.protocols.listener_context import PendingConnection, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol
-from relay.protocols.websocket import build_websocket, resolve_client_address
+from relay.protocols.websocket import build_websocket
+from relay.protocols.websocket_admission import resolve_client_address
 from relay.wire import kinds, upgrade
 from relay.wire.handshake import Goodbye, write
 

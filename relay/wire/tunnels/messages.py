@@ -89,12 +89,14 @@ class Lease(msgspec.Struct, frozen=True):
         ticket: The credential that the client presents whenever it connects.
         away_s: How long the carrier survives while disconnected.
         tunnels: The numbers of the open tunnels.
+        websocket: Whether the node accepts the carrier inside a WebSocket, which versions before 0.4 do not.
     """
 
     ticket: str
     away_s: float
     windows: FlowWindows
     tunnels: tuple[int, ...] = ()
+    websocket: bool = False
 
 
 class OpenTunnelCommand(msgspec.Struct, frozen=True):

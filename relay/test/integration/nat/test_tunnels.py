@@ -53,7 +53,7 @@ async def exchange(reader: Reader, writer: Writer, data: bytes) -> bytes:
 class TcpTests(Scene):
     @asyncio_test
     async def test_every_carrier(self) -> None:
-        """Bytes and half-closes pass over TCP, TLS, the secure channel and a WebSocket listener's port."""
+        """Bytes and half-closes pass over TCP, TLS, the secure channel and a WebSocket."""
         node = self.node
         secure = f"tcp://127.0.0.1:{node.secure}?key=first-use"
         for url in (node.tcp, f"tls://127.0.0.1:{node.tls}", secure, node.websocket):
@@ -201,6 +201,19 @@ class ReconnectTests(Scene):
         self.assertEqual(await old.process.wait(), 0)
 
     @asyncio_test
+    async def test_command_waits_for_the_node(self) -> None:
+        proxy = BreakableProxy(self.node.stream)
+        proxy.cut()
+
+        async def reject_first_connection(reader: Reader, writer: Writer) -> None:
+            await proxy.serve(reader, writer)
+            proxy.up = True
+
+        url = f"tcp://127.0.0.1:{await self.service(reject_first_connection)}"
+        command = await self.command("expose", "tcp", str(await self.service(echo)), "--wait", url=url)
+        self.assertIn("tcp://", (await command.event("open"))["url"])
+
+    @asyncio_test
     async def test_restart_of_the_node(self) -> None:
         await self.assert_restart_keeps_streams(workers=1)
 
@@ -249,6 +262,22 @@ class ReconnectTests(Scene):
 
 
 class NameTests(Scene):
+    @asyncio_test
+    async def test_unnamed_tunnel_is_taken_over_by_host(self) -> None:
+        old = await self.expose(await self.tunnels("owner"), kind="http", host="restarted.owner.test")
+        await self.expose(await self.tunnels("owner"), kind="http", host="restarted.owner.test")
+        self.assertIsInstance(await old.wait_closed(), errors.Gone)
+
+    @asyncio_test
+    async def test_default_name_is_reserved_for_its_address(self) -> None:
+        owner = await self.tunnels("owner")
+        tunnel = await self.expose(owner, kind="http", host="reserved.owner.test")
+        await owner.withdraw(tunnel)
+        await self.refused(
+            errors.BadName, "is reserved", self.expose(await self.tunnels("eve"), name=tunnel.wanted.name)
+        )
+        await self.expose(owner, kind="http", host="reserved.owner.test", name=tunnel.wanted.name)
+
     @asyncio_test
     async def test_not_anothers(self) -> None:
         """A user cannot take or share the name or port of another user's tunnel until it is closed."""

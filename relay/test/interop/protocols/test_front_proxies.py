@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
 import socket
+from contextlib import closing
 
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.ports import free_port
+from relay.client.aio import connect
+from relay.client.tunnels.options import Exposure
+from relay.client.tunnels.tunnels import Tunnels
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
@@ -28,7 +34,7 @@ class ProxyTests(SynchronousTestCase):
             "order": ["jwt", "anonymous"],
             "anonymous": {"names": True},
         }
-        self.node = NodeProcess({"auth": auth})
+        self.node = NodeProcess({"auth": auth, "tunnels": {}})
         self.addCleanup(self.node.close)
         self.node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
         programs = f"tcp:{self.proxy_protocol_port}:interface=127.0.0.1"
@@ -68,7 +74,7 @@ class ProxyTests(SynchronousTestCase):
         return self.send(port, head.encode()).recv(4096).split()[1]
 
     def check(self, port: int) -> None:
-        """Check that WebSockets work, that the client's address is preserved, and that no client counts as local."""
+        """Check that WebSockets and tunnels work, that the client's address is kept, and that no client is local."""
         stranger = self.welcome(port, '{"user":"admin"}')
         self.assertIn(b'"goodbye"', stranger)
         self.assertIn(b"only clients on its own machine", stranger)
@@ -80,6 +86,25 @@ class ProxyTests(SynchronousTestCase):
         self.assertEqual(begun, [CLIENT, CLIENT])
         self.assertEqual((self.status(port, "/metrics"), self.status(port, "/healthz")), (b"403", b"200"))
         self.assertTrue(self.node.metrics())
+        asyncio.run(asyncio.wait_for(self.check_tunnel(port, token), timeout=120))
+
+    async def check_tunnel(self, port: int, token: str) -> None:
+        data = os.urandom(1_000_000)
+
+        async def echo(reader, writer):
+            with closing(writer):
+                writer.write(await reader.readexactly(len(data)))
+
+        async with (
+            await asyncio.start_server(echo, "127.0.0.1", 0) as service,
+            await connect(f"ws://127.0.0.1:{port}/ws", token=token) as client,
+            Tunnels(client) as tunnels,
+        ):
+            tunnel = await tunnels.expose(Exposure(kind="tcp", target=service.sockets[0].getsockname()[1]))
+            reader, writer = await asyncio.open_connection("127.0.0.1", tunnel.wanted.port)
+            with closing(writer):
+                writer.write(data)
+                self.assertTrue(await reader.read() == data)
 
     def test_nginx_configuration_works(self):
         port = free_port()
@@ -107,7 +132,7 @@ class ProxyTests(SynchronousTestCase):
     def test_caddy_configuration_works(self):
         port = free_port()
         # The site as plain HTTP, and no interface for changing the configuration.
-        site = f"{{\n\tadmin off\n}}\nhttp://chat.example.org:{port} {{"
+        site = f"{{\n\tadmin off\n}}\nhttp://chat.example.org:{port}, http://127.0.0.1:{port} {{"
         ports = {"chat.example.org {": site, "127.0.0.1:8080": f"127.0.0.1:{self.node.web}"}
         self.start_proxy("caddy", "Caddyfile", ports, "run --adapter caddyfile --config {file}", port)
         self.check(port)

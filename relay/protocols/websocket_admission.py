@@ -1,0 +1,49 @@
+"""Decides whether a WebSocket upgrade request is allowed, by its path, its origin and the client's address."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from relay.http import origin
+from relay.http.client_address import Headers
+from relay.protocols.listener_context import PendingConnection
+
+
+def check_path_and_origin(
+    pending: PendingConnection, path: str, page: str, host: str, subprotocols: Iterable[str] = ()
+) -> tuple[int, str] | None:
+    """Check an upgrade request's ``path``, its Origin header (``page``) and its Host header (``host``).
+
+    Return None if the request is allowed, and otherwise an HTTP status and a message.
+    """
+    options = pending.listener_context.listener.websocket
+    websockets = pending.listener_context.websockets
+    if websockets is None or not websockets.selector.serves(path, subprotocols):
+        return 404, "this path does not accept WebSocket connections"
+    if not page:
+        if options.origin_required:
+            return 403, "an Origin header is required (websocket.origin_required of the listener)"
+        return None
+
+    is_own_page = options.same_origin and origin.same_host(page, host)
+    if not is_own_page and not origin.is_listed(options.origins, page):
+        return 403, f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
+    return None
+
+
+def resolve_client_address(pending: PendingConnection, headers: Headers) -> tuple[int, str] | None:
+    """Determine the client's real address, and record it in ``pending`` together with the headers to forward.
+
+    If a proxy has reported the client's address in ``headers``, admission control is applied to that address. Return an
+    HTTP status and a message if the client may not connect or has too many connections. Otherwise return None.
+
+    A web page that reaches this host through DNS rebinding is not treated as local, so it needs a token to log in.
+    Without a token, the page is rejected at login rather than here. Browsers hide the HTTP status of a failed upgrade,
+    so a rejection here could not tell the page the reason.
+    """
+    client = pending.listener_context.address_resolver.client(pending.host, headers, pending.local)
+    pending.local = client.local
+    pending.store_headers(headers)
+    if client.address != pending.host and not pending.set_proxied_host(client.address):
+        return 403, f"{client.address} may not connect, or has too many connections"
+    return None
