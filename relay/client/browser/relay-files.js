@@ -13,6 +13,9 @@ const CHUNK = 1_048_576;
 const PIECE = 131_072;
 const DIRECT_PIECE = 32_768; // Fits in a data channel message after base64 encoding.
 const WINDOW = 3 * PIECE * 1.5; // 768 KiB after base64 encoding.
+const INITIAL_WINDOW = 65_536;
+const WINDOW_HISTORY_MS = 2000;
+const PIECES_PER_WINDOW = 8;
 const HEAD = 48;
 const SIZE_MAX = 2 ** 40;
 const TRANSFERS_MAX = 16;
@@ -44,25 +47,42 @@ function meter(name, size, onProgress) {
   };
 }
 
+/** A window that grows by what has recently arrived, so that pieces do not time out behind each other on a slow link. */
+class AdaptiveWindow {
+  size = INITIAL_WINDOW;
+  arrivals = [];
+
+  recordArrival(length) {
+    const now = performance.now();
+    this.arrivals.push({ at: now, length });
+    this.size += length;
+    while (this.arrivals[0].at < now - WINDOW_HISTORY_MS) this.size -= this.arrivals.shift().length;
+  }
+
+  get pieceSize() {
+    return Math.floor(this.size / PIECES_PER_WINDOW);
+  }
+}
+
 /** Sends the chunks that `to` lacks, resuming after temporary errors. */
 async function carry(client, source, to, { onProgress, signal, wait = false, patienceMs = 60_000 }) {
   const report = meter(source.offer.name, source.offer.size, (progress) => {
     if (progress.path !== "direct") client._expectTraffic();
     onProgress?.(progress);
   });
-  const state = { transfer: "", done: 0, window: 0, report, signal };
-  let [most, stuckAt, damaged] = [-1, 0, 0];
+  const state = { transfer: "", done: 0, window: 0, stuckAt: 0, report, signal };
+  let [most, damaged] = [-1, 0];
   for (;;) {
     try {
       return await attempt(source, to, state);
     } catch (error) {
       const whole = Math.floor(state.done / CHUNK);
-      if (whole > most) [most, stuckAt, damaged] = [whole, performance.now(), 0];
+      if (whole > most) [most, state.stuckAt, damaged] = [whole, performance.now(), 0];
       damaged += error.code === CODES.badBody;
       // The receiver may be offline.
       if (signal?.aborted && state.transfer) await to.cancel(state.transfer).catch(() => {});
       const passing = error instanceof RelayError && (error.temporary || error.outcome === "unknown");
-      const over = signal?.aborted || client.state === "closed" || performance.now() - stuckAt > patienceMs;
+      const over = signal?.aborted || client.state === "closed" || performance.now() - state.stuckAt > patienceMs;
       if (!passing || over || damaged > DAMAGED_MAX || !(state.transfer || wait)) throw error;
       report(state.done, "waiting");
       await new Promise((resolve) => setTimeout(resolve, 250));
@@ -79,18 +99,25 @@ async function attempt(source, to, state) {
   Object.assign(state, { transfer: accepted.transfer, window: accepted.window });
   state.done = missing.reduce((done, chunk) => done - chunkBytes(size, chunk), size);
   const flying = [];
+  const adaptive = new AdaptiveWindow();
+  let flyingBytes = 0;
   const landed = async () => {
     const { answer, length, path } = flying.shift();
+    const waitingSince = performance.now();
     state.window = await answer;
+    state.stuckAt += performance.now() - waitingSince; // The time in which data arrives does not count as a stall.
+    adaptive.recordArrival(length);
+    flyingBytes -= length;
     state.report((state.done += length), path);
   };
   for (const chunk of missing) {
     const bytes = await source.read(chunk);
     const { path, send } = to.way();
-    const step = path === "direct" ? DIRECT_PIECE : PIECE;
-    for (let offset = 0; offset < bytes.length; offset += step) {
+    let offset = 0;
+    while (offset < bytes.length) {
       state.signal?.throwIfAborted();
-      while (flying.length && (flying.length + 1) * step > Math.min(state.window, WINDOW)) await landed();
+      const step = Math.min(path === "direct" ? DIRECT_PIECE : PIECE, adaptive.pieceSize);
+      while (flying.length && flyingBytes + step > Math.min(state.window, adaptive.size, WINDOW)) await landed();
       const data = bytes.subarray(offset, offset + step);
       const piece = new Uint8Array(HEAD + data.length);
       const view = new DataView(piece.buffer);
@@ -102,6 +129,8 @@ async function attempt(source, to, state) {
       const answer = send(piece);
       answer.catch(() => {}); // `landed` throws the first failure; later ones add nothing.
       flying.push({ answer, length: data.length, path });
+      flyingBytes += data.length;
+      offset += step;
     }
   }
   while (flying.length) await landed();
@@ -313,7 +342,8 @@ class Receiver {
     const read = async (chunk) => {
       const pieces = [];
       for (let at = 0; at < chunkBytes(size, chunk); at += 2 * PIECE) {
-        pieces.push(await client.call("$files.read", { id, offset: chunk * CHUNK + at, size: 2 * PIECE }));
+        const request = { id, offset: chunk * CHUNK + at, size: 2 * PIECE };
+        pieces.push(await client.call("$files.read", request, { timeoutMs: LONG_MS }));
       }
       return bytesOf(new Blob(pieces));
     };

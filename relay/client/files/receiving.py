@@ -23,7 +23,7 @@ import attrs
 from relay import errors
 from relay.client.api import Client
 from relay.client.events import Event
-from relay.client.files.sending import piece_bytes
+from relay.client.files.sending import LONG_S, piece_bytes
 from relay.client.files.transfer import ChunkSender, FileTransfer, Progress, read_answer
 from relay.nat.files.partial_file import (
     PartialFile,
@@ -341,7 +341,8 @@ class _StoredSource:
             raise errors.Refused(f"the node's copy of {self.offer.name} is damaged")
 
     async def read(self, offset: int, size: int) -> bytes:
-        return (await self._client.call(f"{STORE}.read", {"id": self._id, "offset": offset, "size": size})).body
+        request = {"id": self._id, "offset": offset, "size": size}
+        return (await self._client.call(f"{STORE}.read", request, timeout_s=LONG_S)).body
 
 
 class _LocalDestination:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -19,6 +20,7 @@ import msgspec
 from relay import errors
 from relay.client.api import Client
 from relay.client.events import Event
+from relay.client.files._path_speed import PathSpeed, is_node_faster
 from relay.client.files.transfer import PATIENCE_S, ChunkSender, FileTransfer, Progress, read_answer
 from relay.errors import RelayError
 from relay.nat.files.partial_file import compute_root_hash, hash_chunks
@@ -39,7 +41,10 @@ if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
 
 LONG_S: Final = 600.0
-"""The timeout for slow steps: waiting for a person to accept a file, and verifying and syncing a large file."""
+"""The timeout for slow steps: waiting for a person to accept a file, and verifying and syncing a large file.
+
+It also applies to pieces, which wait for each other. ``FileTransfer`` notices if none is acknowledged.
+"""
 DIRECT_PIECE_BYTES: Final = 32_768
 """The size of a piece on a direct path. It fits in a browser's data channel message after base64 encoding."""
 ENVELOPE_BYTES: Final = 1024
@@ -89,9 +94,10 @@ async def send(
         def is_closed() -> bool:
             return client.state == "closed"
 
+        silence_s = client.options.request_timeout_s
         if store != "always":
             peer = _PeerDestination(client, to, device, direct)
-            upload = FileTransfer(source, peer, on_progress, is_closed, patience_s, wait)
+            upload = FileTransfer(source, peer, on_progress, is_closed, patience_s, wait, silence_s)
             try:
                 await upload.run()
             except (errors.NoReceiver, errors.NoProvider) as error:
@@ -105,7 +111,7 @@ async def send(
 
         source.offer = msgspec.structs.replace(source.offer, to=to, keep_s=keep_s)
         uploader = _StoreDestination(client)
-        upload = FileTransfer(source, uploader, on_progress, is_closed, patience_s, wait=True)
+        upload = FileTransfer(source, uploader, on_progress, is_closed, patience_s, wait=True, silence_s=silence_s)
         await upload.run()
         return uploader.stored or read_answer(await client.call(f"{STORE}.done", upload.transfer), StoredFileInfo)
     finally:
@@ -136,11 +142,19 @@ class FileSource:
         return platforms.read_at(self._descriptor, size, offset)
 
 
-def _chunk_sender(path: str, piece_bytes: int, call: Callable[[bytes], Awaitable[Event]]) -> ChunkSender:
+def _chunk_sender(path: str, piece_bytes: int, call: Callable[..., Awaitable[Event]]) -> ChunkSender:
     async def send_piece(piece: ChunkPart) -> int:
-        return read_answer(await call(write_piece(piece)), int)
+        return read_answer(await call(write_piece(piece), timeout_s=LONG_S), int)
 
     return ChunkSender(path, piece_bytes, send_piece)
+
+
+def _measured(sender: ChunkSender, speed: PathSpeed) -> ChunkSender:
+    async def send_piece(piece: ChunkPart) -> int:
+        with speed.measuring(len(piece.data)):
+            return await sender.send(piece)
+
+    return sender._replace(send=send_piece)
 
 
 def piece_bytes(client: Client) -> int:
@@ -179,6 +193,8 @@ class _PeerDestination:
         self._session = ""
         self._direct: Direct | None = None
         self._invite_task: asyncio.Task[None] | None = None
+        self._node_speed = PathSpeed(time.monotonic)
+        self._direct_speed = PathSpeed(time.monotonic)
 
     async def offer(self, offer: Offer) -> OfferAccepted:
         self.close()
@@ -204,11 +220,11 @@ class _PeerDestination:
 
     def way(self) -> ChunkSender:
         direct = self._direct
-        if direct is not None and direct.path == "direct":
+        if direct is not None and direct.path == "direct" and not is_node_faster(self._node_speed, self._direct_speed):
             size = min(DIRECT_PIECE_BYTES, piece_bytes(self._client))
-            return _chunk_sender("direct", size, partial(direct.call, f"{PEER}.data"))
+            return _measured(_chunk_sender("direct", size, partial(direct.call, f"{PEER}.data")), self._direct_speed)
         call = partial(self._client.call, f"{PEER}.data", session=self._session)
-        return _chunk_sender("node", piece_bytes(self._client), call)
+        return _measured(_chunk_sender("node", piece_bytes(self._client), call), self._node_speed)
 
     async def done(self, transfer: str) -> None:
         await self._client.call(f"{PEER}.done", transfer, session=self._session, timeout_s=LONG_S)

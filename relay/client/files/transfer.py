@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -16,6 +16,7 @@ import msgspec
 
 from relay import errors
 from relay.client.events import Event
+from relay.client.files._send_window import SendWindow
 from relay.errors import RelayError
 from relay.util.backoff import Backoff
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, Offer, OfferAccepted, chunk_bytes, chunks_of
@@ -101,6 +102,7 @@ class FileTransfer:
         patience_s: How long to keep retrying without progress.
         wait: Whether to retry before the destination has accepted any offer. By default, an error at that stage ends
             the transfer.
+        silence_s: The offer is repeated if no piece is acknowledged for this long.
     """
 
     def __init__(
@@ -111,6 +113,7 @@ class FileTransfer:
         over: Callable[[], bool],
         patience_s: float = PATIENCE_S,
         wait: bool = False,
+        silence_s: float = 30.0,
     ) -> None:
         self.transfer = ""
         self._source = source
@@ -120,12 +123,15 @@ class FileTransfer:
         self._stall_timeout_s = patience_s
         self._waits_for_receiver = wait
         self._done_bytes = 0
-        self._window_bytes = 0
+        self._receiver_windows: dict[str, int] = {}
+        """The bytes that the receiver allows in flight, by path."""
+        self._send_window = SendWindow()
+        self._silence_s = silence_s
+        self._give_up_at = 0.0
 
     async def run(self) -> None:
         """Run until the destination has the whole file. Raises ``RelayError``."""
         most_chunks_done = -1
-        progressed_at = time.monotonic()
         corrupt_chunks = 0
         backoff = Backoff(AGAIN_S_MIN, AGAIN_S_MAX)
         while True:
@@ -135,13 +141,13 @@ class FileTransfer:
                 chunks_done = self._done_bytes // CHUNK_BYTES
                 if chunks_done > most_chunks_done:
                     most_chunks_done = chunks_done
-                    progressed_at = time.monotonic()
+                    self._give_up_at = time.monotonic() + self._stall_timeout_s
                     corrupt_chunks = 0
                     backoff.reset()
                 if isinstance(error, errors.BadBody):
                     corrupt_chunks += 1
 
-                is_stalled = time.monotonic() - progressed_at > self._stall_timeout_s
+                is_stalled = time.monotonic() > self._give_up_at
                 if is_stalled or corrupt_chunks > DAMAGED_MAX or not self._can_retry(error):
                     raise
                 self._report_progress("waiting", str(error))
@@ -157,7 +163,8 @@ class FileTransfer:
         size = self._source.offer.size
         accepted = await self._destination.offer(self._source.offer)
         self.transfer = accepted.transfer
-        self._window_bytes = accepted.window
+        self._receiver_windows = defaultdict(lambda: accepted.window)
+        self._send_window = SendWindow()
         self._done_bytes = size
 
         if not accepted.whole:
@@ -174,7 +181,7 @@ class FileTransfer:
         in_flight_bytes = 0
         try:
             for sender, chunk, offset, size in self._split_into_pieces(missing):
-                while in_flight and in_flight_bytes + size > min(self._window_bytes, WINDOW_BYTES_MAX):
+                while in_flight and in_flight_bytes + size > self._in_flight_bytes_max(sender.path):
                     in_flight_bytes -= await self._await_oldest(in_flight)
                 task = asyncio.create_task(self._send_piece(sender, chunk, offset, size))
                 in_flight.append((task, size, sender.path))
@@ -186,13 +193,19 @@ class FileTransfer:
                 task.cancel()
             await asyncio.gather(*(task for task, _, _ in in_flight), return_exceptions=True)
 
+    def _in_flight_bytes_max(self, path: str) -> int:
+        return min(self._receiver_windows[path], self._send_window.size_bytes, WINDOW_BYTES_MAX)
+
     def _split_into_pieces(self, missing: list[int]) -> Iterator[tuple[ChunkSender, int, int, int]]:
         for chunk in missing:
             sender = self._destination.way()
             size = chunk_bytes(self._source.offer.size, chunk)
-            step = min(sender.piece_bytes, max(self._window_bytes, PIECE_BYTES_MIN))
-            for offset in range(0, size, step):
-                yield sender, chunk, offset, min(step, size - offset)
+            offset = 0
+            while offset < size:
+                receiver_limit = max(self._receiver_windows[sender.path], PIECE_BYTES_MIN)
+                piece_bytes = min(sender.piece_bytes, self._send_window.piece_bytes, receiver_limit, size - offset)
+                yield sender, chunk, offset, piece_bytes
+                offset += piece_bytes
 
     async def _send_piece(self, sender: ChunkSender, chunk: int, offset: int, size: int) -> int:
         data = await self._source.read(chunk * CHUNK_BYTES + offset, size)
@@ -203,7 +216,16 @@ class FileTransfer:
 
     async def _await_oldest(self, in_flight: deque[tuple[asyncio.Task[int], int, str]]) -> int:
         task, size, path = in_flight[0]
-        self._window_bytes = await task
+        waiting_since = time.monotonic()
+        try:
+            async with asyncio.timeout(self._silence_s):
+                self._receiver_windows[path] = await task
+        except TimeoutError:
+            raise errors.DeadlineExceeded(f"no data was acknowledged for {self._silence_s:g} s") from None
+
+        now = time.monotonic()
+        self._send_window.record_ack(size, now)
+        self._give_up_at += now - waiting_since  # The time in which data arrives does not count as a stall.
         in_flight.popleft()
         self._done_bytes += size
         self._report_progress(path)
