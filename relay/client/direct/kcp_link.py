@@ -17,8 +17,7 @@ from typing import Final
 
 from relay.client.direct.sequencing import BinaryEncoding, Line
 from relay.errors import RemoteProtocolError
-from relay.wire.kcp.machine import Kcp
-from relay.wire.kcp.options import PROFILES
+from relay.wire.kcp._paced_stream import PacedStream
 from relay.wire.secure import AES_256_GCM
 from relay.wire.secure_records import OVERHEAD_BYTES, DatagramOpener, DatagramSealer
 
@@ -50,7 +49,7 @@ class SecureKcpLink:
         self._opener = DatagramOpener(AES_256_GCM, receiving)
         self._send = send
         self._buffered_bytes_max = held_bytes_max
-        self._kcp = Kcp(0, PROFILES["bulk"], DATAGRAM_BYTES - len(MARK) - OVERHEAD_BYTES)
+        self._stream = PacedStream(DATAGRAM_BYTES - len(MARK) - OVERHEAD_BYTES)
         self._encoding = BinaryEncoding()
         self._unsent_records: list[Line] = []
         self._received_chunks: list[bytes] = []
@@ -66,15 +65,15 @@ class SecureKcpLink:
 
     def flush(self, now: int) -> int | None:
         """Send pending data and return when to flush next. Raises ``RemoteProtocolError`` if the peer is stalled."""
-        kcp = self._kcp
+        sender = self._stream.sender
         if self._unsent_records:
-            kcp.send(self._encoding.join(self._unsent_records))
+            sender.write(self._encoding.join(self._unsent_records))
             self._unsent_records = []
-        for payload in kcp.flush(now):
+        for payload in self._stream.flush(now):
             self.say(payload)
-        if kcp.dead or kcp.queued_bytes > self._buffered_bytes_max:
+        if sender.is_dead or sender.queued_bytes > self._buffered_bytes_max:
             raise RemoteProtocolError("the other client has stopped acknowledging data")
-        return kcp.next_timer()
+        return sender.next_timer()
 
     def open(self, datagram: bytes) -> bytes | None:
         """Decrypt a datagram. Return None if it is forged or replayed."""
@@ -89,14 +88,11 @@ class SecureKcpLink:
             self.ended |= payload == END
             return []
 
-        kcp = self._kcp
-        acknowledged = kcp.una
-        kcp.input(payload, now)
-        self.answered |= kcp.una > acknowledged
-
-        while (data := kcp.receive()) is not None:
+        unacknowledged_bytes = self._stream.sender.queued_bytes
+        for data in self._stream.receive(payload, now):
             self._received_chunks.append(data)
             self._missing_bytes -= len(data)
+        self.answered |= self._stream.sender.queued_bytes < unacknowledged_bytes
         if self._missing_bytes > 0 or not self._received_chunks:
             return []
 

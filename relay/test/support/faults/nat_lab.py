@@ -191,6 +191,10 @@ class Lab:
         """Return an event loop that runs on a home's host."""
         return Host(self._homes[number])
 
+    def host_namespace(self, number: int) -> str:
+        """Return the name of the network namespace of a home's host."""
+        return self._homes[number]
+
     def home(self, number: int, kind: str) -> None:
         """Add a NAT with one host behind it. Home numbers start at 2."""
         assert number > NODE and kind in KINDS
