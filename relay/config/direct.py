@@ -10,6 +10,8 @@ from msgspec import Meta
 from relay.config.types import Count, Positive, PositiveSeconds, Secret, Section, Text
 
 Port = Annotated[int, Meta(ge=1024, le=65_535)]
+_HOST_PATTERN = r"([A-Za-z0-9.-]+|\[[0-9A-Fa-f:]+\])"
+_TurnUrl = Annotated[str, Meta(pattern=rf"^turns?:{_HOST_PATTERN}(:[0-9]{{1,5}})?(\?transport=(udp|tcp))?\Z")]
 
 
 class Turn(Section, frozen=True, kw_only=True):
@@ -25,7 +27,7 @@ class Turn(Section, frozen=True, kw_only=True):
     port_min: Annotated[Port, Meta(description="lowest UDP port to relay from")] = 49_152
     port_max: Annotated[Port, Meta(description="highest UDP port to relay from")] = 65_535
     secret: Annotated[
-        Secret, Meta(description="signs credentials, so that other programs can issue them; empty: the node's own key")
+        Secret, Meta(description="signs credentials, so that other programs can issue them; empty: the nodes' own keys")
     ] = ""
     credentials_s: Annotated[
         PositiveSeconds, Meta(description="how long credentials remain valid for new allocations")
@@ -51,12 +53,38 @@ class Turn(Section, frozen=True, kw_only=True):
     deny: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that are not allowed as peers")] = ()
 
 
+class ExternalTurnServer(Section, frozen=True, kw_only=True):
+    """A TURN server other than relay's own. Set either `secret`, or `username` and `password`."""
+
+    urls: Annotated[
+        tuple[_TurnUrl, ...],
+        Meta(min_length=1, max_length=8, description="its URLs, such as `turns:turn.example.org:443?transport=tcp`"),
+    ]
+    secret: Annotated[
+        Secret, Meta(description="secret with which the node issues temporary credentials (`static-auth-secret`)")
+    ] = ""
+    credentials_s: Annotated[PositiveSeconds, Meta(description="how long temporary credentials are valid")] = 3600.0
+    username: Annotated[str, Meta(description="fixed username")] = ""
+    password: Annotated[Secret, Meta(description="fixed password, which clients get to see")] = ""
+
+
 class Direct(Section, frozen=True, kw_only=True):
     """Peer-to-peer connections between clients, which bypass the node. Clients need the `direct` permission."""
 
     ice_servers: Annotated[
         tuple[Text, ...], Meta(description="additional STUN servers for clients, as `stun:HOST:PORT`")
     ] = ()
+    turn_servers: Annotated[
+        tuple[ExternalTurnServer, ...], Meta(max_length=4, description="external TURN servers for clients")
+    ] = ()
+    public_host: Annotated[
+        str,
+        Meta(
+            pattern=rf"^{_HOST_PATTERN}?\Z",
+            description="name or address at which clients reach this node's STUN and TURN listeners, without a port; "
+            "empty: the public IPv4 address in `turn`, or else the host of the client's own URL",
+        ),
+    ] = ""
     guess_ports: Annotated[
         bool, Meta(description="let clients probe unannounced ports of each other's NAT, up to 1024 per attempt")
     ] = True

@@ -5,7 +5,6 @@ See "Signaling" in ``docs/guides/peer-to-peer.md``.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -14,6 +13,7 @@ from msgspec import Meta
 from relay import app
 from relay.core.authorization import allows_anything
 from relay.errors import Denied
+from relay.nat.address_proofs import AddressProofs
 from relay.nat.ice.nat_detection import Kind
 from relay.nat.ice.strategies import Method, StrategyStats
 from relay.nat.signaling import PREFIX, SignalingService
@@ -106,27 +106,35 @@ class DirectProcedures:
         return {"stun": invite.stun, "turn": invite.turn, "address": invite.address}
 
 
+@app.route(PREFIX)
+class AddressProofProcedures:
+    """Lets a client verify its peer's address before it guesses ports there."""
+
+    def __init__(self, proofs: AddressProofs) -> None:
+        self._proofs = proofs
+
+    @app.pull
+    async def verify(self, call: Name, host: Name, proof: bytes) -> bool:
+        """Return whether a STUN listener of any node recently sent ``proof`` to ``host`` for this call."""
+        return await self._proofs.verify(call.encode(), host, proof)
+
+
 @app.route("$turn")
 class TurnProcedures:
-    """Issues TURN credentials. They expire no later than the credentials of the session that requests them.
+    """Issues TURN credentials.
 
     Args:
-        issue: Creates the credentials, given the realm, the user and the maximum lifetime in seconds. It may raise
-            ``Unsupported``.
+        issue: Creates the credentials for a session. It may raise ``Unsupported``.
     """
 
-    def __init__(self, hub: Hub, issue: Callable[[str, str, float], Credentials]) -> None:
+    def __init__(self, hub: Hub, issue: Callable[[Session], Credentials]) -> None:
         self._issue = issue
         hub.system_procedure_guards["$turn"] = _require_direct_permission
 
     @app.pull
     def credentials(self, ctx: app.Context) -> Credentials:
-        """Return credentials for the node's TURN server. Anonymous sessions from one address share a quota."""
-        session = ctx.session
-        address = "" if session.peer is None else session.peer.address
-        expires_at = session.identity.expires_at
-        lifetime_s = math.inf if expires_at is None else max(0.0, expires_at - session.hub.unix_time())
-        return self._issue(session.realm.name, session.user or f"@{address}", lifetime_s)
+        """Return the URLs of the TURN servers, with credentials."""
+        return self._issue(ctx.session)
 
 
 def _require_direct_permission(session: Session, name: str) -> None:

@@ -208,6 +208,7 @@ class ListenersService(NodeService, MultiService):
         context.common = self._node[AdmissionService].protocol_state
         context.on_refused = refusals.origin_recorder(listener.label)
         context.on_dropped = refusals.message
+        context.prove_address = self._node[DirectPathService].address_proofs.issue
         context.header_filter = _header_filter(config)
         if listener.secure is not None:
             context.identity = load_identity(Path(config.data))

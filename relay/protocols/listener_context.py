@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from twisted.protocols.tls import TLSMemoryBIOFactory
 
     from relay.errors import RelayError
+    from relay.nat.ice.binding import ProveAddress
     from relay.nat.ice.turn.server import TurnServer
     from relay.protocols.datagram.port import WorkerHandoff
     from relay.protocols.websocket import WebSocketAcceptor
@@ -146,6 +147,7 @@ class ListenerContext:
         workers: Forwards datagrams to the other workers that share the port.
         demuxes: The demultiplexers for the node's UDP addresses.
         turn: Returns the node's TURN server, if it has one.
+        prove_address: Creates the address proofs in STUN responses.
         process_count: The number of processes that share the port.
         handoff: Hands connections to the worker that must serve them.
         open: The number of open connections.
@@ -178,6 +180,7 @@ class ListenerContext:
     workers: WorkerHandoff | None = None
     demuxes: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
     turn: Callable[[], TurnServer | None] = lambda: None
+    prove_address: ProveAddress | None = None
     process_count: int = 1
     handoff: ConnectionHandoff | None = None
     open: int = 0

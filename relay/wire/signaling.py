@@ -54,13 +54,14 @@ class CallAccepted(msgspec.Struct, omit_defaults=True):
     ways: Ways = ()
 
 
-class Credentials(msgspec.Struct, frozen=True):
+class Credentials(msgspec.Struct, frozen=True, omit_defaults=True):
     """The reply to ``$turn.credentials``, in the form of an ``RTCIceServer``.
 
-    Its ``urls`` omit the host, because the TURN server is the node itself.
+    A URL lacks the host if the node does not know its own. ``others`` lists any further TURN servers.
     """
 
     urls: tuple[str, ...]
     username: str
     credential: str
     expires_in_s: float
+    others: tuple[Credentials, ...] = ()

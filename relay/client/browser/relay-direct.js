@@ -322,7 +322,12 @@ export class Direct extends EventTarget {
     }
     this._connecting = this.client
       .call("$turn.credentials")
-      .then(({ urls, username, credential }) => urls.map((url) => ({ urls: atNode(url, this.client), username, credential })))
+      .then((first) => [first, ...(first.others ?? [])])
+      .then((servers) =>
+        servers.flatMap(({ urls, username, credential }) =>
+          urls.map((url) => ({ urls: atNode(url, this.client), username, credential })),
+        ),
+      )
       .catch(() => []) // Many networks work without TURN.
       .then((turn) => generation === this._generation && !this.closed && this._connect(generation, [...this._stun, ...turn]));
   }

@@ -21,6 +21,7 @@ first encrypted record arrives. Data then flows on the socket that found that pa
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Annotated, Any, Final, Protocol
 
 import msgspec
@@ -35,7 +36,7 @@ from relay.client.direct.timers import Timers
 from relay.client.runtime import Runtime
 from relay.errors import RelayError, RemoteProtocolError
 from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, PunchSignal
-from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, classify_nat
+from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, classify_nat, ttl_for_retry
 from relay.nat.ice.strategies import Method, methods_for
 from relay.nat.ice.stun import HostPort
 from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
@@ -48,19 +49,27 @@ _PROBE_KEY_BYTES: Final = 20
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """One side's public key, NAT profile and local addresses."""
+    """One side's public key, NAT profile and local addresses.
+
+    Attributes:
+        proof: The address proof for the profile's public address, if a STUN server has provided one.
+        may_guess: False if the callee could not verify the caller's address, and so will not guess its ports.
+    """
 
     key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
     profile: NatProfile
     local: tuple[tuple[str, int], ...] = ()
+    proof: bytes = b""
+    may_guess: bool = True
 
 
 class Signal(msgspec.Struct, frozen=True):
-    """A signaling message. Exactly one field is set."""
+    """A signaling message: an offer, a word, or a method with the number of times that it has failed."""
 
     offer: Offer | None = None
     method: Method | None = None
     word: PunchSignal | None = None
+    failures: int = 0
 
 
 class PunchSignaling(Protocol):
@@ -73,6 +82,11 @@ class PunchSignaling(Protocol):
     calling: bool
     seen: str
     held_bytes_max: int
+    _call_id: str
+    _failures_by_method: Counter[Method]
+
+    async def _verify_peer_host(self, host: str, proof: bytes) -> bool:
+        """Return whether the node vouches that ``host`` is the other client's, so that its ports may be guessed."""
 
     async def places(self) -> tuple[list[str], list[HostPort]]:
         """Return the node's IP addresses and the addresses of the STUN servers."""
@@ -120,6 +134,8 @@ class HolePunchPath:
         self._nat_detector: NatDetector | None = None
         self._own_offer: Offer | None = None
         self._peer_offer: Offer | None = None
+        self._verified_peer_host: str | None = None
+        """The host whose ports may be guessed, "" if there is none, or None until the peer's offer has been checked."""
         self._method: Method | None = None
         self._puncher: HolePuncher | None = None
         self._link: kcp_link.SecureKcpLink | None = None
@@ -143,12 +159,9 @@ class HolePunchPath:
 
         if parsed.offer is not None and self._peer_offer is None:
             self._peer_offer = parsed.offer
-            if self._signaling.calling and self._own_offer is not None:
-                self._timers.keep(
-                    "plan", self._runtime.spawn(self._choose_method(self._own_offer.profile, parsed.offer.profile))
-                )
+            self._timers.keep("plan", self._runtime.spawn(self._handle_offer(parsed.offer)))
         elif parsed.method is not None and not self._signaling.calling and self._puncher is None:
-            self._start_punching(parsed.method)
+            self._start_punching(parsed.method, parsed.failures)
         elif parsed.word is not None and self._puncher is not None and self._path is None:
             self._puncher.signal_received(parsed.word)
 
@@ -193,22 +206,39 @@ class HolePunchPath:
             self._timers.after("tick", 0, self._fail)
             return
 
-        self._local_addresses = self._sockets.local(hosts)
+        self._local_addresses = self._sockets._host_candidates(hosts)
         self._nat_detector = NatDetector(
-            servers, lambda *args: self._sockets.send(0, *args), self._runtime.random_bytes
+            servers,
+            lambda *args: self._sockets.send(0, *args),
+            self._runtime.random_bytes,
+            self._signaling._call_id.encode(),
         )
         self._nat_detector.start()
         self._advance()
 
-    async def _choose_method(self, own: NatProfile, other: NatProfile) -> None:
+    async def _handle_offer(self, offer: Offer) -> None:
+        external = offer.profile.outside
+        if external is not None and await self._signaling._verify_peer_host(external[0], offer.proof):
+            self._verified_peer_host = external[0]
+        else:
+            self._verified_peer_host = ""
+
+        if self._signaling.calling and self._own_offer is not None:
+            await self._choose_method(self._own_offer, offer)
+
+    async def _choose_method(self, own: Offer, other: Offer) -> None:
         try:
-            method = await self._signaling.method(own.kind, other.kind)
-            self._owner.signal({"method": method})
-            self._start_punching(method)
+            method = await self._signaling.method(own.profile.kind, other.profile.kind)
+            both_may_guess = self._verified_peer_host and other.may_guess
+            if method.startswith("birthday") and not both_may_guess:
+                method = "dial"
+            failures = self._signaling._failures_by_method[method]
+            self._owner.signal({"method": method, "failures": failures})
+            self._start_punching(method, failures)
         except RelayError:  # The node is unreachable, or the other client's key is invalid.
             self._timers.after("tick", 0, self._fail)
 
-    def _start_punching(self, method: Method) -> None:
+    def _start_punching(self, method: Method, failures: int) -> None:
         own = self._own_offer
         other = self._peer_offer
         is_caller = self._signaling.calling
@@ -230,7 +260,8 @@ class HolePunchPath:
         self._link = kcp_link.SecureKcpLink(send_key, receive_key, self._send, self._signaling.held_bytes_max)
 
         self._method = method
-        plan = PunchPlan(is_caller, method, self._signaling.seen, self._nat_detector.ttl)
+        ttl = ttl_for_retry(self._nat_detector.ttl, failures)
+        plan = PunchPlan(is_caller, method, self._verified_peer_host or "", ttl)
         sockets = PunchSockets(self._sockets, self._owner)
         self._puncher = HolePuncher(candidates_of(own), candidates_of(other), plan, sockets, self._runtime.random_bytes)
         self._puncher.start()
@@ -254,11 +285,22 @@ class HolePunchPath:
         if self._ticks > ATTEMPT_TICKS_MAX or has_punch_failed:
             self._fail()
         elif self._own_offer is None and self._nat_detector is not None and self._nat_detector.done:
-            profile = classify_nat(self._nat_detector.mapped_addresses, self._local_addresses)
-            self._own_offer = Offer(ephemeral_public(self._private_key), profile, self._local_addresses)
-            self._owner.signal({"offer": self._own_offer})
+            if self._signaling.calling or self._verified_peer_host is not None:
+                self._send_offer(self._nat_detector)
         elif puncher is not None and puncher.result is not None and self._signaling.calling and self._path is None:
             self._select_path(puncher.result.socket, puncher.result.address)
+
+    def _send_offer(self, detector: NatDetector) -> None:
+        profile = classify_nat(detector.mapped_addresses, self._local_addresses)
+        public_host = "" if profile.outside is None else profile.outside[0]
+        self._own_offer = Offer(
+            key=ephemeral_public(self._private_key),
+            profile=profile,
+            local=self._local_addresses,
+            proof=detector.proofs_by_host.get(public_host, b""),
+            may_guess=self._verified_peer_host != "",
+        )
+        self._owner.signal({"offer": self._own_offer})
 
     def _select_path(self, socket: int, address: HostPort) -> None:
         assert self._link is not None

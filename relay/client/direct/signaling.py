@@ -6,6 +6,7 @@ whether it worked.
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from relay._aliases import renamed_parameters
@@ -13,6 +14,7 @@ from relay.client.direct.relayed_path import request_from_node
 from relay.client.direct.sockets import stun_servers
 from relay.client.driver import Driver
 from relay.client.events import compose
+from relay.errors import RelayError
 from relay.nat.ice.nat_detection import Kind
 from relay.nat.ice.strategies import Method, methods_for
 from relay.nat.ice.stun import HostPort
@@ -42,6 +44,9 @@ class NodeSignaling:
         self._call_node = pull
         self._invite = invite
         self._failed_methods: list[Method] = []
+        self._call_id = invite.call
+        self._failures_by_method: Counter[Method] = Counter()
+        """Selects the TTL of the next attempt. A success does not reset it, so a TTL that has worked is used again."""
 
     async def places(self) -> tuple[list[str], list[HostPort]]:
         """Return the node's IP addresses and the addresses of the STUN servers."""
@@ -49,17 +54,30 @@ class NodeSignaling:
         return hosts, await stun_servers(self._driver.runtime, self._invite.stun, hosts)
 
     async def ice_servers(self) -> list[dict[str, Any]]:
-        """Return the STUN servers and the node's TURN server as WebRTC ``RTCIceServer`` dictionaries."""
+        """Return the STUN and TURN servers as WebRTC ``RTCIceServer`` dictionaries."""
         host = node_host(self._driver)
         host = f"[{host}]" if ":" in host else host
         servers: list[dict[str, Any]] = [{"urls": _with_default_host(url, host)} for url in self._invite.stun]
         if self._invite.turn:
             reply = await self._call_node("$turn.credentials", {})
-            turn = handshake.read(reply.message, Credentials)
-            udp_first = sorted(turn.urls, key=lambda url: "udp" not in url)
-            urls = [_with_default_host(url, host) for url in udp_first]
-            servers.append({"urls": urls, "username": turn.username, "credential": turn.credential})
+            credentials = handshake.read(reply.message, Credentials)
+            for turn in (credentials, *credentials.others):
+                urls = [_with_default_host(url, host) for url in turn.urls]
+                servers.append({"urls": urls, "username": turn.username, "credential": turn.credential})
         return servers
+
+    async def _verify_peer_host(self, host: str, proof: bytes) -> bool:
+        if not self.seen:
+            return False  # The node forbids guessing ports.
+        if host == self.seen:
+            return True
+        if not proof:
+            return False
+        try:
+            reply = await self._call_node("$direct.verify", {"call": self._call_id, "host": host, "proof": proof})
+        except RelayError:  # The node is unreachable or older than 0.4. The attempt continues without guessing.
+            return False
+        return reply.value is True
 
     async def method(self, caller: Kind, callee: Kind) -> Method:
         """Choose the hole punching method that has failed least often since the last successful attempt.
@@ -76,6 +94,8 @@ class NodeSignaling:
     def result(self, caller: Kind, callee: Kind, method: Method, opened: bool) -> None:
         """Record the outcome and report it to the node, which uses it to rank the methods."""
         self._failed_methods = [] if opened else [*self._failed_methods[-8:], method]
+        if not opened and "silent" not in (caller, callee):  # Without UDP, the TTL was not the cause.
+            self._failures_by_method[method] += 1
         outcome = {"call": self._invite.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
         request_from_node(self._driver, compose(kinds.PULL, "$direct.result", outcome, {}))
 

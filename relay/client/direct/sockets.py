@@ -9,9 +9,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+import ifaddr
+
 from relay.client.options import DATAGRAM_BUFFER_BYTES
 from relay.client.runtime import Runtime, Task
 from relay.errors import RelayError
+from relay.nat.ice.address_policy import scope_of
+from relay.nat.ice.hole_punch import LOCAL_CANDIDATES_MAX
 from relay.nat.ice.nat_detection import SERVERS_MAX
 from relay.nat.ice.stun import HostPort
 
@@ -65,6 +69,13 @@ class Sockets:
                 probe.connect((host, STUN_PORT))
                 addresses[probe.getsockname()[0], port] = None
         return tuple(addresses)
+
+    def _host_candidates(self, node_hosts: Sequence[str]) -> tuple[HostPort, ...]:
+        """Return socket 0's address on each interface (RFC 8445 section 5.1.1.1), those that lead to the node first."""
+        sock, _ = self._sockets[0]
+        port = sock.getsockname()[1]
+        addresses = [*self.local(node_hosts), *((host, port) for host in _interface_hosts())]
+        return tuple(dict.fromkeys(addresses))[:LOCAL_CANDIDATES_MAX]
 
     def send(self, number: int, datagram: bytes, place: HostPort, life: int = 0) -> None:
         """Send a datagram with the TTL ``life`` (0 for the default). Send errors count as packet loss."""
@@ -138,6 +149,17 @@ async def stun_servers(runtime: Runtime, urls: Sequence[str], hosts: Sequence[st
 
     ipv4_addresses = [(ip, port) for ip, port in addresses if ":" not in ip]
     return ipv4_addresses or addresses
+
+
+def _interface_hosts() -> list[str]:
+    """Return this host's public IP addresses, followed by its private ones."""
+    try:
+        adapters = ifaddr.get_adapters()
+    except OSError:  # A sandbox may forbid listing interfaces. The route to the node still provides a candidate.
+        return []
+    addresses = [entry.ip for adapter in adapters for entry in adapter.ips]
+    hosts = [address if isinstance(address, str) else address[0] for address in addresses]  # IPv6 comes as a tuple.
+    return [host for scope in ("public", "private") for host in hosts if scope_of(host) == scope]
 
 
 def _bind_socket() -> socket.socket:

@@ -103,6 +103,9 @@ class Peer:
         try:
             from aiortc import RTCConfiguration, RTCIceServer, RTCPeerConnection
 
+            from relay.client.direct._turn_selection import put_reachable_turn_first
+
+            servers = await put_reachable_turn_first(servers)
             # Always pass a list, even an empty one. Otherwise aiortc contacts a public STUN server.
             connection = RTCPeerConnection(RTCConfiguration([RTCIceServer(**server) for server in servers]))
             self._channel = channel = connection.createDataChannel("relay", negotiated=True, id=0)

@@ -22,7 +22,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred
@@ -30,7 +30,6 @@ from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-from relay.core.identity import Identity
 from relay.errors import ConfigError, Full, LimitExceeded, RelayError, Unauthenticated, Unavailable
 from relay.interfaces.cluster import ISharedTables
 from relay.util import platforms
@@ -45,6 +44,22 @@ EVICTION_SHARE: Final = 0.001
 """The share of a full list that is evicted at once, so that not every logout has to search it."""
 
 log = Logger()
+
+
+class Revocable(Protocol):
+    """The attributes of an ``Identity`` that decide whether it is revoked."""
+
+    @property
+    def realm(self) -> str: ...
+
+    @property
+    def token_id(self) -> str: ...
+
+    @property
+    def owner(self) -> str: ...
+
+    @property
+    def issued_at(self) -> float | None: ...
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -150,7 +165,7 @@ class Revocations:
             except ConfigError as error:
                 log.warn("expired revocations could not be removed from the file: {error}", error=str(error))
 
-    def check(self, identity: Identity) -> None:
+    def check(self, identity: Revocable) -> None:
         """Raise ``Unauthenticated`` if the identity's token has been revoked."""
         # Fast path: nothing has been revoked.
         if not self._token_expiries and not self._user_cutoffs:

@@ -8,6 +8,7 @@ Optional attributes that do not fit are omitted.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
 from relay.errors import RemoteProtocolError
@@ -17,6 +18,9 @@ from relay.nat.ice.stun import HostPort, StunMessage
 AMPLIFICATION_MAX: Final = 3
 CHANGE_HOST: Final = 4
 CHANGE_PORT: Final = 2
+
+ProveAddress = Callable[[bytes, str], bytes]
+"""Returns the address proof for a call ID and a client's IP address."""
 
 
 class AlternateAddresses(NamedTuple):
@@ -40,14 +44,19 @@ class BindingResponse(NamedTuple):
     origin: HostPort | None = None
 
 
-def answer_binding_request(datagram: bytes, source: HostPort) -> bytes | None:
+def answer_binding_request(
+    datagram: bytes, source: HostPort, prove_address: ProveAddress | None = None
+) -> bytes | None:
     """Return the response to ``datagram``, or None to ignore it. Use this if the server has only one address."""
-    response = build_binding_response(datagram, source, None)
+    response = build_binding_response(datagram, source, None, prove_address)
     return None if response is None else response.datagram
 
 
 def build_binding_response(
-    datagram: bytes, source: HostPort, own_addresses: AlternateAddresses | None
+    datagram: bytes,
+    source: HostPort,
+    own_addresses: AlternateAddresses | None,
+    prove_address: ProveAddress | None = None,
 ) -> BindingResponse | None:
     """Return the response to ``datagram``, or None to ignore it.
 
@@ -74,8 +83,10 @@ def build_binding_response(
 
     mapped_address = stun.normalize_address(source)
     attributes: dict[int, Any] = {stun.XOR_MAPPED_ADDRESS: mapped_address}
+    if prove_address is not None and stun.ADDRESS_PROOF in requested:
+        attributes[stun.ADDRESS_PROOF] = prove_address(requested[stun.ADDRESS_PROOF], mapped_address[0])
     if own_addresses is None:
-        return BindingResponse(stun.encode_response(request, attributes), source)
+        return BindingResponse(_reply_within_limit(request, attributes, len(datagram)), source)
 
     own, other = own_addresses
     origin_host = other[0] if change & CHANGE_HOST else own[0]

@@ -20,8 +20,8 @@ Each step waits for the peer's signal instead of a timer, so a late signal or a 
 A probe is a STUN binding request signed with a per-attempt key (RFC 8445 section 7.2.2). The side that receives a probe
 replies to it, and also sends a probe of its own to the address from which it came.
 
-The attempt may also guess ports that the peer did not announce. Guesses are sent only to the IP address from which the
-peer is connected to the node. At most ``PROBES_MAX`` ports are guessed, at a rate of fewer than 400 per second.
+The attempt may also guess ports that the peer did not announce. Guesses are sent only to an IP address at which a
+node has seen the peer. At most ``PROBES_MAX`` ports are guessed, at a rate of fewer than 400 per second.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ QUIET_TICKS: Final = 20
 """How many ticks to wait for late replies after both sides have sent all their probes."""
 PROBE_BACK_TICKS: Final = 4
 """The interval, in ticks, at which probes are sent back to each address from which a peer's probe has arrived."""
-LOCAL_CANDIDATES_MAX: Final = 4
+LOCAL_CANDIDATES_MAX: Final = 16
 PROBE_SOURCES_MAX: Final = 8
 PREDICTED_PORTS: Final = 20
 BIRTHDAY_SOCKETS: Final = 384
@@ -126,8 +126,8 @@ class PunchResult:
 def candidate_addresses(own: PeerCandidates, other: PeerCandidates) -> list[HostPort]:
     """Return those of the peer's candidate addresses that are safe to probe.
 
-    A private address qualifies only if the peer may be on the same network. A loopback address qualifies only if one of
-    this side's own addresses is a loopback address. Link-local addresses never qualify.
+    Private addresses qualify whatever the public ones are, because the peers may share a VPN. A loopback address
+    qualifies only if one of this side's own addresses is a loopback address. Link-local addresses never qualify.
     """
     own_external = own.profile.outside
     peer_external = other.profile.outside
@@ -135,17 +135,17 @@ def candidate_addresses(own: PeerCandidates, other: PeerCandidates) -> list[Host
     if any(scope_of(host) == "machine" for host, _ in own.local):
         allowed_scopes.add("machine")
 
-    may_share_network = own_external is None or peer_external is None or own_external[0] == peer_external[0]
-    local = [
-        address
-        for address in other.local[:LOCAL_CANDIDATES_MAX]
-        if may_share_network or scope_of(address[0]) == "public"
-    ]
-    addresses = dict.fromkeys(local)
+    addresses = list(other.local[:LOCAL_CANDIDATES_MAX])
     if peer_external is not None:
-        addresses[peer_external] = None
+        if own_external is None or own_external[0] == peer_external[0]:
+            addresses.append(peer_external)
+        else:
+            # Behind a stepping NAT, each earlier probe would use up one of the ports that the peer predicts.
+            addresses.insert(0, peer_external)
     return [
-        (host, port) for host, port in addresses if scope_of(host) in allowed_scopes and PORT_MIN <= port <= PORT_MAX
+        (host, port)
+        for host, port in dict.fromkeys(addresses)
+        if scope_of(host) in allowed_scopes and PORT_MIN <= port <= PORT_MAX
     ]
 
 

@@ -10,7 +10,7 @@ The result is one of these types:
 
 The first server is also queried with low IP time-to-live (TTL) values. The lowest TTL that gets a reply approximates
 the number of hops to that server. Hole punching uses half of that TTL for its first probes, which must pass the local
-NATs but expire before they reach the peer's NAT.
+NATs but expire before they reach the peer's NAT. That is only an estimate, so later attempts try other values.
 
 Timeouts are measured by counting calls to ``tick`` instead of reading a clock, so that a stalled process does not time
 out early.
@@ -38,6 +38,8 @@ STEP_MAX: Final = 16
 TTLS: Final = (4, 6, 8, 12)
 TTL_FALLBACK: Final = 7
 """The TTL for hole punching probes if none of the low TTLs in ``TTLS`` is enough to reach the server."""
+TTL_PAST_ONE_ROUTER: Final = 2
+TTL_UNLIMITED: Final = 64
 RETRY_TICKS: Final = (4, 12, 28, 48)
 REMAINING_REPLIES_TICKS: Final = 20
 """How many ticks to wait for the remaining STUN servers after the first one has replied."""
@@ -72,10 +74,20 @@ def classify_nat(seen: Sequence[HostPort], local: Sequence[HostPort] = ()) -> Na
     return NatProfile("random", last)
 
 
+def ttl_for_retry(estimated_ttl: int, failures: int) -> int:
+    """Return the TTL for the opening probes of a method that has failed ``failures`` times.
+
+    A low TTL suits a nearby peer whose NAT has no firewall. A high one is needed to reach a distant carrier NAT.
+    """
+    ttls = (estimated_ttl, TTL_PAST_ONE_ROUTER, TTL_UNLIMITED, TTL_PAST_ONE_ROUTER + 1, estimated_ttl * 3 // 2)
+    return ttls[failures % len(ttls)]
+
+
 class NatDetector:
     """Queries STUN servers to determine the NAT type and a suitable TTL (``ttl``) for hole punching probes.
 
-    It calls ``send(datagram, address, ttl)``, where a TTL of 0 means the default.
+    It calls ``send(datagram, address, ttl)``, where a TTL of 0 means the default. Given a ``call_id``, it also asks the
+    servers for address proofs (``relay.nat.address_proofs``).
     """
 
     def __init__(
@@ -83,13 +95,16 @@ class NatDetector:
         servers: Sequence[HostPort],
         send: Callable[[bytes, HostPort, int], object],
         random: Callable[[int], bytes],
+        call_id: bytes = b"",
     ) -> None:
+        self.proofs_by_host: dict[str, bytes] = {}
         self.ttl = TTL_FALLBACK
         self.alternate_address: HostPort | None = None
         """The first server's second address and port, if it has them (RFC 5780)."""
         distinct_servers = list(dict.fromkeys(servers))
         self._mapped_by_server: dict[HostPort, HostPort | None] = dict.fromkeys(distinct_servers[:SERVERS_MAX])
         self._send = send
+        self._request_attributes = {stun.ADDRESS_PROOF: call_id} if call_id else {}
         self._random = random
         self._pending: dict[bytes, tuple[HostPort, int]] = {}
         self._ticks = 0
@@ -132,6 +147,8 @@ class NatDetector:
         if server is None or server != source or response.kind != stun.SUCCESS or mapped_address is None:
             return
 
+        if stun.ADDRESS_PROOF in response.attributes and len(self.proofs_by_host) < SERVERS_MAX:
+            self.proofs_by_host[mapped_address[0]] = response.attributes[stun.ADDRESS_PROOF]
         if ttl:
             self.ttl = min(self.ttl, ttl // 2)
         self._mapped_by_server[server] = mapped_address
@@ -148,4 +165,5 @@ class NatDetector:
     def _query(self, server: HostPort, ttl: int) -> None:
         transaction = self._random(stun.TRANSACTION_BYTES)
         self._pending[transaction] = server, ttl
-        self._send(stun.encode(StunMessage(stun.BINDING, stun.REQUEST, transaction)), server, ttl)
+        request = StunMessage(stun.BINDING, stun.REQUEST, transaction, self._request_attributes)
+        self._send(stun.encode(request), server, ttl)

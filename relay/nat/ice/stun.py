@@ -83,6 +83,8 @@ ICE_CONTROLLED: Final = 0x8029
 ICE_CONTROLLING: Final = 0x802A
 RESPONSE_ORIGIN: Final = 0x802B
 OTHER_ADDRESS: Final = 0x802C
+ADDRESS_PROOF: Final = 0xD2A1
+"""relay's own attribute: a call ID in a request, and a proof in the response (``relay.nat.address_proofs``)."""
 
 OPTIONAL: Final = 0x8000
 """The lowest number of an optional attribute.
@@ -201,6 +203,7 @@ CODECS: Final[dict[int, tuple[Write, Read]]] = {
     EVEN_PORT: _integer_codec("B"),
     REQUESTED_TRANSPORT: _integer_codec("Bxxx"),
     RESERVATION_TOKEN: BYTES,
+    ADDRESS_PROOF: BYTES,
 }
 """The encoder and decoder of each supported attribute."""
 

@@ -81,7 +81,10 @@ def check_certificates(config: Config) -> Iterator[str]:
 
 
 def check_turn(config: Config) -> Iterator[str]:
-    """Check ``direct.turn``, which needs a STUN listener."""
+    """Check ``direct.turn``, which needs a STUN listener, and the credentials of external TURN servers."""
+    for index, server in enumerate(config.direct.turn_servers):
+        if bool(server.secret) == bool(server.username) or bool(server.username) != bool(server.password):
+            yield f"direct.turn_servers[{index}]: set either secret, or username and password"
     if config.direct.turn is not None:
         yield from turn_problems(config.direct.turn)
         if all(listener.transport != "stun" for listener in config.listeners):

@@ -59,6 +59,9 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
     for text in per_node_warnings(config):
         yield text, True
+    for url in config.direct.ice_servers:
+        if url.startswith(("turn:", "turns:")):
+            yield f"direct.ice_servers: {url} is ignored, because TURN needs credentials; use direct.turn_servers", True
 
     # If every client must authenticate, only ``/metrics`` is exposed.
     has_anonymous_access = any(anonymous_settings_for(config, listener).enabled for listener in config.listeners)

@@ -6,6 +6,7 @@ It provides signaling, and a TURN server for clients that cannot reach each othe
 from __future__ import annotations
 
 import hmac
+import math
 import secrets
 import time
 from collections.abc import Callable, Iterator
@@ -21,23 +22,28 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.config import Config, Listener
-from relay.config.direct import Turn
+from relay.config.direct import ExternalTurnServer, Turn
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError, Unsupported
+from relay.nat.address_proofs import AddressProofs
 from relay.nat.ice.strategies import StrategyStats
-from relay.nat.procedures import DirectProcedures, TurnProcedures
+from relay.nat.ice.turn import accounts
+from relay.nat.ice.turn.claims import TurnClaims
+from relay.nat.procedures import AddressProofProcedures, DirectProcedures, TurnProcedures
 from relay.nat.signaling import SignalingService
+from relay.nat.turn_keys import NodeKeys
+from relay.node.auth import AuthService
 from relay.node.core import CoreService
-from relay.node.endpoints import parse_endpoint
 from relay.node.key_files import load_identity
+from relay.node.nat.ice_urls import stun_urls, turn_urls
 from relay.node.process.fd_limit import cap_at_half_fd_limit
 from relay.node.service import NodeService, NodeServices
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
-from relay.protocols.datagram.sockets import datagram_address
 from relay.util.log_throttle import LogThrottle
 from relay.wire.signaling import Credentials
 
 if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
     from relay.nat.ice.turn.server import TurnServer
     from relay.protocols.stun.turn_relays import RelayPortPool
 
@@ -58,7 +64,9 @@ class DirectPathService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         core = self._core = node[CoreService]
         self.demuxes = DatagramDemuxRegistry()
+        self.address_proofs = AddressProofs(node.collaborators().peer_requests, time.monotonic)
         self.turn: TurnServer | None = None
+        self._node_keys: NodeKeys | None = None
         self._port_pool: RelayPortPool | None = None
         self._node = node
         stats = StrategyStats()
@@ -68,6 +76,7 @@ class DirectPathService(NodeService):
         self.collectors = (DirectCollector(self._signaling, stats, lambda: self.turn),)
         core.hooks.add(self._signaling)
         core.provide(DirectProcedures(self._signaling, stats))
+        core.provide(AddressProofProcedures(self.address_proofs))
         core.provide(TurnProcedures(core.hub, self._issue_credentials))
 
     def collaborators(self, collaborators: HubCollaborators) -> HubCollaborators:
@@ -89,10 +98,15 @@ class DirectPathService(NodeService):
             self._stop_turn()
         else:
             self._configure_turn(config.direct.turn, Path(config.data))
-        self._signaling.config = config.direct
+
+        # Browsers reject the whole list if it contains a TURN URL without credentials.
+        stun_servers = tuple(url for url in config.direct.ice_servers if not url.startswith(("turn:", "turns:")))
+        self._signaling.config = structs.replace(config.direct, ice_servers=stun_servers)
 
     def tick(self, now_s: float) -> None:
-        """Expire TURN allocations."""
+        """Expire TURN allocations, and exchange keys with new nodes."""
+        if self._node_keys is not None:
+            self._node_keys.poll()
         if self.turn is not None:
             self.turn.tick()
 
@@ -109,8 +123,7 @@ class DirectPathService(NodeService):
 
         allocations_max = cap_at_half_fd_limit(config.allocations_max, "direct.turn.allocations_max")
         config = structs.replace(config, allocations_max=allocations_max)
-        # The default secret derives from the node's key, so any worker can issue credentials that worker 0 accepts.
-        secret = str(config.secret).encode() or hmac.digest(load_identity(data), b"turn credentials", "sha256")
+        secret = str(config.secret).encode() or self._load_node_keys(data).find
         if self.turn is not None:
             self.turn.reconfigure(config, secret)
             return
@@ -118,7 +131,17 @@ class DirectPathService(NodeService):
         self._port_pool = RelayPortPool(self._node.reactor, self.demuxes.port_numbers)
         self._port_pool.start()
         on_quota = partial(_log_quota, LogThrottle(self._node.reactor))
-        self.turn = TurnServer(config, secret, self._port_pool, self._node.reactor.seconds, time.time, on_quota)
+        revocations = self._node[AuthService].revocations
+        self.turn = TurnServer(
+            config, secret, self._port_pool, self._node.reactor.seconds, time.time, on_quota, revocations.check
+        )
+
+    def _load_node_keys(self, data: Path) -> NodeKeys:
+        if self._node_keys is None:
+            # The key derives from the node's identity, so it is the same in all workers and after a restart.
+            own_key = hmac.digest(load_identity(data), b"turn credentials", "sha256")
+            self._node_keys = NodeKeys(own_key, self._node.collaborators().peer_requests)
+        return self._node_keys
 
     def _stop_turn(self) -> None:
         if self.turn is not None and self._port_pool is not None:
@@ -126,21 +149,28 @@ class DirectPathService(NodeService):
             self._port_pool.stop()
         self.turn = self._port_pool = None
 
-    def _issue_credentials(self, realm: str, user: str, lifetime_s: float) -> Credentials:
-        config = self._signaling.config.turn
-        if self.turn is None or config is None:
-            raise Unsupported("this node has no TURN server: its configuration needs a section direct.turn")
+    def _issue_credentials(self, session: Session) -> Credentials:
+        """Return credentials for each TURN server, which expire no later than the session's own."""
+        config = self._signaling.config
+        realm = session.realm.name
+        address = "" if session.peer is None else session.peer.address
+        user = session.user or f"@{address}"  # Anonymous sessions from one address share a quota.
+        expires_at = session.identity.expires_at
+        lifetime_s = math.inf if expires_at is None else max(0.0, expires_at - session.hub.unix_time())
 
-        urls: dict[str, None] = {}
-        for listener in self._listeners():
-            address = parse_endpoint(listener.address)
-            if listener.transport == "stun" and "port" in address.options:
-                scheme = "turn" if listener.tls is None else "turns"
-                transport = "udp" if address.kind == "udp" else "tcp"
-                urls[f"{scheme}::{address.options['port']}?transport={transport}"] = None
-
-        username, password = self.turn.credentials(realm, user, lifetime_s)
-        return Credentials(tuple(urls), username, password, min(config.credentials_s, lifetime_s))
+        servers = []
+        if self.turn is not None and config.turn is not None:
+            identity = session.identity
+            login = TurnClaims(realm, identity.token_id, identity.owner, identity.issued_at)
+            username, password = self.turn.credentials(realm, user, lifetime_s, login)
+            urls = turn_urls(config, self._listeners())
+            servers.append(Credentials(urls, username, password, min(config.turn.credentials_s, lifetime_s)))
+        servers += [_external_credentials(server, realm, user, lifetime_s) for server in config.turn_servers]
+        if not servers:
+            raise Unsupported(
+                "this node has no TURN server: its configuration needs direct.turn or direct.turn_servers"
+            )
+        return structs.replace(servers[0], others=tuple(servers[1:]))
 
     def _listeners(self) -> tuple[Listener, ...]:
         """Return all of the node's listeners, including those that this worker process does not serve."""
@@ -150,16 +180,9 @@ class DirectPathService(NodeService):
         return self._node.config.listeners
 
     def _servers(self) -> tuple[tuple[str, ...], bool]:
-        """Return the node's STUN URLs, and whether it offers TURN.
-
-        The URLs have no host. Each client inserts the host name with which it reaches the node.
-        """
-        listeners = [listener for listener in self._listeners() if listener.address.startswith("udp:")]
-        ports = [
-            datagram_address(listener.address)[1] for listener in listeners if listener.transport in ("udp", "stun")
-        ]
-        urls = dict.fromkeys(f"stun::{port}" for port in ports if port)
-        return tuple(urls), self.turn is not None
+        """Return the node's STUN URLs, and whether it offers TURN."""
+        config = self._signaling.config
+        return stun_urls(config, self._listeners()), self.turn is not None or bool(config.turn_servers)
 
 
 class DirectCollector(Collector):
@@ -200,6 +223,14 @@ class DirectCollector(Collector):
         for code, count in turn.refused.items():
             refused.add_metric([str(code)], count)
         yield from (dropped, refused)
+
+
+def _external_credentials(server: ExternalTurnServer, realm: str, user: str, lifetime_s: float) -> Credentials:
+    lifetime_s = min(server.credentials_s, lifetime_s)
+    if not server.secret:
+        return Credentials(server.urls, server.username, str(server.password), lifetime_s)
+    username, password = accounts.credentials(str(server.secret).encode(), realm, user, time.time() + lifetime_s)
+    return Credentials(server.urls, username, password, lifetime_s)
 
 
 def _log_quota(throttle: LogThrottle, username: str) -> None:

@@ -19,6 +19,7 @@ from relay.dialects.registry import SIGNALING
 from relay.nat.ice.binding import AMPLIFICATION_MAX, AlternateAddresses, build_binding_response
 from relay.nat.ice.stun import HostPort, is_stun, normalize_address
 from relay.protocols.datagram.port import DatagramPort
+from relay.protocols.datagram.reply_source import WILDCARD_HOSTS, source_of, with_source
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.util.addresses import is_loopback
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from relay.nat.ice.turn.allocation import Allocation
 
 BINDING_REQUEST: Final = b"\x00\x01"
-WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
 
 
 class StunPort(DatagramPort):
@@ -98,12 +98,13 @@ class StunPort(DatagramPort):
             if isinstance(port, StunPort)
         }
         alternates = _alternate_addresses(self.local_address, ports) if len(ports) >= 4 else None
-        reply = build_binding_response(datagram, address[:2], alternates)
+        reply = build_binding_response(datagram, address[:2], alternates, self.factory.listener_context.prove_address)
         if reply is None:
             self.ignored += 1
         else:
             sender = self if reply.origin is None else ports[reply.origin]
-            sender.send([reply.datagram], (*reply.to, *address[2:]))
+            destination = with_source((*reply.to, *address[2:]), source_of(address))
+            sender.send([reply.datagram], destination)
 
     def _answer_address_query(self, datagram: bytes, address: Address) -> None:
         """Answer an address query from a client of the Majula protocol.

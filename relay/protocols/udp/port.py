@@ -75,7 +75,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
                     self.send_unknown_connection(datagram, address)
             elif is_stun(datagram):
                 # A STUN response starts like a hello, so STUN must be checked first.
-                reply = answer_binding_request(datagram, address[:2])
+                reply = answer_binding_request(datagram, address[:2], self.factory.listener_context.prove_address)
                 if reply is None:
                     self.ignored += 1
                 else:

@@ -11,8 +11,11 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.nat import describe_network
+from relay.client.aio import connect
 from relay.client.direct.nat_report import NatReport
-from relay.test.campaigns.nat_matrix import MESSAGES, Matrix
+from relay.test.campaigns.faults_network import NETWORK, run
+from relay.test.campaigns.nat_matrix import MESSAGES, Matrix, until
+from relay.test.support.faults.nat_lab import Lab
 from relay.test.support.requirements import require
 
 WORDS = {
@@ -53,3 +56,58 @@ class MatrixTests(SynchronousTestCase):
             command = [str(Path(sys.executable).with_name("relay")), "nat", "--url", matrix.lab.url, "--timeout=90"]
             result = subprocess.run(matrix.at("blocked", command), capture_output=True, text=True, check=False)
             self.assertEqual((result.stdout.partition(":")[0], result.stderr), ("No answer came over UDP", ""))
+
+
+class SpecialNetworkTests(SynchronousTestCase):
+    CALLER = 2
+    CALLEE = 3
+
+    def setUp(self):
+        require("namespaces")
+        self.stack = ExitStack()
+        self.addCleanup(self.stack.close)
+        self.lab = Lab()
+        self.stack.callback(self.lab.close)
+        self.lab.start_node(self.stack)
+        self.lab.home(self.CALLER, "sym")
+
+    def open_direct_path(self):
+        """Return the method that opens a path between the two homes."""
+
+        async def connect_as(user):
+            client = await connect(self.lab.url, user=user)
+            client.on_direct(lambda direct: None)
+            return client
+
+        async def call():
+            async with await connect_as("caller") as caller, await caller.direct("callee") as direct:
+                await until(lambda: direct.path == "direct", "a direct path")
+                return direct.attempts[-1].method
+
+        callee_host = self.stack.enter_context(self.lab.host(self.CALLEE))
+        callee = callee_host.run(connect_as("callee"))
+        self.stack.callback(lambda: callee_host.run(callee.close()))
+        return self.stack.enter_context(self.lab.host(self.CALLER)).run(call())
+
+    def test_ports_are_guessed_although_the_session_has_another_address(self):
+        self.lab.home(self.CALLEE, "port")
+        session_address = f"{NETWORK}.50"
+        run("ip", "-n", self.lab.network.space(self.CALLER), "address", "add", session_address, "dev", "wan")
+        self.lab.nft(self.CALLER, f"insert rule ip nat leaving meta l4proto tcp snat to {session_address}")
+        self.assertEqual(self.open_direct_path(), "birthday")
+
+    def test_shared_second_network_is_used(self):
+        self.lab.home(self.CALLEE, "sym")
+        caller, callee = (self.lab.host_namespace(home) for home in (self.CALLER, self.CALLEE))
+        run("ip", "-n", caller, "link", "add", "vpn", "type", "veth", "peer", "name", "vpn", "netns", callee)
+        for namespace, address in ((caller, "10.8.0.1/24"), (callee, "10.8.0.2/24")):
+            run("ip", "-n", namespace, "address", "add", address, "dev", "vpn")
+            run("ip", "-n", namespace, "link", "set", "vpn", "up")
+        self.assertEqual(self.open_direct_path(), "dial")
+
+    def test_retries_reach_a_distant_nat(self):
+        """The caller's probes need a higher TTL than its distance from the node suggests."""
+        self.lab.home(self.CALLEE, "port")
+        peer = self.lab.network.address(self.CALLEE)
+        self.lab.nft(self.CALLER, f"insert rule ip filter passing ip daddr {peer} ip ttl < 8 drop")
+        self.assertEqual(self.open_direct_path(), "birthday")

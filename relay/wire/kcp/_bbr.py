@@ -68,7 +68,7 @@ class Bbr:
 
     def __init__(self, segment_bytes: int) -> None:
         self.window_bytes: float = INITIAL_WINDOW_SEGMENTS * segment_bytes
-        self.pacing_rate = self.window_bytes
+        self.pacing_rate: float = self.window_bytes
         self._segment_bytes = segment_bytes
         self._phase = Phase.STARTUP
         self._phase_started_at = 0

@@ -4,6 +4,7 @@
 
     username   EXPIRY:REALM/USER
                EXPIRY is a Unix time. REALM is the relay realm (tenant), URL-quoted; it is "default" if omitted.
+               It may be followed by claims; see ``relay.nat.ice.turn.claims``.
     password   base64(HMAC-SHA1(secret, username)), as in coturn's ``use-auth-secret``
     nonce      The nonce's expiry time as 8 hex digits, followed by 16 hex digits of an HMAC.
                The HMAC covers that time and the client's address.
@@ -38,9 +39,9 @@ Because bytes are withdrawn in advance, charging for a packet usually takes only
 """
 
 
-def credentials(secret: bytes, realm: str, user: str, until: float) -> tuple[str, str]:
+def credentials(secret: bytes, realm: str, user: str, until: float, claims: str = "") -> tuple[str, str]:
     """Return a username and password that expire at Unix time ``until``."""
-    username = f"{int(until)}:{quote(realm, safe='')}/{quote(user, safe='')}"
+    username = f"{int(until)}:{quote(realm, safe='')}/{quote(user, safe='')}{claims}"
     return username, derive_password(secret, username)
 
 
@@ -155,7 +156,7 @@ class Accounts:
         Return None if the user or the realm already has the maximum number of allocations.
         """
         # coturn also allows a bare expiry. It identifies no user, so only the same credential shares its account.
-        name = username.partition(":")[2] or f":{username}"
+        name = username.partition(":")[2].partition("?")[0] or f":{username}"
         realm_name = name.partition("/")[0] if "/" in name else "default"
         realm = self._realms.get(realm_name) or Quota(realm_name)
         account = self._users.get(name) or Account(name, realm, self)

@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 from relay.nat.ice import stun
 from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn.accounts import Account
+from relay.nat.ice.turn.claims import parse_claims
 from relay.nat.ice.turn.peer_policy import Verdict
 
 CHANNEL: Final = struct.Struct(">HH")
@@ -101,6 +102,7 @@ class Allocation:
         "allocate_reply",
         "channels",
         "channels_by_peer",
+        "claims",
         "client",
         "expires_at",
         "expires_at_max",
@@ -128,6 +130,7 @@ class Allocation:
         self.relayed_port = relay
         self.relayed_address = relayed
         self.username = username
+        self.claims = parse_claims(username)
         self.account = account
         self.traffic = traffic
         self.expires_at = self.expires_at_max = self.next_expiry_at = 0.0

@@ -7,7 +7,7 @@
 
 The server stores nothing for an unauthenticated request. It replies with a nonce, in a response that is at most three
 times the size of the request. A client whose credentials have expired cannot create an allocation, but can continue to
-use and refresh an allocation that it already has.
+use and refresh an allocation that it already has. Revoking the token behind the credentials ends both.
 """
 
 from __future__ import annotations
@@ -17,12 +17,13 @@ from collections.abc import Callable, Collection
 from typing import Any, Final, NamedTuple, Protocol
 
 from relay.config.direct import Turn
-from relay.errors import RemoteProtocolError
+from relay.errors import RemoteProtocolError, Unauthenticated
 from relay.nat.ice import stun
 from relay.nat.ice.binding import AMPLIFICATION_MAX
 from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn import accounts
 from relay.nat.ice.turn.allocation import Allocation, ChannelBinding, ClientTransport, RelayedPort, RelayState
+from relay.nat.ice.turn.claims import TurnClaims, encode_claims, key_id_of, parse_claims
 from relay.nat.ice.turn.peer_policy import PeerPolicy, Verdict
 
 LIFETIME_S: Final = 600
@@ -37,6 +38,7 @@ FAMILIES: Final = {1: False, 2: True}
 """Maps each REQUESTED-ADDRESS-FAMILY value to whether it means IPv6."""
 RESERVE_NEXT_PORT: Final = 0x80
 MESSAGE_BYTES_MAX: Final = 65_555
+USERNAME_LENGTH_MAX: Final = 2048
 
 UNAUTHORIZED: Final = 401
 FORBIDDEN: Final = 403
@@ -64,6 +66,8 @@ REASONS: Final = {
     INSUFFICIENT_CAPACITY: "Insufficient Capacity",
 }
 
+FindNodeKey = Callable[[str], bytes]
+"""Returns the key of the node with a key ID, or by default this node's key."""
 Attributes = dict[int, Any]
 """STUN attributes by number, as in ``StunMessage``."""
 
@@ -107,22 +111,25 @@ class TurnServer:
     """Manages TURN allocations. ``refused`` counts rejected requests by error code.
 
     ``wall`` returns Unix time, for credentials. ``clock`` is used for all other timing. ``on_quota`` is called with
-    the username when an allocation is refused because of a quota.
+    the username when an allocation is refused because of a quota. ``secret`` is the configured secret, or finds the
+    nodes' keys if there is none. ``check_not_revoked`` raises ``Unauthenticated`` for a revoked token.
     """
 
     def __init__(
         self,
         config: Turn,
-        secret: bytes,
+        secret: bytes | FindNodeKey,
         allocator: RelayAllocator,
         clock: Callable[[], float],
         wall: Callable[[], float],
         on_quota: Callable[[str], None] = lambda username: None,
+        check_not_revoked: Callable[[TurnClaims], None] = lambda login: None,
     ) -> None:
         self.traffic = RelayState()
         self.accounts = accounts.Accounts(config, clock)
         self.refused = dict.fromkeys(REASONS, 0)
         self._on_quota = on_quota
+        self._check_not_revoked = check_not_revoked
         self._config = config
         self._secret = secret
         self._allocator = allocator
@@ -136,18 +143,24 @@ class TurnServer:
             stun.CHANNEL_BIND: self._bind_channel,
         }
 
-    def reconfigure(self, config: Turn, secret: bytes) -> None:
+    def reconfigure(self, config: Turn, secret: bytes | FindNodeKey) -> None:
         """Use a new configuration and secret for future requests."""
         self._config = self.accounts.config = config
         self._secret = secret
         self._peer_policy = PeerPolicy(config, self._allocator.is_own, self._allocator.own_ports)
 
-    def credentials(self, realm: str, user: str, left_s: float = math.inf) -> tuple[str, str]:
+    def credentials(
+        self, realm: str, user: str, left_s: float = math.inf, login: TurnClaims | None = None
+    ) -> tuple[str, str]:
         """Return a username and password for ``user``.
 
-        They expire after the configured ``credentials_s`` or after ``left_s`` seconds, whichever is shorter.
+        They expire after the configured ``credentials_s`` or after ``left_s`` seconds, whichever is shorter, and end
+        when ``login`` is revoked.
         """
-        return accounts.credentials(self._secret, realm, user, self._wall() + min(self._config.credentials_s, left_s))
+        secret = self._find_secret()
+        key_id = key_id_of(secret) if callable(self._secret) else ""
+        expires_at = self._wall() + min(self._config.credentials_s, left_s)
+        return accounts.credentials(secret, realm, user, expires_at, encode_claims(user, login, key_id))
 
     def receive(self, transport: ClientTransport, datagram: bytes, client: Any) -> None:
         """Handle a STUN message other than a binding request."""
@@ -172,15 +185,10 @@ class TurnServer:
     def tick(self) -> None:
         """Expire allocations, permissions, channels and reservations. Call this about once a second."""
         now = self._clock()
-        due_allocations = [
-            allocation
-            for allocation in self.traffic.allocations_by_address.values()
-            if allocation.next_expiry_at <= now
-        ]
-        for allocation in due_allocations:
-            if allocation.expires_at <= now:
+        for allocation in list(self.traffic.allocations_by_address.values()):
+            if allocation.expires_at <= now or self._is_revoked(allocation.claims):
                 self.release(allocation)
-            else:
+            elif allocation.next_expiry_at <= now:
                 allocation.expire(now)
 
         expired_tokens = [token for token, reservation in self._reserved.items() if reservation.expires_at <= now]
@@ -206,6 +214,17 @@ class TurnServer:
             _, reservation = self._reserved.popitem()
             self._allocator.close(reservation.port)
 
+    def _find_secret(self, key_id: str = "") -> bytes:
+        """Return the secret for a key ID, or by default the one with which this node signs."""
+        return self._secret(key_id) if callable(self._secret) else self._secret
+
+    def _is_revoked(self, claims: TurnClaims) -> bool:
+        try:
+            self._check_not_revoked(claims)
+        except Unauthenticated:
+            return True
+        return False
+
     def _authenticate(
         self, datagram: bytes, request: StunMessage, client: HostPort, allocation: Allocation | None
     ) -> bytes:
@@ -215,17 +234,17 @@ class TurnServer:
         username = request.attributes.get(stun.USERNAME)
         realm = request.attributes.get(stun.REALM)
         nonce = request.attributes.get(stun.NONCE)
-        if username is None or realm is None or nonce is None:
+        if username is None or realm is None or nonce is None or len(username) > USERNAME_LENGTH_MAX:
             raise _Refusal(stun.BAD_REQUEST)
 
-        key = accounts.derive_key(self._secret, username)
+        claims = parse_claims(username)
+        key = accounts.derive_key(self._find_secret(claims.key_id), username)
         now = self._wall()
         owns_allocation = allocation is not None and allocation.username == username
-        if not stun.is_signed(datagram, request, key) or not (
-            owns_allocation or accounts.is_username_current(username, now)
-        ):
+        is_current = owns_allocation or accounts.is_username_current(username, now)
+        if not stun.is_signed(datagram, request, key) or not is_current or self._is_revoked(claims):
             raise _Refusal(UNAUTHORIZED)
-        if not accounts.is_nonce_valid(self._secret, client, nonce, now):
+        if not accounts.is_nonce_valid(self._find_secret(), client, nonce, now):
             raise _Refusal(STALE_NONCE)
         return key
 
@@ -233,7 +252,7 @@ class TurnServer:
         self.refused[code] += 1
         result: Attributes = {stun.ERROR_CODE: (code, REASONS[code])}
         if code in (UNAUTHORIZED, STALE_NONCE):
-            nonce = accounts.nonce_for(self._secret, client, int(self._wall()) + accounts.NONCE_S)
+            nonce = accounts.nonce_for(self._find_secret(), client, int(self._wall()) + accounts.NONCE_S)
             result |= {stun.REALM: accounts.REALM, stun.NONCE: nonce}
         elif code == stun.UNKNOWN_ATTRIBUTE:
             result[stun.UNKNOWN_ATTRIBUTES] = stun.unknown_attributes(request)

@@ -20,10 +20,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.bench.ports import free_port
+from relay.bench.turn import TurnClient
 from relay.client.aio import connect
+from relay.client.direct._turn_selection import put_reachable_turn_first
 from relay.client.options import ClientOptions, TlsFiles
 from relay.nat.ice.turn.accounts import credentials
 from relay.test.support.paths import DATA
+from relay.test.support.polling import until_response
 from relay.test.support.requirements import SYSTEM_PYTHON, require
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -104,6 +107,35 @@ class ForeignClientTests(SynchronousTestCase):
         peer.close()
         for client in clients:
             await client.close()
+
+    def test_tcp_is_chosen_when_udp_gets_no_response(self):
+        silent = self.stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        silent.bind((HOST, 0))
+        tcp_url = f"turn:{HOST}:{self.tcp}?transport=tcp"
+        servers = [{"urls": [f"turn:{HOST}:{silent.getsockname()[1]}", tcp_url], "username": "ann"}]
+        # A busy node can miss the probe's deadline, so the choice is repeated.
+        asyncio.run(
+            until_response(lambda: put_reachable_turn_first(servers), lambda chosen: chosen[0]["urls"] == tcp_url)
+        )
+
+    def test_node_issues_credentials_for_external_servers(self):
+        with_secret = {"urls": [f"turn:{HOST}:{self.udp}"], "secret": SECRET}
+        with_password = {"urls": [f"turns:{HOST}:{self.tls}"], "username": "shop", "password": "fixed"}
+        issuer = NodeProcess({"direct": {"turn_servers": [with_secret, with_password]}})
+        self.addCleanup(issuer.close)
+        issuer.start()
+
+        async def request_credentials():
+            async with await connect(issuer.tcp, user="ann") as client:
+                self.assertTrue((await client.call("$direct.servers")).value["turn"])
+                return (await client.call("$turn.credentials")).value
+
+        login = asyncio.run(request_credentials())
+        (other,) = login["others"]
+        self.assertEqual((other["urls"], other["username"], other["credential"]), tuple(with_password.values()))
+        turn_client = TurnClient((HOST, self.udp), login["username"], login["credential"])
+        with turn_client.socket:
+            turn_client.join(turn_client.socket.getsockname())
 
     def test_coturn_and_libnice_interoperate(self):
         """``turnutils_uclient`` uses channels and indications on each transport.

@@ -58,6 +58,7 @@ def settings_of(topology):
             "quotas": [{"users": ["one-tunnel"], "tunnels_max": 1}, {"users": ["one-byte"], "bytes_per_day_max": 1}],
             "drain_s": 2,
         },
+        "direct": {"turn": {"addresses": [HOST], "allow": [HOST], "allocations_max": 100}},
         "files": {"directory": "files", "free_bytes_min": 0},
         **TOPOLOGIES[topology],
     }
@@ -107,6 +108,7 @@ class Fleet:
         self.topology = topology
         self.nodes = []
         self.webhook = WebhookReceiver()
+        self.reserved_port = free_port()
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="relay-fleet-")))
         self.cleanup = cleanup
         self._settings = settings_of(topology)
@@ -128,6 +130,7 @@ class Fleet:
         }
         shared = {"webhooks": [webhook], "files": {"directory": str(self.directory / "files")}, **self._start_broker()}
         self._settings = merged(self._settings, shared)
+        self._settings["tunnels"]["quotas"].append({"users": ["fixed-port"], "ports": [self.reserved_port]})
 
         if self.topology in SINGLE_NODE:
             self.a = self.b = self.c = await self.add_node()
@@ -163,6 +166,7 @@ class Fleet:
         web, visitors = node.config["listeners"]
         web["protocols"] = ["relay", "mqtt", "http", "websocket", "line"]
         visitors["protocols"] = ["proxy"]
+        node.config["listeners"].append({"name": "stun", "address": f"udp:{HOST}:{free_port()}", "transport": "stun"})
         install_line_protocol(node.folder)
 
         await asyncio.to_thread(node.start)

@@ -2,7 +2,7 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.interop.topologies import admin, changes, features, following, steady, tunnels
+from relay.test.interop.topologies import admin, changes, features, following, ice, steady, tunnels
 from relay.test.interop.topologies.runner import behaviours_in, run_topology
 from relay.test.support.requirements import require
 
@@ -20,10 +20,10 @@ class ConformanceTests(SynchronousTestCase):
         self.assert_conforms("one")
 
     def test_workers(self):
-        self.assert_conforms("workers", features, tunnels)
+        self.assert_conforms("workers", features, ice, tunnels)
 
     def test_cluster(self):
-        self.assert_conforms("cluster")
+        self.assert_conforms("cluster", ice)
 
     def test_redis(self):
         self.assert_conforms("redis", admin, tunnels)

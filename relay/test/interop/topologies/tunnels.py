@@ -5,6 +5,7 @@ import contextlib
 import os
 import socket
 
+from relay.client.aio import connect
 from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnels
 from relay.errors import Conflict, LimitExceeded
@@ -285,3 +286,16 @@ async def name_has_one_owner_after_a_partition(fleet):
     yield
     assert "another user" in str(await second.wait_closed())
     await wait_for_greeting(fleet, first, b"1")
+
+
+@behaviour("tunnels")
+async def unnamed_tunnel_is_taken_over_by_port_through_a_websocket(fleet):
+    user = "fixed-port"
+    port = fleet.reserved_port
+    old = await expose(fleet, await fleet.a.client(user), port=port)
+
+    client = await connect(f"ws://{HOST}:{fleet.b.port}/ws", token=token_for(user))
+    fleet.cleanup.push_async_callback(client.close)
+    new = await expose(fleet, client, greeting=b"2", port=port)
+    await old.wait_closed()
+    await wait_for_greeting(fleet, new, b"2")

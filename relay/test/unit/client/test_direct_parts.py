@@ -210,7 +210,7 @@ class PuncherTests(SynchronousTestCase):
             self.assertEqual({(socket, place) for socket, _, place, _ in outlet.sent}, {(0, (PEER_HOST, 5000))})
 
     def test_unsafe_addresses_are_not_probed(self):
-        """Private addresses are probed only behind the same NAT, and special addresses and low ports never."""
+        """Special addresses and low ports are never probed."""
         bad = [("127.0.0.1", 5000), ("169.254.169.254", 5000), ("224.0.0.1", 5000), ("10.0.0.1", 53), ("a.b", 5000)]
         for place in bad:
             self.assertEqual(
@@ -218,11 +218,14 @@ class PuncherTests(SynchronousTestCase):
             )
             self.assertEqual(may_probe(f"candidate:1 1 udp 1 {place[0]} 5000 typ host"), place[1] == 53)
 
+    def test_private_addresses_go_first_only_behind_the_same_nat(self):
         near = ("10.0.0.1", 5000)
         self.assertEqual(
             candidate_addresses(side(LOCAL_HOST), side(LOCAL_HOST, "easy", near)), [near, (LOCAL_HOST, 5000)]
         )
-        self.assertEqual(candidate_addresses(side(LOCAL_HOST), side(PEER_HOST, "easy", near)), [(PEER_HOST, 5000)])
+        self.assertEqual(
+            candidate_addresses(side(LOCAL_HOST), side(PEER_HOST, "easy", near)), [(PEER_HOST, 5000), near]
+        )
 
     def test_probes_without_key_are_ignored(self):
         puncher, outlet = self.start_puncher("dial", side(PEER_HOST))

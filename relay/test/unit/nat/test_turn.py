@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from hypothesis import given
@@ -12,11 +13,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener
 from relay.config.direct import Direct, Turn
+from relay.core.auth.revocations import Revocation, Revocations
 from relay.nat.ice import stun
 from relay.nat.ice.binding import AlternateAddresses, build_binding_response
 from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn import accounts
 from relay.nat.ice.turn.allocation import Allocation
+from relay.nat.ice.turn.claims import TurnClaims
 from relay.nat.ice.turn.peer_policy import PeerPolicy
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.turn import ALSO_OWN, OWN, SECRET, TurnHarness, _ids
@@ -42,10 +45,10 @@ INSUFFICIENT_CAPACITY = 508
 class TurnClient:
     """A client that has been given a nonce."""
 
-    def __init__(self, harness: TurnHarness, name: str = "ann", realm: str = "default") -> None:
+    def __init__(self, harness: TurnHarness, name: str = "ann", realm: str = "default", login=None) -> None:
         self.world = harness
         self.place = ("93.184.2.2", 2000 + next(_ids) % 60_000)
-        self.username, self.password = harness.server.credentials(realm, name)
+        self.username, self.password = harness.server.credentials(realm, name, login=login)
         self.nonce = ""
         self.nonce = self.ask(stun.ALLOCATE, UDP)[stun.NONCE]
 
@@ -92,6 +95,34 @@ def allocated(harness: TurnHarness, name: str = "ann", realm: str = "default") -
     user = TurnClient(harness, name, realm)
     assert user.allocate() == 0
     return user
+
+
+class RevocationTests(SynchronousTestCase):
+    def setUp(self):
+        self.revocations = Revocations(Path(self.mktemp()), unix_time=lambda: 0, in_thread=None, writes=False)
+        self.harness = TurnHarness(self.revocations.check, allocations_per_user_max=2)
+        self.older = self.client_with_token("older&", issued_at=10.25)
+        self.newer = self.client_with_token("newer", issued_at=10.75)
+        self.assertEqual((self.older.allocate(), self.newer.allocate()), (0, 0))
+
+    def client_with_token(self, token_id, issued_at):
+        login = TurnClaims(realm="a/b", token_id=token_id, owner="ann", issued_at=issued_at)
+        return TurnClient(self.harness, name="bound user", realm="a/b", login=login)
+
+    def assert_ends_only_the_older_allocation(self, revocation):
+        self.successResultOf(self.revocations.add(revocation, count_max=1))
+        self.harness.wait(1)
+        self.assertEqual(list(self.harness.allocations), [self.newer.place])
+        self.assertEqual(self.older.allocate(), UNAUTHENTICATED)
+
+    def test_revoking_a_token(self):
+        self.assert_ends_only_the_older_allocation(Revocation(realm="a/b", token="older&"))
+
+    def test_revoking_a_user(self):
+        self.assert_ends_only_the_older_allocation(Revocation.of_user("a/b", "ann", cutoff=10.5))
+
+    def test_tokens_of_one_user_share_a_quota(self):
+        self.assertEqual(self.client_with_token("third", issued_at=11).allocate(), QUOTA_REACHED)
 
 
 class RelayingTests(SynchronousTestCase):

@@ -19,6 +19,7 @@ from relay.app import Application
 from relay.config import ChannelRule
 from relay.config.auth import Anonymous, KeyUser, Permit, StaticUser
 from relay.config.direct import Direct, Turn
+from relay.core.collaborators import HubCollaborators
 from relay.core.permissions import Permissions
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.persistence import CORE_PART, decode_core_state
@@ -65,6 +66,7 @@ class TurnCredentialTests(RightsCase):
         core = SimpleNamespace(hub=hub, node_api=None, hooks=set(), provide=partial(application.add, own=True))
         node = Services({CoreService: core})
         node.config = msgspec.structs.replace(CONFIG, direct=Direct(turn=turn))
+        node.collaborators = HubCollaborators
         service = DirectPathService(node)
         service.turn = TurnHarness(credentials_s=turn.credentials_s).server
         self.patch(service, "_listeners", tuple)
@@ -75,7 +77,8 @@ class TurnCredentialTests(RightsCase):
             guest = self.core.connect(token=token("ann", ALL, **claims))
             reply = msgspec.json.decode(self.ask(guest, kinds.PULL, "$turn.credentials").body)
             self.assertEqual(reply["expires_in_s"], lifetime_s)
-            self.assertEqual(reply["username"], f"{1000 + lifetime_s}:default/ann")  # the server's clock is at 1000
+            account, _, _ = reply["username"].partition("?")
+            self.assertEqual(account, f"{1000 + lifetime_s}:default/ann")  # the server's clock is at 1000
 
 
 class IdentityChangeTests(RightsCase):
