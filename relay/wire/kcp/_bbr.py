@@ -19,7 +19,7 @@ import math
 from collections import deque
 from typing import Final, NamedTuple
 
-INITIAL_WINDOW_SEGMENTS: Final = 32
+INITIAL_WINDOW_SEGMENTS: Final = 64
 WINDOW_SEGMENTS_MIN: Final = 4
 STARTUP_GAIN: Final = 2.77
 STARTUP_GROWTH_MIN: Final = 1.25
@@ -175,10 +175,10 @@ class Bbr:
         bandwidth = self._bandwidth()
         round_ms = self._min_rtt_ms + SCHEDULING_DELAY_MS
         if self._phase is Phase.STARTUP:
-            initial_bytes = INITIAL_WINDOW_SEGMENTS * self._segment_bytes
-            target_bytes = max(initial_bytes, STARTUP_GAIN * bandwidth * round_ms)
+            # The measured rate lags a round trip behind. Adding the initial window keeps the first rounds doubling.
+            target_bytes = STARTUP_GAIN * (bandwidth * round_ms + INITIAL_WINDOW_SEGMENTS * self._segment_bytes)
             self.window_bytes = min(self.window_bytes + acked_bytes, target_bytes)
-            self.pacing_rate = STARTUP_GAIN * max(bandwidth, initial_bytes / round_ms)
+            self.pacing_rate = target_bytes / round_ms
             return
 
         if self._phase is not Phase.PROBE_RTT:

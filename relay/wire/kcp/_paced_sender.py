@@ -18,6 +18,8 @@ from relay.wire.kcp.segment import MASK
 TIMEOUTS_MAX: Final = 20
 TIMEOUT_MARGIN_MS: Final = 20
 BACKOFF_MS_MAX: Final = 1000
+CATCH_UP_MS: Final = 50
+"""A sender that runs late makes up for this much time. Otherwise its own delays would keep lowering the rate."""
 REORDERING_FACTOR: Final = 1.25
 """An ack is overdue after this many round trips."""
 
@@ -159,7 +161,9 @@ class PacedSender:
 
     def _refill_budget(self, now: int) -> None:
         rate = self._congestion.pacing_rate
-        burst_bytes = max(BURST_BYTES_MIN, rate * BURST_MS)
+        was_waiting_for_budget = self._budget_bytes <= 0
+        burst_ms = CATCH_UP_MS if was_waiting_for_budget else BURST_MS
+        burst_bytes = max(BURST_BYTES_MIN, rate * burst_ms)
         self._budget_bytes = min(burst_bytes, self._budget_bytes + rate * (now - self._refilled_at))
         self._refilled_at = now
 

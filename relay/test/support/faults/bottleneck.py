@@ -52,11 +52,10 @@ class Flow:
 
 
 class Bottleneck:
-    """Runs ``flows`` over one ``Link`` in each direction."""
+    """Runs ``flows`` over one ``Link`` in each direction. The ends run once in ``step_ms``."""
 
-    STEP_MS = 4
-
-    def __init__(self, **conditions):
+    def __init__(self, step_ms=4, **conditions):
+        self.step_ms = step_ms
         self.forward = Link(**conditions)
         self.backward = Link(**conditions, chance=random.Random(2))
         self.flows = [Flow()]
@@ -66,12 +65,12 @@ class Bottleneck:
         """Advance the time, and return each flow's goodput as a fraction of the link's rate."""
         for flow in self.flows:
             flow.received_bytes = 0
-        for _ in range(duration_ms // self.STEP_MS):
+        for _ in range(duration_ms // self.step_ms):
             self._step()
         return [flow.received_bytes / duration_ms / self.forward.bytes_per_ms for flow in self.flows]
 
     def _step(self):
-        self.now += self.STEP_MS
+        self.now += self.step_ms
         for flow, payload in self.forward.take_arrivals(self.now):
             flow.received_bytes += sum(map(len, flow.sink.receive(payload, self.now)))
         for flow, payload in self.backward.take_arrivals(self.now):

@@ -25,6 +25,11 @@ class CongestionTests(SynchronousTestCase):
         path = Bottleneck(bytes_per_ms=2500, delay_ms=20, loss=0.01)
         self.assertGreater(path.run(3000)[0], 0.85)
 
+    def test_busy_host_keeps_its_rate(self):
+        path = Bottleneck(step_ms=25, bytes_per_ms=1500, delay_ms=50)
+        path.run(2000)
+        self.assertGreater(path.run(2000)[0], 0.9)
+
     def test_deep_queue_is_not_filled(self):
         path = Bottleneck(bytes_per_ms=250, delay_ms=20, queue_ms=5000)
         self.assertGreater(path.run(25_000)[0], 0.9)
