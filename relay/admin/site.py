@@ -21,8 +21,8 @@ from relay.util.addresses import NetworkFilter
 
 CONSOLE: Final = (
     "api", "banner", "channels", "chart", "cluster", "confirm", "detail", "dom", "format", "list", "log", "main",
-    "maintenance", "nodes", "overview", "polled", "procedures", "queues", "reader", "reference", "rows", "sessions",
-    "settings", "tokens", "trace", "try", "users", "value", "webhooks",
+    "maintenance", "nodes", "overview", "polled", "procedures", "queues", "reader", "reference", "rooms", "rows",
+    "sessions", "settings", "tokens", "trace", "try", "users", "value", "webhooks",
 )  # fmt: skip
 """The console's JavaScript modules."""
 STATIC: Final[dict[str, tuple[str, str]]] = {
