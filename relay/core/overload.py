@@ -23,7 +23,7 @@ REPORT_S: Final = 60.0
 class OverloadAction(Enum):
     """Something that an overloaded node does. The name is the metric's label, and the value describes it."""
 
-    DISCONNECTED = "slow clients are disconnected to free memory"
+    DISCONNECTED = "slow clients are disconnected to free memory (limits.buffer_bytes_max)"
     SPILLED = "offline messages are moved from memory to disk"
     SPILL_FAILED = "offline messages exceed the memory budget, and cannot be moved to the data directory"
     RESUME_BUFFER_DROPPED = "resume buffers are dropped to free memory"

@@ -127,9 +127,9 @@ class WebSocketFraming:
         if len(status_fields) < 2 or not status_fields[0].startswith("HTTP/1."):
             raise RemoteProtocolError("the server did not answer the WebSocket request with HTTP")
         if status_fields[1] != "101":
-            raise Unavailable(
-                f"the server answered the WebSocket request with {' '.join(status_fields[1:])}; is the path right?"
-            )
+            is_server_error = status_fields[1].startswith("5")
+            hint = "is a node running behind this address?" if is_server_error else "is the path right?"
+            raise Unavailable(f"the server answered the WebSocket request with {' '.join(status_fields[1:])}; {hint}")
 
         headers: dict[str, str] = {}
         for line in lines:
