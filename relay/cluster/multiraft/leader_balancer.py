@@ -112,8 +112,8 @@ class LeaderBalancer:
                         leader_counts.setdefault(node, 0)
 
         self._leading_since = {number: self._leading_since.get(number, self._host.ticks) for number in led_here}
-        # Among equals, the first group goes last: it is the one that commands address by default.
-        led_here.sort(key=lambda number: (self._leading_since[number], -number))
+        # Among the groups gained since the last check, one that was transferred has usually had more elections.
+        led_here.sort(key=lambda number: (self._leading_since[number], self._replicas[number].raw.raft.term))
 
         fair_share = math.ceil(len(self._replicas) / len(leader_counts))
         excess = max(0, len(led_here) - fair_share)
