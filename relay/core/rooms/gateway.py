@@ -6,13 +6,14 @@ A *seat* is a member's place in a room. The room keeps it reserved for a while i
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 import attrs
 import msgspec
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -23,7 +24,7 @@ from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.transport import LOCAL, RoomTransport
 from relay.util.node_ids import NodeId, NodeMask
-from relay.wire import kinds, rooms
+from relay.wire import internode, kinds, rooms
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, RoomListing, Seat
@@ -42,6 +43,9 @@ MATCH_TIMEOUT_FACTOR: Final = 3
 
 It allows for the request to the matchmaker, and for the two requests that the matchmaker sends to other nodes.
 """
+JOIN_RETRIES_MAX: Final = 2
+JOIN_RETRY_DELAY_S: Final = 0.25
+"""The time for all nodes to notice that a node has left, before a join that it interrupted is retried."""
 FRAME_OVERHEAD_BYTES: Final = 240
 """The bytes that a frame needs in addition to its body, for the message name and the room name."""
 PIECE_OVERHEAD_BYTES: Final = 48
@@ -283,11 +287,14 @@ class RoomGateway:
 class RoomProcedures:
     """The ``$room.*`` procedures. The ``call`` permission controls which rooms a session may join."""
 
-    def __init__(self, hub: Hub, gateway: RoomGateway, nodes: RoomTransport, classes: RoomTypes) -> None:
+    def __init__(
+        self, hub: Hub, gateway: RoomGateway, nodes: RoomTransport, classes: RoomTypes, random_id: Callable[[int], str]
+    ) -> None:
         self._hub = hub
         self._gateway = gateway
         self._nodes = nodes
         self._room_types = classes
+        self._random_id = random_id
         self._joining: Counter[Session] = Counter()
 
     @app.pull
@@ -305,8 +312,7 @@ class RoomProcedures:
         if len(self._gateway.locations.get(session, ())) + self._joining[session] >= rooms_max:
             raise errors.LimitExceeded(f"a session may be in at most {rooms_max} rooms (rooms.rooms_per_session_max)")
 
-        realm = session.realm.name
-        match = messages.MatchRequest(wish, session.id, session.user)
+        match = messages.MatchRequest(wish, session.id, session.user, join_id=self._random_id(9))
         try:
             msgspec.msgpack.encode(wish)
         except OverflowError:
@@ -327,8 +333,7 @@ class RoomProcedures:
                 log.failure("a cancelled room join failed", result)
 
         self._joining[session] += 1
-        matchmaker = self._nodes.matchmaker_for(realm, pattern)
-        matching = self._nodes.request(matchmaker, realm, match, Seat, MATCH_TIMEOUT_FACTOR)
+        matching = self._request_seat(session.realm.name, pattern, match)
         Deferred.fromCoroutine(matching).addBoth(finished)
         return await seat
 
@@ -364,6 +369,30 @@ class RoomProcedures:
         if location is not None:
             request = messages.LeaveRequest(room, session.id, member)
             await self._nodes.request(location.node, session.realm.name, request, type(None), 2)
+
+    async def _request_seat(self, realm: str, pattern: str, match: messages.MatchRequest) -> Seat:
+        """Ask the matchmaker for a seat, and retry if a node that handles the join leaves meanwhile."""
+        retries_left = JOIN_RETRIES_MAX
+        # Clients retry with a seat key themselves, and nodes before 0.4 would take a retry for another join.
+        if match.wish.key or not self._nodes.all_nodes_support(internode._EMPTY_ROOMS):
+            retries_left = 0
+
+        while True:
+            nodes_before = set(self._nodes.node_ids_by_mask().values())
+            matchmaker = self._nodes.matchmaker_for(realm, pattern)
+            try:
+                return await self._nodes.request(matchmaker, realm, match, Seat, MATCH_TIMEOUT_FACTOR)
+            except errors.NoReceiver:
+                if not retries_left:
+                    raise
+                await deferLater(self._hub.clock, JOIN_RETRY_DELAY_S)
+                # If no node has left, the error may be the room's own rejection.
+                lost_nodes = nodes_before.difference(self._nodes.node_ids_by_mask().values())
+                if not lost_nodes or match.session not in self._hub.sessions:
+                    raise
+
+            retries_left -= 1
+            match = msgspec.structs.replace(match, is_retry=True)
 
     async def _check(self, ctx: app.Context, room: str) -> str:
         """Check the request's size and the caller's permission, and return the pattern of the room's class."""

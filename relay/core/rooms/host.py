@@ -11,7 +11,8 @@ node never restarts the room.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from itertools import islice
 from typing import Any, Final
 
@@ -41,7 +42,7 @@ from relay.rooms import Member
 from relay.util.node_ids import NodeMask
 from relay.wire import rooms
 from relay.wire.message import Message
-from relay.wire.rooms import Input, JoinCriteria, RoomListing
+from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
 
 log = Logger(namespace="relay.rooms")
 
@@ -77,6 +78,8 @@ class RoomHost:
         self._room_types = classes
         self._draining = draining
         self._leaving: dict[Key, list[Deferred[None]]] = {}
+        self._admitting: dict[str, list[Deferred[None]]] = {}
+        """The retries that wait for a running ``admit``, by join ID."""
         self._arrived: dict[Key, RoomRunner] = {}
         self._migrated: dict[Key, tuple[int, RoomListing]] = {}
 
@@ -114,11 +117,21 @@ class RoomHost:
             listings = [_listing_of(self.runners[realm, criteria.room])]
         else:
             listings = [self._migrated[realm, criteria.room][1]] if (realm, criteria.room) in self._migrated else []
-        return FindResponse(listings, len(self.runners) if self._has_capacity() else None)
+        load = len(self.runners) if self._has_capacity() else None
+        return FindResponse(listings, load, self._find_chosen_room(realm, find))
+
+    def _find_chosen_room(self, realm: str, find: FindRequest) -> str:
+        if find.join_id:
+            for runner in self.runners.values():
+                if runner.realm == realm and not runner.closing and runner.has_join(find.session, find.join_id):
+                    return runner.name
+        return ""
 
     async def answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
         """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
         key = realm, request.room
+        if isinstance(request, JoinRequest) and request.match.is_retry and not request.may_reserve:
+            await self._wait_for_earlier_attempt(request.match.join_id)
         await self._wait_for_migration(key)
 
         runner = self.runners.get(key)
@@ -340,6 +353,7 @@ class RoomHost:
             return RoomAccess(runner.name, runner.code)
 
         runner.is_provisional = True
+        runner.creating_join_id = match.join_id
         return await self._join(runner, msgspec.structs.replace(request, match=match.with_code(runner.code), new=False))
 
     async def _join(self, runner: RoomRunner, request: JoinRequest) -> object:
@@ -347,6 +361,12 @@ class RoomHost:
         match = request.match
         if match.wish.key:
             return runner.reclaim_seat(match)
+
+        if match.is_retry and runner.has_join(match.session, match.join_id):
+            if match.session in runner.occupants:
+                return runner.confirm_seat(match.session)
+            if request.may_reserve:
+                return RoomAccess(runner.name, runner.code)
 
         try:
             if request.may_reserve and runner.room_type.has_async_admit:
@@ -366,8 +386,18 @@ class RoomHost:
         member = Member(self._environment.random_id(6), match.user, match.wish.spectator, match.wish.info)
         admission = runner.call("admit", member)
         if not inspect.isawaitable(admission):
-            return runner.enter(member, match.session)
+            return runner.enter(member, match)
 
+        with self._delay_retries(match.join_id):
+            seat = await self._enter_when_admitted(runner, match, member, admission)
+        if seat is None:
+            return await self.answer(runner.realm, request)
+        return seat
+
+    async def _enter_when_admitted(
+        self, runner: RoomRunner, match: messages.MatchRequest, member: Member, admission: Awaitable[object]
+    ) -> Seat | None:
+        """Wait for ``admit`` and return the seat, or None if the room has migrated meanwhile."""
         runner.reserve_seat(match)
         try:
             await runner.wait_for_admission(admission)
@@ -379,9 +409,24 @@ class RoomHost:
         if runner.closing:
             raise errors.NotFound(f"the room {runner.name} has closed")
         if not self._is_running(runner):
-            return await self.answer(runner.realm, request)
+            return None
         runner.check_entry(match)
-        return runner.enter(member, match.session)
+        return runner.enter(member, match)
+
+    @contextmanager
+    def _delay_retries(self, join_id: str) -> Iterator[None]:
+        self._admitting.setdefault(join_id, [])
+        try:
+            yield
+        finally:
+            for retry in self._admitting.pop(join_id, ()):
+                retry.callback(None)
+
+    async def _wait_for_earlier_attempt(self, join_id: str) -> None:
+        while join_id in self._admitting:
+            finished: Deferred[None] = Deferred()
+            self._admitting[join_id].append(finished)
+            await finished
 
     def _is_running(self, runner: RoomRunner) -> bool:
         key = runner.realm, runner.name

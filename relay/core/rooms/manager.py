@@ -81,7 +81,7 @@ class RoomManager:
         environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub))
         self.host = RoomHost(environment, classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes, connections)
-        self.procedures = RoomProcedures(hub, self.gateway, nodes, classes)
+        self.procedures = RoomProcedures(hub, self.gateway, nodes, classes, random_id)
 
         hub.system_procedure_guards[rooms.PREFIX] = _check_access
         hub.push_handlers[rooms.INPUT] = self.gateway.input

@@ -127,9 +127,12 @@ class Matchmaker:
     async def _place(self, realm: str, match: MatchRequest, tried_rooms: list[str]) -> Placement:
         criteria = match.wish
         is_named = not criteria.room.endswith("*")
-        responses = await query_all_nodes(
-            self._nodes, realm, FindRequest(criteria, match.session), require_all=is_named
-        )
+        find = FindRequest(criteria, match.session, join_id=match.join_id if match.is_retry else "")
+        responses = await query_all_nodes(self._nodes, realm, find, require_all=is_named)
+        for node, response in responses.items():
+            if response.chosen_room and not tried_rooms:
+                return await self._request_seat(node, realm, JoinRequest(response.chosen_room, match, may_reserve=True))
+
         candidates = [(listing, node) for node, response in responses.items() for listing in response.rooms]
         candidates.sort(key=lambda candidate: -candidate[0].players)
         if is_named and candidates and not criteria.join:

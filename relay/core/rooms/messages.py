@@ -40,12 +40,16 @@ class MatchRequest(RoomRequest, frozen=True, tag="Match"):
 
     If ``session`` is "", it asks for a new, empty room that waits ``wait_s`` seconds for its first player. The response
     is then a ``RoomAccess``.
+
+    ``join_id`` is the same in all attempts of one join, so that a retry cannot take a second seat.
     """
 
     wish: JoinCriteria
     session: str
     user: str
     wait_s: float = 0.0
+    join_id: str = ""
+    is_retry: bool = False
 
     def with_code(self, code: str) -> MatchRequest:
         """Return a copy of the request that has this access code."""
@@ -56,20 +60,24 @@ class FindRequest(RoomRequest, frozen=True, tag="Find"):
     """Asks a node which of its rooms match the criteria in ``wish``. The response is a ``FindResponse``.
 
     ``session`` is the ID of the session that wants to join, or "" if the rooms are only being listed.
+    ``join_id`` is set if the join is being retried.
     """
 
     wish: JoinCriteria
     session: str = ""
+    join_id: str = ""
 
 
 class FindResponse(msgspec.Struct, frozen=True):
     """A node's matching rooms, fullest first.
 
     ``load`` is the node's total number of rooms, or None if the node cannot host another room of this class.
+    ``chosen_room`` is the room that an earlier attempt of the join has reached, if it is on this node.
     """
 
     rooms: list[RoomListing]
     load: int | None
+    chosen_room: str = ""
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):
@@ -113,6 +121,7 @@ class MigratingMember(msgspec.Struct, frozen=True):
     key: str
     away_s: float | None
     taken: int
+    join_id: str = ""
 
 
 class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
@@ -132,6 +141,7 @@ class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
     saved: bytes
     settings: dict[str, Any] = {}
     wait_s: float = 0.0
+    creating_join_id: str = ""
 
 
 class CommitMigration(RoomRequest, frozen=True, tag="Go"):

@@ -26,6 +26,7 @@ def serialize_room(runner: RoomRunner) -> PrepareMigration:
             occupant.key,
             now - occupant.since if occupant.member.away else None,
             occupant.applied_seq,
+            occupant.join_id,
         )
         for occupant in runner.occupants.values()
     ]
@@ -40,6 +41,7 @@ def serialize_room(runner: RoomRunner) -> PrepareMigration:
         saved=saved,
         settings=instance_settings(room),
         wait_s=runner.remaining_wait_s(),
+        creating_join_id=runner.creating_join_id,
     )
 
     bytes_max = runner.environment.hub.config.rooms.move_bytes_max
@@ -55,6 +57,7 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
     runner.tick = transfer.tick
     runner.started_at = now - transfer.now
     runner.waits_until = now + transfer.wait_s
+    runner.creating_join_id = transfer.creating_join_id
 
     room = runner.room
     room.properties = transfer.properties
@@ -66,6 +69,7 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
         occupant = runner.seat(member, record.session, record.key)
         occupant.since = now - (record.away_s or 0.0)
         occupant.seq = occupant.applied_seq = record.taken
+        occupant.join_id = record.join_id
 
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)

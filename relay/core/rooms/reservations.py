@@ -12,6 +12,7 @@ class Reservation(NamedTuple):
 
     is_spectator: bool
     expires_at: float
+    join_id: str
 
 
 class SeatReservations:
@@ -25,9 +26,13 @@ class SeatReservations:
         self._expire()
         return session in self._by_session
 
-    def add(self, session: str, is_spectator: bool, duration_s: float) -> None:
+    def add(self, session: str, is_spectator: bool, duration_s: float, join_id: str) -> None:
         """Reserve a seat for a session."""
-        self._by_session[session] = Reservation(is_spectator, self._clock.seconds() + duration_s)
+        self._by_session[session] = Reservation(is_spectator, self._clock.seconds() + duration_s, join_id)
+
+    def has_join(self, session: str, join_id: str) -> bool:
+        """Return whether the session has a reservation that was made for this join."""
+        return session in self and self._by_session[session].join_id == join_id
 
     def discard(self, session: str) -> None:
         """Cancel the session's reservation, if it has one."""

@@ -78,6 +78,7 @@ class RoomRunner:
         occupants: The members, by session ID.
         migration_error: The reason why the last migration failed.
         creator: The user who created the room on this node, or the session ID if the creator had no user.
+        creating_join_id: The ID of the join for which the room was created, or "".
         is_provisional: Whether the room was created for a join, and no join has succeeded yet.
         waits_until: The time until which the room stays open for its first player.
     """
@@ -97,6 +98,7 @@ class RoomRunner:
         self.grids: dict[tuple[int, float], Grid] = {}
         self.closing = False
         self.migration_error = self.creator = ""
+        self.creating_join_id = ""
         self.reservations = SeatReservations(environment.hub.clock)
         self.is_provisional = False
         self.waits_until = self.started_at
@@ -166,6 +168,16 @@ class RoomRunner:
         """Return whether a session is a member, or has a reservation."""
         return session in self.occupants or session in self.reservations
 
+    def has_join(self, session: str, join_id: str) -> bool:
+        """Return whether a join has created this room, or has reserved or taken a seat in it."""
+        if not join_id:
+            return False
+        if session in self.occupants:
+            return self.occupants[session].join_id == join_id
+        if session in self.reservations:
+            return self.reservations.has_join(session, join_id)
+        return join_id == self.creating_join_id
+
     def check_entry(self, match: messages.MatchRequest) -> None:
         """Raise ``RelayError`` unless the session can become a new member, provided that ``admit`` agrees."""
         criteria = match.wish
@@ -181,7 +193,7 @@ class RoomRunner:
     def reserve_seat(self, match: messages.MatchRequest) -> None:
         """Keep a seat free for a session, for longer than a request between nodes or an ``admit`` may take."""
         duration_s = 2 * self.environment.hub.config.rooms.nodes_timeout_s
-        self.reservations.add(match.session, match.wish.spectator, duration_s)
+        self.reservations.add(match.session, match.wish.spectator, duration_s, match.join_id)
 
     async def wait_for_admission(self, admission: Awaitable[object]) -> None:
         """Wait for the result of an asynchronous ``admit``. Raises ``RelayError`` if it rejects, fails or times out."""
@@ -216,9 +228,10 @@ class RoomRunner:
         finally:
             timer.cancel()
 
-    def enter(self, member: Member, session: str) -> Seat:
+    def enter(self, member: Member, match: messages.MatchRequest) -> Seat:
         """Add an admitted member to the room, and return its seat. Raises ``RelayError`` if ``joined`` fails."""
-        occupant = self.seat(member, session, self.environment.random_id(16))
+        occupant = self.seat(member, match.session, self.environment.random_id(16))
+        occupant.join_id = match.join_id
         if not member.spectator:
             try:
                 self.call("joined", member)
@@ -230,6 +243,10 @@ class RoomRunner:
         self.is_provisional = False
         self._check_if_due()
         return self._complete_join(occupant)
+
+    def confirm_seat(self, session: str) -> Seat:
+        """Complete a member's join again, because the first response was lost."""
+        return self._complete_join(self.occupants[session])
 
     def reclaim_seat(self, match: messages.MatchRequest) -> Seat:
         """Give a session the seat whose key is in its request. Raises ``RelayError``."""

@@ -27,6 +27,7 @@ class MemberState:
     Attributes:
         seq: The sequence number of the member's latest input. The input itself is in ``value``.
         applied_seq: The sequence number of the last input passed to the room.
+        join_id: The ID of the join that took the seat, or "".
         since: When the member disconnected.
         base: The tick of the latest snapshot that the member's client has acknowledged.
     """
@@ -35,6 +36,7 @@ class MemberState:
         "applied_seq",
         "base",
         "changed_tick",
+        "join_id",
         "key",
         "last_sent",
         "member",
@@ -49,6 +51,7 @@ class MemberState:
         self.member = member
         self.session = session
         self.key = key
+        self.join_id = ""
         self.since = 0.0
         self.value: Any = None
         self.seq = self.applied_seq = self.base = 0

@@ -219,10 +219,83 @@ class RemoteAdmissionTests(AdmissionTests):
         self.assertEqual(Game.heard, [])
 
     def test_reservation_of_a_lost_matchmaker_expires(self):
-        self.player("bob").client.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True})
+        # The player is on the lost node, because any other node would retry the join.
+        bob = self.player("bob", self.matchmaker().links.node)
+        bob.client.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True})
         while not self.homes():
             self.wait(0.01)
         self.matchmaker().links.lost = True
         self.wait(2.2)
         self.assertEqual(self.lookups, {})
         self.assertEqual(self.homes(), [])
+
+
+class InterruptedJoinTests(RoomCase):
+    """A node other than the player's leaves while ``admit`` waits for the last of ``self.lookups``."""
+
+    count = 3
+
+    def setUp(self):
+        lookups = self.lookups = []
+
+        class Guarded(Game):
+            seats = 1
+
+            async def admit(self, member):
+                lookups.append(Deferred())
+                await lookups[-1]
+
+        self.start(Guarded)
+        self.first_matchmaker = self.matchmaker()
+        self.home, self.survivor = (node for node in self.nodes if node is not self.first_matchmaker)
+        self.bob = self.player("bob", self.survivor.links.node)
+
+    def begin_join(self, room, **options):
+        """Start a join that creates its room on ``self.home``, and return the request's sequence number."""
+        self.first_matchmaker.draining = True
+        self.survivor.draining = True
+        seq = self.bob.client.send(kinds.PULL, rooms.JOIN, {"room": room, "create": True, **options})
+        self.wait(0.2)
+        self.survivor.draining = False
+        return seq
+
+    def assert_has_only_seat(self, seq):
+        seat = self.bob.answer(seq)
+        (runner,) = (runner for node in self.nodes for runner in node.rooms.host.runners.values())
+        self.assertEqual(list(runner.room.players), [seat["member"]])
+
+    def test_retry_waits_for_the_running_admit(self):
+        seq = self.begin_join("game.a")
+        self.first_matchmaker.links.disconnect()
+        self.wait(1)
+        (lookup,) = self.lookups
+        lookup.callback(None)
+        self.assert_has_only_seat(seq)
+
+    def test_retry_finds_the_seat_whose_response_was_lost(self):
+        seq = self.begin_join("game.*")
+        self.first_matchmaker.links.disconnect()
+        self.lookups[0].callback(None)
+        self.assert_has_only_seat(seq)
+
+    def test_retry_does_not_bypass_a_rejection(self):
+        seq = self.begin_join("game.a")
+        self.first_matchmaker.links.disconnect()
+        self.wait(1)
+        self.lookups[0].errback(errors.Denied("banned"))
+        self.lookups[1].errback(errors.Denied("banned"))
+        self.assertRaises(errors.Denied, self.bob.answer, seq)
+
+    def test_creator_follows_a_private_room_whose_node_stops(self):
+        seq = self.begin_join("game.a", join=False, private=True)
+        self.migrate_room()
+        self.home.links.disconnect()
+        self.wait(1)
+        self.lookups[1].callback(None)
+        self.assert_has_only_seat(seq)
+
+    def test_no_receiver_from_admit_is_not_retried(self):
+        seq = self.begin_join("game.a")
+        self.lookups[0].errback(errors.NoReceiver("the referee is offline"))
+        self.assertRaises(errors.NoReceiver, self.bob.answer, seq)
+        self.assertEqual(len(self.lookups), 1)
