@@ -18,7 +18,7 @@ from relay.core.internode.interfaces import PeerRequests
 
 VERIFY: Final = "direct.verify_address"
 LIFETIME_S: Final = 60
-PROOF: Final = Struct("!II12s")
+PROOF: Final = Struct("!QI12s")
 """The number of the issuing process, the expiry time on its clock, and a truncated HMAC."""
 
 
