@@ -212,15 +212,18 @@ async def listener_of_another_node_starts_and_stops(fleet):
     node = await fleet.number_of(fleet.b)
     port = free_port()
     settings = {"address": f"tcp:{port}:interface={HOST}", "protocols": ["http"]}
+    count_before = count_listening(await fleet.b.api("listener.list"))
     await fleet.a.api("listener.start", node=node, listener="extra", settings=settings)
     assert port in column((await fleet.b.api("listener.list"))["listeners"], "port")
     status, _, _ = await http_request(port, "/readyz")
     assert_equal(status, 200)
 
     await fleet.c.api("listener.stop", node=node, listener="extra", over_s=0)
-    await until_response(
-        lambda: fleet.b.api("listener.list"), lambda reply: column(reply["listeners"], "state").count("listening") == 2
-    )
+    await until_response(lambda: fleet.b.api("listener.list"), lambda reply: count_listening(reply) == count_before)
+
+
+def count_listening(reply):
+    return column(reply["listeners"], "state").count("listening")
 
 
 def proxy_table(fleet):
