@@ -286,9 +286,9 @@ class InboundPublishes:
         qos, packet_id, _ = self._unacknowledged[seq]
         if qos == 2:
             accepted = code < FAILURES_FROM or self.level != V5
+            # A failure keeps the idempotency key: the message may have been stored all the same, and a client that
+            # misses this acknowledgement sends it again.
             self._record_qos2_result(packet_id, accepted)
-            if not accepted:
-                self.session_state.publish_keys.released(packet_id)  # No PUBREL follows a failure.
 
         if self.level != V5:
             code = SUCCESS  # MQTT 3.1.1 has no rejections, and the client would resend forever.
