@@ -79,6 +79,8 @@ A session is stored as several named parts. The others hold the protocol adapter
 """
 INCOMPLETE_PART: Final = "incomplete"
 """The name of a part that is present only if messages for the session were dropped."""
+ADOPTABLE_PART: Final = "adoptable"
+"""The name of a part that is sent in a migration, and never stored, if the cluster has a copy of the session."""
 FILLER: Final = Message(kinds.REPLY)
 """A placeholder for a frame that was not stored. No protocol adapter sends anything for it."""
 
@@ -177,6 +179,7 @@ class PersistentSession:
         adoptable: Whether the cluster may have stored a copy of the session. If this node fails, another node can adopt
             the session by restoring that copy.
         adopted: Whether this node adopted the session from a node that was unreachable.
+        is_replacing_copy: Whether the session has migrated here, and the cluster still has its old node's copy.
     """
 
     __slots__ = (
@@ -191,6 +194,7 @@ class PersistentSession:
         "ends_ms",
         "is_in_store",
         "is_incomplete",
+        "is_replacing_copy",
         "number",
         "positions",
         "session",
@@ -211,6 +215,7 @@ class PersistentSession:
         self.written = session.sent
         self.positions = None if owner.replicated is None else ChannelPositions(session)
         self.adoptable = self.adopted = False
+        self.is_replacing_copy = False
         self.cursor: JournalCursor | None = None
         self.is_incomplete = False
 
@@ -278,6 +283,13 @@ class PersistentSession:
             parts |= self.cursor.dump()
         if self.is_incomplete:
             parts[INCOMPLETE_PART] = b"1"
+        return parts
+
+    def dump_for_migration(self) -> Mapping[str, bytes]:
+        """Return the parts that ``SessionPersistence.take_over`` needs on the session's next node."""
+        parts = dict(self.dump_positions())
+        if self.adoptable:
+            parts[ADOPTABLE_PART] = b"1"
         return parts
 
     def collect_changes(self, encode: Callable[[Message], bytes]) -> SessionChange:
@@ -457,7 +469,7 @@ class SessionPersistence:
 
         Args:
             away_s: How long the session waits for its client.
-            parts: The state that the old node sent, including the result of ``PersistentSession.dump_positions``.
+            parts: The state that the old node sent, including the result of ``PersistentSession.dump_for_migration``.
         """
         if self._store is None or away_s < self._hub.config.stored_sessions.away_s_min:
             return
@@ -466,6 +478,7 @@ class SessionPersistence:
         stored = session.persistent = PersistentSession(self, session, dialect, self.allocate_number())
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = int((self._hub.unix_time() + stored.away_s) * 1000)
+        stored.adoptable = stored.is_replacing_copy = ADOPTABLE_PART in parts
         stored.load_positions(parts, stored=False)
         stored.mark_core_changed()
 

@@ -105,7 +105,15 @@ class ReplicatedSessions:
                     del self._sessions_by_number[stored.number]
                 continue
 
+            if stored.is_replacing_copy and isinstance(error, Unavailable) and session.migration is None:
+                # Another node can restore the old copy and serve the client. A later retry would undo that progress.
+                self.release(session)
+                self._discard(session, "it moved here, but could not be stored")
+                continue
+
             self._sessions_by_number[stored.number] = session
+            if not isinstance(error, Unavailable):
+                stored.is_replacing_copy = False
             if may_be_stored:
                 stored.adoptable = True
             connection = self._sessions.connections.get(session)
@@ -327,6 +335,10 @@ class ReplicatedSessions:
             return
 
         log.info("session {id} of {user!r} was taken over by another node", id=session.id, user=session.user)
+        self._discard(session, "another node has taken it over")
+
+    def _discard(self, session: Session, reason: str) -> None:
+        """End this node's copy of a session, without deleting the stored one or publishing its wills."""
         sessions = self._sessions
         self._wills.pop(session, None)
         if session.persistent is not None:
@@ -337,7 +349,7 @@ class ReplicatedSessions:
             connection.session = session.peer = None
             connection.close(kinds.UNAVAILABLE, "this node was disconnected from the cluster; reconnect")
         sessions.wills.export_wills(session)
-        sessions.end(session, "another node has taken it over")
+        sessions.end(session, reason)
 
 
 def _is_ready(session: Session | None) -> bool:

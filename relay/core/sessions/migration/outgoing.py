@@ -275,7 +275,7 @@ class OutgoingMigration:
 
         # Leave the stored copy unchanged until the session has arrived.
         stored = session.persistent
-        parts = {} if stored is None else stored.dump_positions()
+        parts = {} if stored is None else stored.dump_for_migration()
         migrations.router.channels.journal.close_cursor(session)
         session.persistent = None
         will, waiting = migrations.sessions.wills.export_wills(session)

@@ -3,11 +3,16 @@
 from msgspec import structs
 
 from relay.config.sessions import StoredSessions
+from relay.core.hub import error_message
 from relay.core.journal import filters
 from relay.core.journal.entries import JOURNAL_REALM, journal_channel
+from relay.dialects.mqtt.codec import SESSION_EXPIRY
+from relay.dialects.mqtt.inbound import InboundPublishes
+from relay.dialects.mqtt.packets import V5
+from relay.errors import Unavailable
 from relay.interfaces.records import HistoryQuery
 from relay.test.support.clusters.stored_session_case import PUBREC, Qos2Case
-from relay.test.support.fixtures.mqtt import MqttNode, publish, subscribe, unsubscribe
+from relay.test.support.fixtures.mqtt import MqttNode, Published, publish, subscribe, unsubscribe
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -112,6 +117,24 @@ class DeliveryTests(JournalCase):
         self.assertEqual(self.delivered, [b"x"])
         self.assertEqual(self.bob.receive(), [])
 
+    def test_message_is_stored_once_if_its_publisher_misses_a_failure(self):
+        """The first attempt is stored, but the node reports an unknown outcome, which the client never reads."""
+        self.listen("plain/a")
+        publisher = self.connected(3, "carl", clean=False, level=V5, properties={SESSION_EXPIRY: 3600})
+        handle_reply = InboundPublishes.handle_reply
+        error = Unavailable("no answer", outcome="unknown")
+        patch = self.patch(
+            InboundPublishes, "handle_reply", lambda self, reply: handle_reply(self, error_message(error, reply.seq))
+        )
+        self.exchange(publisher, publish("plain/a", b"x", 2, 7, level=V5))
+        patch.restore()
+        publisher.lose()
+
+        publisher = self.connected(3, "carl", clean=False, level=V5, properties={SESSION_EXPIRY: 3600})
+        self.exchange(publisher, publish("plain/a", b"x", 2, 7, again=True, level=V5))
+        self.receive(self.exchange(self.ann))
+        self.assertEqual(self.delivered, [b"x"])
+
     def test_isolated_node_does_not_acknowledge(self):
         self.listen("plain/a")
         self.all.partition(2)
@@ -143,6 +166,48 @@ class DeliveryTests(JournalCase):
         self.send(b"new", topic="t")
         self.reconnect()
         self.assertEqual(self.delivered, [b"new"])
+
+
+class InterruptedMigrationTests(JournalCase):
+    """Ann's session, with one waiting message, arrives on node 3 just as that node is cut off."""
+
+    def setUp(self):
+        super().setUp()
+        self.listen("plain/a")
+        self.ann.lose()
+        self.send(b"1")
+        self.all.run(0.1)
+
+        persistence = self.all.cores[3].sessions.persistence
+        take_over = persistence.take_over
+
+        def partition_and_take_over(*arguments):
+            patch.restore()
+            for other in (1, 2):
+                self.all.slots.groups.cut(3, other)
+            self.all.messages.clock.callLater(0.01, self.all.messages.partition, 3)
+            take_over(*arguments)
+
+        patch = self.patch(persistence, "take_over", partition_and_take_over)
+        self.ann = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
+        self.all.run(15)
+
+    def test_nothing_is_delivered_before_the_session_is_stored(self):
+        self.assertEqual([packet for packet in self.ann.receive() if isinstance(packet, Published)], [])
+        self.assertTrue(self.ann.ended)
+
+    def test_returning_node_does_not_undo_progress_elsewhere(self):
+        self.reconnect(node=1)
+        self.ann.lose()
+        for other in (1, 2):
+            self.all.slots.groups.restore_link(3, other)
+        self.all.run(4)
+        self.all.messages.join(3)
+        self.all.run(1)
+
+        self.send(b"2")
+        self.reconnect(node=3)
+        self.assertEqual(self.delivered, [b"1", b"2"])
 
 
 class SessionPresentTests(JournalCase):
