@@ -169,7 +169,7 @@ class DeliveryTests(JournalCase):
 
 
 class InterruptedMigrationTests(JournalCase):
-    """Ann's session, with one waiting message, arrives on node 3 just as that node is cut off."""
+    """Ann's session, with one waiting message, arrives on node 3, which cannot store it."""
 
     def setUp(self):
         super().setUp()
@@ -178,6 +178,7 @@ class InterruptedMigrationTests(JournalCase):
         self.send(b"1")
         self.all.run(0.1)
 
+    def migrate_into_partition(self):
         persistence = self.all.cores[3].sessions.persistence
         take_over = persistence.take_over
 
@@ -190,22 +191,24 @@ class InterruptedMigrationTests(JournalCase):
 
         patch = self.patch(persistence, "take_over", partition_and_take_over)
         self.ann = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
-        self.all.run(15)
 
     def test_nothing_is_delivered_before_the_session_is_stored(self):
+        for slot in self.all.slots.nodes[3].slots:
+            self.patch(slot.supervisor, "write_refusal", lambda: "this node does not know the time")
+        self.ann = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
+        self.all.run(15)
         self.assertEqual([packet for packet in self.ann.receive() if isinstance(packet, Published)], [])
         self.assertTrue(self.ann.ended)
 
     def test_returning_node_does_not_undo_progress_elsewhere(self):
+        self.migrate_into_partition()
+        self.all.run(15)
         self.reconnect(node=1)
-        self.ann.lose()
-        for other in (1, 2):
-            self.all.slots.groups.restore_link(3, other)
-        self.all.run(4)
-        self.all.messages.join(3)
+        self.all.join(3)
         self.all.run(1)
 
         self.send(b"2")
+        self.all.run(1)
         self.reconnect(node=3)
         self.assertEqual(self.delivered, [b"1", b"2"])
 
