@@ -31,7 +31,7 @@ Such a series of publications (a *run*) may be a single item in the Raft log. It
 that is copied to another node.
 """
 LEVEL_3: Final = 3
-"""The third feature level, which allows the ``_ResetEpochs`` command."""
+"""The third feature level, which allows the ``_ResetEpochs`` command and the generations of stored sessions."""
 OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
 """Maps each earlier level to the newest store schema version that every node at that level can open."""
 SUPPORTED_LEVEL: Final = LEVEL_3

@@ -174,6 +174,12 @@ class LastValue(msgspec.Struct, frozen=True, gc=False):
     epoch: str = ""
 
 
+_GENERATION_PART: Final = "generation"
+"""The part of a stored session that holds a decimal number, which grows whenever the session changes hands.
+
+A shared store refuses a session if the same device has one of a later generation. A new session has no such part, and
+is never refused.
+"""
 _JOURNAL_PART: Final = "journal"
 """The name prefix of the parts of a stored session that hold its position in the session journal."""
 POSITIONS_PART: Final = "positions"

@@ -19,6 +19,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from zope.interface import implementer
 
+from relay.cluster.feature_level import LEVEL_3
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, COMMAND_ITEMS_MAX
 from relay.cluster.slots.interfaces import AppliedEntry
@@ -26,7 +27,14 @@ from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter, group_for_device
 from relay.config.cluster import MEMBERS
 from relay.errors import RelayError, Unavailable
-from relay.interfaces.records import _JOURNAL_PART, POSITIONS_PART, OwnedSession, SessionChange, StoredSession
+from relay.interfaces.records import (
+    _GENERATION_PART,
+    _JOURNAL_PART,
+    POSITIONS_PART,
+    OwnedSession,
+    SessionChange,
+    StoredSession,
+)
 from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
 from relay.interfaces.storage import ISessionHolder, ISessionStore, ISharedSessions
 from relay.util.node_ids import NodeId
@@ -207,7 +215,8 @@ class SlotSessions:
         try:
             for slot, command in self._build_commands(batch, holder or self._holder):
                 pending.remaining += 1
-                unconfirmed = {row.number for row in command.rows if row.number in self._unreplicated}
+                updated = {row.number for row in command.rows if row.owner is None}
+                unconfirmed = updated & self._unreplicated
                 slot.proposer.send(command, partial(self._stored, pending, command, unconfirmed))
         except RelayError as error:
             pending.error = error
@@ -234,6 +243,8 @@ class SlotSessions:
                 self._check_versions(slot)
                 groups[slot.number] = slot, _CommandPacker(holder, limit, self._bytes_max - 2 * ROW_BYTES)
             _, packer = groups[slot.number]
+            if not self._slots.allows(LEVEL_3):
+                change.parts.pop(_GENERATION_PART, None)  # An older replica would store what the others refuse.
             packer.add(change, is_new=change.number in self._unreplicated)
 
         refusal = None
@@ -280,9 +291,9 @@ class SlotSessions:
     ) -> None:
         """Handle a finished command.
 
-        ``unconfirmed`` holds the numbers of the sessions whose first write had not been confirmed when the command was
-        built. The command's result lists the sessions that this process has lost, but those in ``unconfirmed`` are
-        ignored, because the group may simply not have stored them yet.
+        ``unconfirmed`` holds the numbers of the sessions that the command updates although their first write had not
+        been confirmed. The command's result lists the sessions that this process has lost, but those in ``unconfirmed``
+        are ignored, because the group may simply not have stored them yet.
         """
         if entry is None:
             batch.error = error

@@ -342,7 +342,10 @@ def _is_in_use(session: Session) -> bool:
 
     A session that this node has adopted from an unreachable node also counts as in use. Its client may still be
     connected to the outdated copy of the session on that node, and the outdated copy must not replace the adopted one.
+    A session that has migrated here does not count until it is stored, because it may itself be such a copy.
     """
+    if session.persistent is not None and session.persistent.is_replacing_copy:
+        return False
     if session.persistent is not None and session.persistent.adopted:
         return True
     if session.peer is None:

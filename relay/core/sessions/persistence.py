@@ -43,7 +43,7 @@ from relay.core.sessions.spill import SpillFile
 from relay.dialects.base import PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
-from relay.interfaces.records import SessionChange, StoredSession
+from relay.interfaces.records import _GENERATION_PART, SessionChange, StoredSession
 from relay.util.log_throttle import LogThrottle
 from relay.util.scheduler import Job
 from relay.wire import kinds
@@ -179,6 +179,7 @@ class PersistentSession:
         adoptable: Whether the cluster may have stored a copy of the session. If this node fails, another node can adopt
             the session by restoring that copy.
         adopted: Whether this node adopted the session from a node that was unreachable.
+        generation: The value of ``_GENERATION_PART``, or 0 if the session has never changed hands.
         is_replacing_copy: Whether the session has migrated here, and the cluster still has its old node's copy.
     """
 
@@ -192,6 +193,7 @@ class PersistentSession:
         "cursor",
         "dialect",
         "ends_ms",
+        "generation",
         "is_in_store",
         "is_incomplete",
         "is_replacing_copy",
@@ -216,6 +218,7 @@ class PersistentSession:
         self.positions = None if owner.replicated is None else ChannelPositions(session)
         self.adoptable = self.adopted = False
         self.is_replacing_copy = False
+        self.generation = 0
         self.cursor: JournalCursor | None = None
         self.is_incomplete = False
 
@@ -268,6 +271,7 @@ class PersistentSession:
         if self.positions is not None:
             self.positions.load(parts, stored=stored)
             self.is_incomplete = INCOMPLETE_PART in parts
+            self.generation = int(parts.get(_GENERATION_PART, 0))
             self._owner.journal.update_cursor(self.session, parts)
 
     def dump_positions(self) -> Mapping[str, bytes]:
@@ -283,6 +287,8 @@ class PersistentSession:
             parts |= self.cursor.dump()
         if self.is_incomplete:
             parts[INCOMPLETE_PART] = b"1"
+        if self.generation:
+            parts[_GENERATION_PART] = b"%d" % self.generation
         return parts
 
     def dump_for_migration(self) -> Mapping[str, bytes]:
@@ -478,8 +484,9 @@ class SessionPersistence:
         stored = session.persistent = PersistentSession(self, session, dialect, self.allocate_number())
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = int((self._hub.unix_time() + stored.away_s) * 1000)
-        stored.adoptable = stored.is_replacing_copy = ADOPTABLE_PART in parts
         stored.load_positions(parts, stored=False)
+        if self.replicated is not None and ADOPTABLE_PART in parts:
+            self.replicated.start_replacing_copy(stored)
         stored.mark_core_changed()
 
     def will_changed(self, session: Session) -> None:

@@ -43,6 +43,8 @@ RETRY_S: Final = 2.0
 """The delay before retrying a write that the cluster rejected."""
 POLL_S: Final = 0.05
 """The poll interval while waiting for a session that is migrating between nodes."""
+GENERATIONS_PER_ADOPTION: Final = 1000
+"""A migration adds one generation. An adoption adds more, to outrank any migrations that have not been stored yet."""
 WILLS_ONLY: Final = ""
 """The protocol name that marks a stored record which contains only wills, rather than a whole session."""
 UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster, or its Redis"
@@ -106,7 +108,7 @@ class ReplicatedSessions:
                 continue
 
             if stored.is_replacing_copy and isinstance(error, Unavailable) and session.migration is None:
-                # Another node can restore the old copy and serve the client. A later retry would undo that progress.
+                # Another node can restore the old copy and serve the client, which makes this copy outdated.
                 self.release(session)
                 self._discard(session, "it moved here, but could not be stored")
                 continue
@@ -190,6 +192,13 @@ class ReplicatedSessions:
         if session in self._wills:
             self._wills[session] = number, b""
         self._retry([session.persistent or session])
+
+    def start_replacing_copy(self, stored: PersistentSession) -> None:
+        """Prepare the first write of a session that has migrated here. The store may answer it with ``lost``."""
+        stored.adoptable = True
+        stored.is_replacing_copy = True
+        stored.generation += 1
+        self._sessions_by_number[stored.number] = stored.session
 
     def release(self, session: Session) -> None:
         """Stop updating the stored copy of a session that has left for another node, but do not delete it.
@@ -314,6 +323,7 @@ class ReplicatedSessions:
             stored = session.persistent
             if review() and stored is not None and stored.positions is not None:
                 stored.adoptable = stored.adopted = True
+                stored.generation += GENERATIONS_PER_ADOPTION
                 GapFill(session, stored.positions, self._sessions.persistence.histories, review).start()
 
     def _create_placeholder(self, record: StoredSession) -> Session:

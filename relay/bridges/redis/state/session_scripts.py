@@ -56,11 +56,17 @@ local function create(number, device, owner)
   redis.call('HSET', session_key(number), 'holder', caller, 'device', device, 'owner', cmsgpack.pack(owner))
   redis.call('SADD', held_key(caller), number)
 end
+local function is_outdated(device, parts)
+  local predecessor = parts.generation and redis.call('HGET', devices, device)
+  local stored = predecessor and tonumber(redis.call('HGET', parts_key(predecessor), 'generation'))
+  return stored and stored > tonumber(blob(parts.generation))
+end
 
 local lost, rejected = {}, 0
 local function change(number, device, owner, parts, messages, done, ends, has_ended)
   if redis.call('SISMEMBER', lost_key(caller), number) == 1 then return table.insert(lost, number) end
   if has_ended then return delete(number) end
+  if #owner > 0 and is_outdated(device, parts) then return table.insert(lost, number) end
   if is_full then rejected = rejected + 1 elseif #owner > 0 then create(number, device, owner) end
   if holder_of(number) ~= caller then return end
   if done > 0 then redis.call('ZREMRANGEBYSCORE', messages_key(number), '-inf', text(done)) end

@@ -15,8 +15,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.errors import RelayError
-from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
-from relay.interfaces.slot_commands import AdoptSessions, UpdateSessions
+from relay.interfaces.records import _GENERATION_PART, OwnedSession, SessionChange, StoredSession
+from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
 from relay.store.sqlite.ops import CallOp
 from relay.store.sqlite.reader import ReadOp
 from relay.store.sqlite.sessions import require_intact, write
@@ -35,6 +35,10 @@ _DELETE_HOLDER: Final = "DELETE FROM session_holders WHERE session = ?"
 _OF_DEVICE: Final = (
     "SELECT id, holder, dialect FROM sessions JOIN session_holders ON session = id"
     " WHERE realm = ? AND user = ? AND device = ?"
+)
+_LATER_GENERATION: Final = (
+    "SELECT 1 FROM sessions JOIN session_parts ON session = sessions.id"
+    " WHERE realm = ? AND user = ? AND device = ? AND part = ? AND CAST(value AS INTEGER) > ?"
 )
 _HOLDERS: Final = (
     "WITH RECURSIVE found(holder) AS (SELECT min(holder) FROM session_holders UNION ALL"
@@ -65,6 +69,9 @@ def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
     lost_sessions = []
     for row in command.rows:
         if row.first and row.owner is not None:
+            if _is_outdated(writer.connection, row):
+                lost_sessions.append(row.number)
+                continue
             _, realm, user, device = row.owner
             if device:
                 for number, *_ in execute(_OF_DEVICE, (realm, user, device)).fetchall():
@@ -88,6 +95,16 @@ def change(writer: SqliteWriter, command: UpdateSessions) -> list[int]:
 
     write(writer, list(changes.values()), frames)
     return lost_sessions
+
+
+def _is_outdated(connection: sqlite3.Connection, row: SessionRow) -> bool:
+    """Return whether the device of a session that is being created already has one of a later generation."""
+    generation = row.parts.get(_GENERATION_PART)
+    if not generation or row.owner is None:
+        return False
+    _, realm, user, device = row.owner
+    parameters = realm, user, device, _GENERATION_PART, int(generation)
+    return connection.execute(_LATER_GENERATION, parameters).fetchone() is not None
 
 
 def adopt(writer: SqliteWriter, command: AdoptSessions) -> list[int]:

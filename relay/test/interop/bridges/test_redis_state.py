@@ -227,6 +227,15 @@ class SessionTests(StateTestCase):
         self.assertEqual(self.first.lost, [1])
         self.assertEqual((await self.first.partition.find(OWNER[1:])).holder, "second")
 
+    async def test_late_write_of_a_migration_does_not_replace_a_later_generation(self):
+        await self.first.write(1, OWNER, {"generation": b"1000"})
+        await self.second.write(2, OWNER, {"generation": b"2"})
+        self.assertEqual(self.second.lost, [2])
+        self.assertEqual((await self.first.partition.find(OWNER[1:])).number, 1)
+
+        await self.second.write(3, OWNER, {"generation": b"1001"})
+        self.assertEqual((await self.first.partition.find(OWNER[1:])).number, 3)
+
     async def test_new_session_replaces_that_of_the_same_device(self):
         await self.first.write(1, OWNER, {"a": b"1"}, [(1, b"x")])
         await self.second.write(2, OWNER)

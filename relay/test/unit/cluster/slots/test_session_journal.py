@@ -203,7 +203,15 @@ class InterruptedMigrationTests(JournalCase):
     def test_returning_node_does_not_undo_progress_elsewhere(self):
         self.migrate_into_partition()
         self.all.run(15)
-        self.reconnect(node=1)
+        self.assert_progress_survives_return()
+
+    def test_delayed_write_does_not_undo_progress_elsewhere(self):
+        self.migrate_into_partition()
+        self.all.run(3)  # Node 3 is still trying to store the session.
+        self.assert_progress_survives_return()
+
+    def assert_progress_survives_return(self):
+        self.reconnect(node=2)
         self.all.join(3)
         self.all.run(1)
 
