@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
 from twisted.internet.endpoints import serverFromString
 from twisted.internet.protocol import Factory
@@ -207,7 +208,9 @@ class WorkerLinkService(NodeService):
     @staticmethod
     def forward_event(node: NodeServices, lifecycle_event: LifecycleEvent) -> None:
         """Forward a lifecycle event to worker 0, which sends the webhooks."""
-        node[WorkerLinkService].rpc.notify(0, "occurred", with_current_trace(lifecycle_event))
+        # A member's info is raw JSON, which would corrupt the MessagePack of the request.
+        encoded = msgspec.json.encode(with_current_trace(lifecycle_event))
+        node[WorkerLinkService].rpc.notify(0, "occurred", encoded)
 
     def _remove_socket_directory(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)

@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
@@ -98,7 +99,7 @@ class SharedStateService(NodeService):
         self._flush_sessions: Callable[[], Deferred[None]] | None = None
         self._flush_histories: Callable[[Callable[[], object]], object] = _call_now
 
-        work.register("occurred", LifecycleEvent, self._lifecycle_event_received)
+        work.register("occurred", bytes, self._lifecycle_event_received)
         if node.config.store.kind == "redis":
             return
         if self._number:
@@ -245,9 +246,9 @@ class SharedStateService(NodeService):
         work.register("keep values", list[LastValue], store_values)
         work.register("values", None, self._handle_initial_state)
 
-    def _lifecycle_event_received(self, worker: int, lifecycle_event: LifecycleEvent, answer: Answer) -> None:
+    def _lifecycle_event_received(self, worker: int, encoded: bytes, answer: Answer) -> None:
         if self._core.hub.on_lifecycle_event is not None:
-            self._core.hub.on_lifecycle_event(lifecycle_event)
+            self._core.hub.on_lifecycle_event(msgspec.json.decode(encoded, type=LifecycleEvent))
 
     def _handle_initial_state(self, worker: int, _: None, answer: Answer) -> None:
         """Answer a worker's request for the initial state, but only once worker 0 has finished starting.

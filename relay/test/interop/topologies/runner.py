@@ -20,6 +20,7 @@ def behaviours_in(*modules):
 
 BEHAVIOURS = behaviours_in(steady, features, admin, ice, tunnels, changes, following)
 PARALLEL_MAX = 6
+MALFORMED_RECORD = "a record from another process cannot be read"
 STEP_TIMEOUT_S = 60
 FREEZE_S = 20
 """Long enough for the other nodes to forget the frozen one."""
@@ -71,6 +72,8 @@ class Runner:
 
         logs = [node.log for node in self._fleet.nodes if "Traceback" in node.log]
         self._results["no_exception_is_logged"] = "".join(log[log.index("Traceback") :][:3000] for log in logs)
+        lines = [line for node in self._fleet.nodes for line in node.log.splitlines()]
+        self._results["no_record_is_malformed"] = "\n".join(line for line in lines if MALFORMED_RECORD in line)
         return self._results
 
     async def _run_in_sequence(self, phase):
@@ -141,7 +144,14 @@ class Runner:
             async with self._slots, asyncio.timeout(STEP_TIMEOUT_S):
                 await step
         except Exception:  # noqa: BLE001 - the failure is reported, and the other behaviours continue
-            self._results[name] = traceback.format_exc()
+            self._results[name] = traceback.format_exc() + self._recent_warnings()
+
+    def _recent_warnings(self):
+        """Return the nodes' last warnings, which may explain a failure."""
+        warnings = []
+        for node in self._fleet.nodes:
+            warnings += [line for line in node.log.splitlines() if " warn " in line][-10:]
+        return "\n".join(warnings)
 
 
 def _signal_all(node, number):

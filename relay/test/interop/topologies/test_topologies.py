@@ -26,7 +26,7 @@ class ConformanceTests(SynchronousTestCase):
         self.assert_conforms("cluster", ice)
 
     def test_redis(self):
-        self.assert_conforms("redis", admin, tunnels)
+        self.assert_conforms("redis", admin, ice, tunnels)
 
     def test_mesh(self):
         self.assert_conforms("mesh")
