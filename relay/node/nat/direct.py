@@ -123,6 +123,8 @@ class DirectPathService(NodeService):
 
         allocations_max = cap_at_half_fd_limit(config.allocations_max, "direct.turn.allocations_max")
         config = structs.replace(config, allocations_max=allocations_max)
+        if config.secret:
+            self._node_keys = None
         secret = str(config.secret).encode() or self._load_node_keys(data).find
         if self.turn is not None:
             self.turn.reconfigure(config, secret)

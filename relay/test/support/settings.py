@@ -14,6 +14,7 @@ TEXTS = (
     "tcp:0:interface=127.0.0.2",
     "grpc",
     "stun:127.0.0.1:9",
+    "turn:127.0.0.1:9",
     "40000-40100",
     "Europe/Paris",
     "5 4 * * *",

@@ -64,7 +64,7 @@ SETTINGS = {
     "pushes": [{"pattern": "notes"}],
     "schedules": [{"name": "yearly", "cron": "0 0 1 1 *", "queue": "jobs"}],
     "webhooks": [{"name": "hook", "url": UNUSED_URL, "secret": SECRET}],
-    "direct": {"turn": {"addresses": ["127.0.0.1"]}},
+    "direct": {"turn": {"addresses": ["127.0.0.1"]}, "turn_servers": [{"urls": ["turn:localhost"], "secret": SECRET}]},
     "files": {},
     "tunnels": {},
 }
@@ -81,6 +81,8 @@ NEED_OTHER_SETTINGS = {
     "auth.static",
     "auth.wamp",
     "direct.turn.addresses",
+    "direct.turn_servers.password",
+    "direct.turn_servers.username",
     "listeners.http.files",
     "listeners.kcp.error_correction",
     "listeners.tls.certificate",
