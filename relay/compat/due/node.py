@@ -248,13 +248,8 @@ class _RemoteProtocol(DueProtocol):
         self.remote = remote
         super().__init__(listener_context)
 
-    @property
-    def identity(self) -> Any:
-        return self._identity
-
-    @identity.setter
-    def identity(self, identity: Any) -> None:
-        self._identity = identity
+    def _set_identity(self, identity: Any) -> None:
+        super()._set_identity(identity)
         if identity is not None:
             self.remote.sync_user(identity.user)
 

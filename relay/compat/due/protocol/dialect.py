@@ -50,6 +50,9 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
 
     @identity.setter
     def identity(self, identity: Any) -> None:
+        self._set_identity(identity)
+
+    def _set_identity(self, identity: Any) -> None:
         was_bound = self._is_bound
         self._identity = identity
         self._is_bound = identity is not None and bool(identity.user)
