@@ -74,7 +74,7 @@ class Late:
             return None
         if self.owed:
             self.__dict__["owed"] = False
-            time.sleep(0.03)
+            time.sleep(0.1)
             self.real.execute("COMMIT")
         return self.real.execute(sql, *values)
     def __getattr__(self, name):

@@ -114,5 +114,6 @@ class KilledNodeTests(SynchronousTestCase):
         self.assertGreater(figures["syncs_failed"], 0)
 
     def test_acknowledging_before_commit_is_detected(self):
-        figures = self.run_rounds("kill", 8, "ack_before_commit")
+        # A kill must fall between an acknowledgement and its commit. The campaign ends at the first one that does.
+        figures = self.run_rounds("kill", 40, "ack_before_commit")
         self.assertTrue(figures["problems"], figures)
