@@ -460,6 +460,12 @@ class Connection(TimerEntry):
         """Claim the device and count the user's sessions on the other nodes, and then start the session."""
         hub = self._admission.hub
         device = identity.device or hello.device
+        replicated = self._admission.sessions.persistence.replicated
+
+        def holds_session() -> bool:
+            return replicated is not None and replicated.holds((identity.realm, identity.user, device))
+
+        continues_session = isinstance(hello, Login) and hello.go_on and holds_session()
 
         def announce(done: Callable[[errors.RelayError | None], None]) -> None:
             if self.state != AUTHENTICATING:
@@ -471,6 +477,9 @@ class Connection(TimerEntry):
             hub.remote_nodes.expect(identity.realm, identity.user, device, must_not_replace, done)
 
         def start(error: errors.RelayError | None, remote_sessions: int = 0) -> None:
+            if error is None and continues_session and not holds_session():
+                # A new session would replace the stored one, which another node may be continuing.
+                error = errors.Unavailable("the device's session left this node during the login; reconnect")
             self._start_session(identity, hello, is_announced=True, error=error, remote_sessions=remote_sessions)
 
         self.peer.pause("cluster")

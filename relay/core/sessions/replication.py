@@ -275,6 +275,11 @@ class ReplicatedSessions:
         else:
             done(Unavailable(UNSTORED) if self._is_cluster_unreachable else None)
 
+    def holds(self, device: Device) -> bool:
+        """Return whether this node has a persistent session for ``device`` that is not migrating."""
+        session = self._find_local(device)
+        return session is not None and session.persistent is not None and session.migration is None
+
     def _find_local(self, device: Device) -> Session | None:
         realm_name, user, device_id = device
         realm = self._hub.realms.get(realm_name)

@@ -200,6 +200,20 @@ class InterruptedMigrationTests(JournalCase):
         self.assertEqual([packet for packet in self.ann.receive() if isinstance(packet, Published)], [])
         self.assertTrue(self.ann.ended)
 
+    def test_session_that_is_lost_during_the_login_is_not_replaced(self):
+        core = self.all.cores[1]
+        (session,) = core.hub.sessions.values()
+        announcements = []
+        self.patch(type(core.hub.remote_nodes), "expect", lambda *arguments: announcements.append(arguments[-1]))
+        self.ann = MqttNode(core=core).client("ann", clean=False)
+        (finish_announcement,) = self.all.until(lambda: announcements)
+
+        core.sessions.persistence.replicated.lost(session.persistent.number)
+        finish_announcement(None)
+        self.all.run(0.2)
+        self.assertTrue(self.ann.ended)
+        self.assertEqual(core.hub.sessions, {})
+
     def test_returning_node_does_not_undo_progress_elsewhere(self):
         self.migrate_into_partition()
         self.all.run(15)
