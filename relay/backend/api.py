@@ -66,7 +66,7 @@ class Enqueued(msgspec.Struct, frozen=True):
 
 
 class CreatedRoom(msgspec.Struct, frozen=True):
-    """What players need to join a new game room.
+    """The name and access code of a new game room.
 
     Attributes:
         room: The room's name.
