@@ -11,7 +11,7 @@ Finally, the new node combines the old node's buffer with its own, and the sessi
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import accumulate, compress
 from typing import TYPE_CHECKING, Final
@@ -51,7 +51,7 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.router import Router
-    from relay.core.sessions.migration.manager import MigrationManager
+    from relay.core.sessions.migration.manager import CaughtUp, MigrationManager
 
 log = Logger(namespace="relay.core.moves.arriving")
 
@@ -109,6 +109,7 @@ class IncomingMigration:
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
         self._soft_deadline_s = self._until_s - ARRIVE_S / 2
         self._exact = request.exact
+        self._has_positions = False
 
         remote_nodes = self._remote_nodes = migrations.remote_nodes
         message = Message(kinds.PULL, body=msgspec.json.encode(request))
@@ -173,9 +174,14 @@ class IncomingMigration:
         session.
         """
         initial_state = messages.read(reply, messages.InitialState)
-        self._migrations.catch_up(
-            (record.name for record in initial_state.subscriptions), partial(self._enter, initial_state)
-        )
+        self._has_positions = initial_state.has_positions
+        self._catch_up((record.name for record in initial_state.subscriptions), partial(self._enter, initial_state))
+
+    def _catch_up(self, channels: Iterable[str], then: CaughtUp) -> None:
+        if self._has_positions:
+            then(True)  # Events that this node delivers late are recognized by their offsets.
+        else:
+            self._migrations.catch_up(channels, then)
 
     def _enter(self, initial_state: messages.InitialState, caught_up: bool) -> None:
         if self._exact and not caught_up:
@@ -311,7 +317,7 @@ class IncomingMigration:
             return
         if self._session is not None:
             self._is_completing = True
-            self._migrations.catch_up(self._session.subscriptions, partial(self._arrive, final_state))
+            self._catch_up(self._session.subscriptions, partial(self._arrive, final_state))
 
     def _arrive(self, final_state: messages.FinalState, caught_up: bool) -> None:
         session = self._session

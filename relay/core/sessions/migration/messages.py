@@ -78,7 +78,10 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
 
     @property
     def exact(self) -> bool:
-        """Whether the migration must fail if either node is behind in delivering the shared histories."""
+        """Whether the migration must fail if either node is behind in delivering the shared histories.
+
+        This applies only to a session whose positions in them are not all known.
+        """
         return self.waited_s < EXACT_S
 
     @property
@@ -123,6 +126,8 @@ class InitialState(msgspec.Struct, frozen=True):
     Attributes:
         node: The old node's session ID prefix.
         dialect: The protocol that holds state for the session, or "" for relay's own.
+        has_positions: Whether the final state will have a position for every history. If so, the new node need not
+            catch up with the histories.
     """
 
     id: str
@@ -139,6 +144,7 @@ class InitialState(msgspec.Struct, frozen=True):
     groups: tuple[str, ...]
     registrations: tuple[RegistrationRecord, ...]
     dialect: str = ""
+    has_positions: bool = False
 
 
 class WillRecord(msgspec.Struct, frozen=True):

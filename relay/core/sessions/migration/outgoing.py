@@ -263,7 +263,7 @@ class OutgoingMigration:
         migrations = self._migrations
         if self._done or session.ended:
             return
-        if self._exact and not caught_up:
+        if self._exact and not caught_up and not positions.are_all_known(migrations, session):
             self._refuse("its node lags behind the histories")
             return
 
@@ -416,6 +416,7 @@ class OutgoingMigration:
                 for registration in session.registrations.values()
             ),
             self._migrations.dialects.get(session, ""),
+            has_positions=positions.are_all_known(self._migrations, session),
         )
 
 

@@ -27,6 +27,17 @@ def of(session: Session) -> dict[str, Position]:
     return {name: position for name, position in positions if position is not None}
 
 
+def are_all_known(migrations: MigrationManager, session: Session) -> bool:
+    """Return whether every history that a session receives can be continued from a position, however the nodes lag."""
+    for name, subscription in session.subscriptions.items():
+        if subscription.channel.is_pattern:
+            return False
+        policy = None if name.startswith("$") else migrations.router.histories.policy_for(name)
+        if policy is not None and (not policy.is_tracked or position_of(subscription) is None):
+            return False
+    return True
+
+
 class Continuation:
     """Selects the events buffered on the new node that directly follow the positions reported by the old node."""
 

@@ -7,6 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelRule, Config
 from relay.config.history import ChannelHistory
+from relay.core.sessions.migration.messages import EXACT_S
 from relay.test.sim.travellers import ReconnectingClient
 from relay.test.support.clusters.whole_cluster import WholeCluster
 from relay.wire import kinds
@@ -127,3 +128,18 @@ class ContinuityTests(SynchronousTestCase):
         self.publish(self.leader, 1)
         self.all.run(2.0)
         self.assertEqual(self.offsets(), [1, 2, 3, 4])
+
+    def time_move(self, node):
+        """Migrate Ann's session, and return how many simulated seconds it took."""
+        clock = self.all.cores[node].hub.clock
+        started_s = clock.seconds()
+        self.move(node)
+        return clock.seconds() - started_s
+
+    def test_lagging_new_node_does_not_delay_the_migration(self):
+        self.lag(lambda: self.second)
+        self.assertLess(self.time_move(self.second), 0.5)
+
+    def test_lagging_old_node_does_not_refuse_the_migration(self):
+        self.lag(lambda: self.third)
+        self.assertLess(self.time_move(self.second), EXACT_S)
