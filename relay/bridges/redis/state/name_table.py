@@ -35,7 +35,8 @@ local function write(...)
   end
 end
 -- Replace the process's entry among the name's `previous` entries, and return the process's previous flags.
-local function put(name, previous, flags)
+-- Any further arguments are fields and values to set.
+local function put(name, previous, flags, ...)
   local entries, old_flags = previous, 0
   for at = 1, #previous, #process + 1 do
     if previous:sub(at, at + #process - 1) == process then
@@ -45,7 +46,8 @@ local function put(name, previous, flags)
   end
   if flags > 0 then entries = entries .. process .. string.char(flags) end
   if flags == 0 then redis.call('SREM', held, name) elseif old_flags == 0 then write('SADD', held, name) end
-  if entries == '' then redis.call('HDEL', names, name) else write('HSET', names, name, entries) end
+  if entries == '' then redis.call('HDEL', names, name) else write('HSET', names, name, entries, ...) end
+  if entries == '' and ... then write('HSET', names, ...) end
   return old_flags
 end
 """
@@ -53,17 +55,18 @@ end
 _WRITE: Final = (
     _COMMON
     + """
--- ARGV[2] has a byte of flags for each name to write. The names after those are only read.
--- Most calls have only one name, so the marker is read together with the first.
-local reply = redis.call('HMGET', names, marker, ARGV[3])
+-- ARGV[2] is the writer's time. ARGV[3] has a byte of flags for each name to write. Later names are only read.
+-- Most calls have only one name, so the other fields are read and written together with the first.
+local reply = redis.call('HMGET', names, marker, 'time', ARGV[4])
 if not reply[1] then write('SADD', processes, process) end
-for index = 1, #ARGV - 2 do
-  local name, flags = ARGV[index + 2], ARGV[2]:byte(index)
-  if index > 1 then reply[index + 1] = redis.call('HGET', names, name) end
-  if flags then put(name, reply[index + 1] or '', flags) end
+local time = math.max(tonumber(ARGV[2]), tonumber(reply[2] or 0) + 1)
+reply[2] = time
+put(ARGV[4], reply[3] or '', ARGV[3]:byte(1), 'time', string.format('%.0f', time))
+for index = 2, #ARGV - 3 do
+  local name, flags = ARGV[index + 3], ARGV[3]:byte(index)
+  reply[index + 2] = redis.call('HGET', names, name)
+  if flags then put(name, reply[index + 2] or '', flags) end
 end
-local time = redis.call('TIME')
-reply[#reply + 1] = time[1] * 1000000 + time[2]
 return reply
 """
 )
@@ -162,7 +165,7 @@ class NamePartition:
         def received(reply: list[Any]) -> None:
             marker, *entries = reply
             if flags:
-                written_at_us = entries.pop()
+                written_at_us = entries.pop(0)
                 results.written_at_us.update(dict.fromkeys(keys[: len(flags)], written_at_us))
             results.entries.update(zip(keys, entries, strict=True))
             self._check_for_loss(has_marker=marker is not None)
@@ -176,7 +179,8 @@ class NamePartition:
 
         fields = map(_encode_key, keys)
         if flags:
-            reply = self._evaluate(_WRITE, self._process, flags, *fields)
+            now_us = int(self._clock.seconds() * 1e6)
+            reply = self._evaluate(_WRITE, self._process, now_us, flags, *fields)
         else:
             reply = self._client.execute(self._key, "HMGET", self._key, b"!" + self._process, *fields)
         return reply.addCallbacks(received, failed)
