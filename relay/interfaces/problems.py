@@ -15,6 +15,7 @@ ProblemKind = Literal[
     "eviction",
     "import",
     "majority",
+    "missing-node",
     "overload",
     "redis",
     "removed",

@@ -42,6 +42,7 @@ from zope.interface import implementer
 
 from relay.bridges.redis.client import RedisClient
 from relay.bridges.redis.connection import RETRY_S_MIN, RedisConnection
+from relay.bridges.redis.missing_nodes import MissingNodes
 from relay.bridges.redis.shard_inboxes import ShardInboxes
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
@@ -92,6 +93,7 @@ class RedisPeer:
         "inbox",
         "last_seen_at",
         "link_generation",
+        "node_count",
         "publisher_generation",
         "shard_inboxes",
         "shares_store",
@@ -107,6 +109,7 @@ class RedisPeer:
         self.shard_inboxes: tuple[str, ...] | None = None
         self.chosen_inbox = ""  # The one of ``shard_inboxes`` that the link uses.
         self.link_generation = 0
+        self.node_count = 0  # How many other nodes were running when this one was last heard from.
 
 
 class RedisSubscription:
@@ -214,6 +217,8 @@ class RedisTransport:
         self._queue_bytes_max = queue_bytes_max
         self._silent_s = silent_s
         self._nodes_max = nodes_max
+        self.missing_nodes = MissingNodes(clock.seconds)
+        self._polled_at = clock.seconds()
         self._peers: dict[int, RedisPeer] = {}
         # A restarted worker has the number of its predecessor, so it must start with a higher generation.
         self._publisher_generation = _generation_from_clock() if worker_of(node) else 0
@@ -494,3 +499,11 @@ class RedisTransport:
                 log.warn("node {node} is silent: it has crashed, or Redis does not carry its messages", node=node)
                 self._unlink(node, peer.inbox)
                 del self._peers[node]
+                self.missing_nodes.record_loss(peer.node_count)
+        self.missing_nodes.record_running(len(set(map(node_of, self._peers))))
+
+        linked_count = len({node_of(node) for node, peer in self._peers.items() if peer.up})
+        for peer in self._peers.values():
+            if peer.up and peer.last_seen_at >= self._polled_at:
+                peer.node_count = linked_count
+        self._polled_at = now

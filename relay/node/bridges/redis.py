@@ -200,7 +200,7 @@ class RedisService(LeaderlessStatus, NodeService):
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *peers))
 
     def problems(self) -> Iterator[Problem]:
-        """Report nodes that disagree about the store, too many nodes, and a subscription that Redis rejects."""
+        """Report nodes that disagree about the store, are too many or are missing, and a rejected subscription."""
         count = 0 if self._links is None else self._links.count_disagreeing_nodes()
         if count:
             here, there = ("in Redis", "locally") if self._shares_store else ("locally", "in Redis")
@@ -222,6 +222,13 @@ class RedisService(LeaderlessStatus, NodeService):
 
         if self.feed is None or not self._stores.client.up:
             return
+        missing_count = 0 if self._links is None else self._links.missing_nodes.count()
+        if missing_count:
+            yield Problem(
+                "missing-node",
+                f"{missing_count} of the nodes that share the Redis went silent without shutting down; "
+                "look for a crash, and start a replacement",
+            )
         error = self.feed.shards.error
         if error:
             yield Problem("redis", f"cannot receive publications from Redis: {error}; check the server and its ACL")

@@ -54,6 +54,28 @@ class RedisLinkTests(LinksTestCase):
 
         await self.until(lambda: any(line.startswith("node 2 is silent") for line in lines))
 
+    async def start_pair(self):
+        """Start two nodes, and wait until the first has counted the second."""
+        survivor, at_survivor = self.node(1, silent_s=1.0)
+        other, _ = self.node(2, silent_s=1.0)
+        await self.until(lambda: at_survivor.up and survivor._peers[2].node_count)
+        return survivor, other
+
+    async def test_silent_node_is_missing_until_it_is_replaced(self):
+        survivor, crashing = await self.start_pair()
+        self.patch(crashing, "_announce", lambda: None)
+        await self.until(lambda: survivor.missing_nodes.count() == 1)
+
+        self.node(3, silent_s=1.0)
+        await self.until(lambda: survivor.missing_nodes.count() == 0)
+
+    async def test_stopped_node_is_not_missing(self):
+        survivor, stopping = await self.start_pair()
+        stopping.stop()
+        await self.until(lambda: not survivor.discovered_nodes())
+        survivor._poll()
+        self.assertEqual(survivor.missing_nodes.count(), 0)
+
     @inlineCallbacks
     def test_redis_that_never_responds_is_dropped(self):
         self.redis.send(signal.SIGSTOP)

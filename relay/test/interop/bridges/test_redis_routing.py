@@ -74,6 +74,7 @@ class RoutingTests(SynchronousTestCase):
                 self.check_catch_up_starts_at_the_subscription,
                 self.check_failed_write_loses_nothing,
                 self.check_erased_names_are_rewritten,
+                self.check_time_advances_after_a_writer_with_a_fast_clock,
                 self.check_node_with_its_own_store,
                 self.check_names_of_a_killed_node_are_removed,
             ):
@@ -247,6 +248,21 @@ class RoutingTests(SynchronousTestCase):
         await assert_receives(values, [1])
         await until(lambda: self.is_listed("erased"))
 
+    async def check_time_advances_after_a_writer_with_a_fast_clock(self, first, second):
+        def table_time_us():
+            return int(self.redis.call("HGET", NAMES_KEY, "time"))
+
+        client = await first.client()
+        ahead_us = table_time_us() + 3600 * 10**6
+        self.redis.call("HSET", NAMES_KEY, "time", str(ahead_us))
+        subscription = await client.subscribe("timed")
+        subscribed_us = table_time_us()
+        self.assertGreater(subscribed_us, ahead_us)
+
+        await subscription.unsubscribe()
+        await until(lambda: not self.is_listed("timed"))
+        self.assertGreater(table_time_us(), subscribed_us)
+
     async def check_node_with_its_own_store(self, first, second):
         channels = ("plain.mixed", "kept.mixed")
         received = [await first.subscribe(channel) for channel in channels]
@@ -270,3 +286,4 @@ class RoutingTests(SynchronousTestCase):
         second.node.kill()
         await assert_receives(kinds, ["occupied", "joined", "left", "vacated"])
         self.assertFalse(self.is_listed("lost.channel"))
+        await assert_becomes(lambda: total(first, 'relay_problems{kind="missing-node"}'), 1)
