@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from relay.config import Config
+from relay.node.workers.identity import worker_count
+
+BACKLOGS_PER_BUDGET_MIN: Final = 3
+"""A returning MQTT session's messages take up to twice their size, and other clients need room too."""
 
 
 def check_limits(config: Config) -> Iterator[str]:
@@ -19,3 +24,17 @@ def check_limits(config: Config) -> Iterator[str]:
     ):
         if low > high:
             yield f"{low_setting}: {low} is more than {high_setting}, which is {high}"
+
+
+def memory_budget_warnings(config: Config) -> Iterator[str]:
+    """Warn if one MQTT session's backlog could exceed the memory budget that the user has set."""
+    budget = config.limits.buffer_bytes_max
+    serves_mqtt = any("mqtt" in listener.protocols for listener in config.listeners)
+    if budget is None or not serves_mqtt:
+        return
+    needed = BACKLOGS_PER_BUDGET_MIN * config.stored_sessions.session_bytes_max * worker_count(config)
+    if budget < needed:
+        yield (
+            "limits.buffer_bytes_max: an MQTT client that returns to a full backlog may be disconnected to free "
+            f"memory; raise it to {needed}, or lower stored_sessions.session_bytes_max"
+        )

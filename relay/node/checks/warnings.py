@@ -22,6 +22,7 @@ from relay.core.auth.chain import (
 )
 from relay.errors import ConfigError
 from relay.node.checks.auth import access_warnings
+from relay.node.checks.limits import memory_budget_warnings
 from relay.node.checks.patterns import foreign_wildcards
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.endpoints import parse_endpoint
@@ -58,6 +59,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in foreign_wildcards(config):
         yield text, True
     for text in per_node_warnings(config):
+        yield text, True
+    for text in memory_budget_warnings(config):
         yield text, True
     for url in config.direct.ice_servers:
         if url.startswith(("turn:", "turns:")):

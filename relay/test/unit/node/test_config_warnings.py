@@ -7,7 +7,7 @@ from pathlib import Path
 from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import Config, Listener, Proxies, Store
+from relay.config import Config, Limits, Listener, Proxies, Store
 from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous
 from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
@@ -28,6 +28,14 @@ class AdviceTests(SynchronousTestCase):
 
     def test_defaults_give_no_warnings(self):
         self.assertEqual(self.warnings_for(), [])
+
+    def test_budget_too_small_for_an_mqtt_backlog(self):
+        listeners = (Listener(name="devices", address="tcp:1883:interface=127.0.0.1", protocols=("mqtt",)),)
+        limits = Limits(buffer_bytes_max=40 << 20)
+        self.assertEqual(self.warnings_for(listeners=listeners, limits=limits), [])
+
+        (line,) = self.warnings_for(listeners=listeners, limits=limits, workers=2)
+        self.assertIn(f"raise it to {60 << 20}", line)
 
     def test_refused_anonymous_names_are_warned_about(self):
         (line,) = self.warnings_for(listeners=PUBLIC_LISTENERS, auth=Auth(jwt=TOKENS, allow_anonymous=True))
