@@ -35,8 +35,11 @@ class Priority(IntEnum):
 #: times as much work in later iterations.
 SERVE_UNTIL_S = {Priority.INTERACTIVE: 0.015, Priority.BULK: 0.03, Priority.SETUP: 0.006}
 
-#: Once its time is over, a class still gets this much, so that it cannot starve.
+#: Once its time is over, a class still gets a share, so that it cannot starve. The share is this fraction of the time
+#: that the iteration spent outside the queue, such as on links and timers, within the two limits below.
+SHARE_OF_OTHER_WORK = 0.5
 SHARE_S_MIN = 0.003
+SHARE_S_MAX = 0.02
 
 #: The fixed cost of a turn, as a number of bytes.
 TURN_BYTES = 256
@@ -121,10 +124,11 @@ class ReadQueue:
         size: The number of waiting callbacks.
     """
 
-    __slots__ = ("_cpu_seconds", "_queues", "_seconds", "size")
+    __slots__ = ("_cpu_seconds", "_interrupted_at", "_queues", "_seconds", "size")
 
     def __init__(self, seconds: Callable[[], float], cpu_seconds: Callable[[], float]) -> None:
         self._cpu_seconds = cpu_seconds
+        self._interrupted_at: float | None = None  # The processor time when ``serve`` last left callbacks waiting.
         self._seconds = seconds
         self._queues: dict[Priority, _FairQueue | _SetupQueue] = {
             Priority.INTERACTIVE: _FairQueue(),
@@ -149,8 +153,11 @@ class ReadQueue:
     def serve(self) -> None:
         """Run one iteration's share of the callbacks."""
         started = self._cpu_seconds()
+        other_work_s = 0.0 if self._interrupted_at is None else started - self._interrupted_at
+        share_s = min(max(SHARE_OF_OTHER_WORK * other_work_s, SHARE_S_MIN), SHARE_S_MAX)
         for priority, until_s in SERVE_UNTIL_S.items():
-            self.serve_class(priority, max(started + until_s, self._cpu_seconds() + SHARE_S_MIN))
+            self.serve_class(priority, max(started + until_s, self._cpu_seconds() + share_s))
+        self._interrupted_at = self._cpu_seconds() if self.size else None
 
     def serve_class(self, priority: Priority, deadline: float = math.inf) -> None:
         """Run the callbacks of one priority until ``deadline``. At most as many run as were waiting."""

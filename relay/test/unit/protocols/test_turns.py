@@ -201,3 +201,27 @@ class HandshakeOrderTests(SynchronousTestCase):
 
     def test_abandoned_handshake_leaves_the_queue(self):
         self.assertEqual(self.order_after(SETUP_ABANDONED_S + 1), ["established", "old", "new"])
+
+
+class HandshakeShareTests(SynchronousTestCase):
+    """Many handshakes are waiting, and each takes 1.1 ms."""
+
+    def count_handshakes(self, other_work_s):
+        """Return how many start in an iteration that spends ``other_work_s`` outside the queue."""
+        clock = Clock()
+        queue = ReadQueue(clock.seconds, clock.seconds)
+        for _ in range(100):
+            queue.add(Priority.SETUP, partial(clock.advance, 0.0011))
+        queue.serve()
+        waiting = queue.size
+
+        clock.advance(other_work_s)
+        queue.serve()
+        return waiting - queue.size
+
+    def test_share_grows_with_the_work_of_links_and_timers(self):
+        self.assertEqual(self.count_handshakes(other_work_s=0), 6)
+        self.assertEqual(self.count_handshakes(other_work_s=0.03), 14)
+
+    def test_share_is_limited(self):
+        self.assertEqual(self.count_handshakes(other_work_s=1), 19)
