@@ -51,8 +51,8 @@ class Timing(Section, frozen=True, kw_only=True):
     handover_s: Annotated[
         Seconds,
         Meta(
-            description="a stopping node waits for its sessions to migrate to other nodes, until all have or none has "
-            "for this long"
+            description="a stopping node waits for its sessions to migrate and finish their calls, until all have or "
+            "none has for this long"
         ),
     ] = 4.0
     handover_max_s: Annotated[

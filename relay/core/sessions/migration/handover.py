@@ -2,12 +2,13 @@
 
 The stopping node first disconnects its clients. Each client reconnects to another node, which then fetches the client's
 session. Some clients do not reconnect promptly. After a short wait, the remaining sessions are therefore offered to
-the other nodes in turn, and wait for their clients there. The handover ends when all sessions have left, or when it
-makes no more progress.
+the other nodes in turn, and wait for their clients there. The handover ends when all sessions have left and their
+calls have finished, or when it makes no more progress.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
@@ -59,7 +60,8 @@ class ShutdownHandover:
         self._until_s = self._clock.seconds() + within_s
         self._offer_from_s = self._clock.seconds() + CLIENTS_FIRST_S
         self._progressed_at_s = self._clock.seconds()
-        self._remaining_count = len(migrations.hub.sessions)
+        self._remaining_counts = math.inf, math.inf
+        """The sessions that are still here, and those that have left but whose calls still pass through this node."""
         self._next_nodes: deque[int] = deque()
         self._is_last_node = False
         """Whether all other nodes are stopping too."""
@@ -71,12 +73,13 @@ class ShutdownHandover:
         migrations = self._migrations
         now_s = self._clock.seconds()
         waiting = [session for session in migrations.hub.sessions.values() if migrations.can_migrate(session)]
-        if len(waiting) < self._remaining_count:
-            self._remaining_count = len(waiting)
+        departed = (move for by_name in migrations.departed.values() for move in by_name.values())
+        forwarding_count = sum(move.busy or not move.arrived for move in departed)
+        if (len(waiting), forwarding_count) < self._remaining_counts:
+            self._remaining_counts = len(waiting), forwarding_count
             self._progressed_at_s = now_s
 
-        departed = (move for by_name in migrations.departed.values() for move in by_name.values())
-        is_busy = waiting or migrations.arriving or any(move.busy or not move.arrived for move in departed)
+        is_busy = waiting or migrations.arriving or forwarding_count
         if is_busy:
             self._idle_rounds = 0
 

@@ -461,6 +461,25 @@ class MoveTests(MessageTestCase):
 
         self.assertEqual(self.successResultOf(left), 0)
 
+    def test_stopping_node_stays_while_forwarded_calls_are_finishing(self):
+        providers = [MigratingClient(self.all, 1, f"user{number}") for number in range(4)]
+        for number, provider in enumerate(providers):
+            self.ask(provider.client, kinds.REGISTER, f"work{number}")
+            self.bob.send(kinds.PULL, f"work{number}", b"?")
+            self.all.settle()
+            provider.migrate_to(2, noticed=False)
+        self.ann.migrate_to(2)
+
+        left = migrations_of(self.all.cores[1]).hand_over(1.0)
+        for provider in providers:
+            self.all.settle(0.6)
+            self.assertNoResult(left)
+            provider.client.send(kinds.REPLY, "", b"!", seq=provider.arrived[-1].seq)
+        self.all.settle(0.6)
+
+        self.assertEqual(self.successResultOf(left), 0)
+        self.assertEqual(len(self.bob.receive(kinds.REPLY)), 4)
+
     def test_declined_offer_is_repeated_at_the_limit_of_offers(self):
         self.patch(handover, "OFFERED_MAX", 1)
         self.ann.disconnect()
