@@ -108,7 +108,17 @@ INTERNAL: Final = {
     "Tracing": "send",
 }
 """Members without a leading underscore that only relay itself uses."""
-CONSTRUCTED: Final = ("ApplicationError", "Backend", "Grid", "Receiver", "RelayServer", "Tracing", "Tunnels")
+CONSTRUCTED: Final = (
+    "ApplicationError",
+    "Backend",
+    "Grid",
+    "Outbox",
+    "Receiver",
+    "RelayServer",
+    "Tracing",
+    "Tunnels",
+    "Worker",
+)
 """The classes with an ``__init__`` that applications call."""
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
