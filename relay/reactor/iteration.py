@@ -61,8 +61,9 @@ class IReactorTurn(Interface):
         """Run ``callable`` at the end of this reactor iteration, before buffered writes are sent.
 
         Callbacks run in the order in which they were added. If a callback adds another, the new one runs at the end of
-        the next iteration. An exception is logged and does not affect the other callbacks. Call this only from the
-        reactor thread. The callback cannot be cancelled.
+        the next iteration. A busy reactor also runs the callbacks and sends the writes before it handles large reads.
+        An exception is logged and does not affect the other callbacks. Call this only from the reactor thread. The
+        callback cannot be cancelled.
         """
 
 
@@ -141,8 +142,16 @@ class LoopIteration:
         # ``scheduled`` stays set during the callbacks, so that their writes are flushed in this iteration.
         read_queue = self.read_queue
         if read_queue.size:
-            read_queue.serve()
+            read_queue.serve(self._send_output)
 
+        self._send_output()
+        self.scheduled = False
+        self.deadline = 0.0
+        if self._calls or self.dirty or read_queue.size:
+            self.schedule()
+
+    def _send_output(self) -> None:
+        """Run the end-of-iteration callbacks, and then flush the dirty streams."""
         calls = self._calls
         if calls:
             self._calls = []
@@ -154,16 +163,11 @@ class LoopIteration:
 
         dirty = iter(self.dirty)
         self.dirty = []
-        self.scheduled = False
-        self.deadline = 0.0
         while (stream := next_unsent(dirty, None)) is not None:
             try:
                 stream.flush()
             except Exception:  # noqa: BLE001 - logged; the other streams must still be sent
                 _log.failure("sending at the end of the turn failed")
-
-        if (self._calls or read_queue.size) and not self.scheduled:
-            self.schedule()
 
 
 @implementer(IDelayedCall)

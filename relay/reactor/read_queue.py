@@ -33,7 +33,7 @@ class Priority(IntEnum):
 #: Each class is served until the queue as a whole has used this much processor time. Bulk reads get the most, because
 #: short iterations would spend most of their time on sending. Handshakes get the least, because each causes several
 #: times as much work in later iterations.
-SERVE_UNTIL_S = {Priority.INTERACTIVE: 0.015, Priority.BULK: 0.03, Priority.SETUP: 0.006}
+SERVE_UNTIL_S = {Priority.INTERACTIVE: 0.015, Priority.BULK: 0.05, Priority.SETUP: 0.006}
 
 #: Once its time is over, a class still gets a share, so that it cannot starve. The share is this fraction of the time
 #: that the iteration spent outside the queue, such as on links and timers, within the two limits below.
@@ -150,12 +150,17 @@ class ReadQueue:
         added_times = [queue.oldest().added_at for queue in self._queues.values() if queue]
         return now - min(added_times)
 
-    def serve(self) -> None:
-        """Run one iteration's share of the callbacks."""
+    def serve(self, send_output: Callable[[], object]) -> None:
+        """Run one iteration's share of the callbacks.
+
+        ``send_output`` is called before any large reads, so that the responses to links and small reads do not wait.
+        """
         started = self._cpu_seconds()
         other_work_s = 0.0 if self._interrupted_at is None else started - self._interrupted_at
         share_s = min(max(SHARE_OF_OTHER_WORK * other_work_s, SHARE_S_MIN), SHARE_S_MAX)
         for priority, until_s in SERVE_UNTIL_S.items():
+            if priority is Priority.BULK and self._queues[priority]:
+                send_output()
             self.serve_class(priority, max(started + until_s, self._cpu_seconds() + share_s))
         self._interrupted_at = self._cpu_seconds() if self.size else None
 

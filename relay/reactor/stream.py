@@ -484,6 +484,9 @@ class ReadBacklog:
         self._deliver()
         if self._offset < len(self._data):
             self._wait_for_turn()
+        elif self._stream.takes_turns and len(self._data) <= INTERACTIVE_BYTES_MAX:
+            # A quiet client must not miss the next poll. The read queue's output is sent before that.
+            self._finish()
         else:
             # Wait for the responses to be sent: an end of input would discard them.
             self._stream.turn.loop.call_soon(self._finish)

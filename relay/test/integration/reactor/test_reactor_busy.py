@@ -8,6 +8,7 @@ import threading
 import time
 import zlib
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from twisted.internet.task import deferLater
@@ -247,6 +248,49 @@ class TakingTurnsTests(ReactorTestCase):
 
     def test_exempt_connection_goes_first(self):
         self.assertEqual(self.order_of_delivery([10, 10, 8000], is_last_exempt=True), [8000, 10, 10])
+
+    def test_response_to_small_read_does_not_wait_for_large_ones(self):
+        unsent = []
+
+        async def body():
+            quiet, quiet_peer = await self.pair()
+            busy, busy_peer = await self.pair()
+            quiet.dataReceived = quiet.wire.write
+            busy.dataReceived = lambda data: unsent.append(quiet.wire.unsent)
+            await self.turns()
+            busy_peer.wire.write(bytes(8000))
+            quiet_peer.wire.write(b"ping")
+            await until_twisted(self.reactor, lambda: unsent and quiet_peer.data)
+
+        self.drive(body)
+        self.assertEqual(unsent, [0])
+
+    def test_connection_is_read_in_every_iteration(self):
+        events = []
+
+        def note_iteration():
+            events.append("iteration")
+            if events.count("read") < 3:
+                self.reactor.callAtTurnEnd(note_iteration)
+
+        def request_more(peer, data):
+            events.append("read")
+            if len(events) == 1:
+                self.reactor.callAtTurnEnd(note_iteration)
+            if events.count("read") < 3:
+                peer.sendall(b"ping")
+
+        async def body():
+            protocol = Recorder()
+            port = self.reactor.listenUNIX("pings", Recorders(lambda: protocol))
+            with _connect_unix(port.getHost()) as peer:
+                protocol.dataReceived = partial(request_more, peer)
+                peer.sendall(b"ping")
+                await until_twisted(self.reactor, lambda: events.count("read") == 3)
+            await port.stopListening()
+
+        self.drive(body)
+        self.assertEqual(events, ["read", "iteration"] * 3)
 
     def test_sockets_of_peers_that_leave_together_are_closed_in_turn(self):
         protocols = [Recorder() for _ in range(3)]

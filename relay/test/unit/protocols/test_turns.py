@@ -190,7 +190,7 @@ class HandshakeOrderTests(SynchronousTestCase):
         clock.advance(wait_s)
         queue.add(Priority.SETUP, partial(served.append, "new"))
         queue.add(Priority.BULK, partial(served.append, "established"))
-        queue.serve()
+        queue.serve(send_output=lambda: None)
         return served
 
     def test_handshakes_follow_established_connections(self):
@@ -212,11 +212,11 @@ class HandshakeShareTests(SynchronousTestCase):
         queue = ReadQueue(clock.seconds, clock.seconds)
         for _ in range(100):
             queue.add(Priority.SETUP, partial(clock.advance, 0.0011))
-        queue.serve()
+        queue.serve(send_output=lambda: None)
         waiting = queue.size
 
         clock.advance(other_work_s)
-        queue.serve()
+        queue.serve(send_output=lambda: None)
         return waiting - queue.size
 
     def test_share_grows_with_the_work_of_links_and_timers(self):
