@@ -12,11 +12,15 @@ import contextlib
 import statistics
 import subprocess
 import sys
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import attrs
+import deployments
+import production
 import report
+from figures import Target
 
 from relay.bench import load as generator
 from relay.bench.server import Server, benchmark_node
@@ -27,6 +31,8 @@ ROOT = Path(__file__).parent.parent
 ROWS = ("fan-out", "one-to-one", "rpc")
 MOST = 1.03
 """The highest acceptable ratio of this checkout's CPU time per message to the revision's."""
+PRODUCTION_TARGET = Target(0.95, 1.0)
+"""The least work per CPU second in a production row, as a multiple of the revision's."""
 LEAST_ROUNDS = 5
 """With fewer rounds, the ratios are unreliable."""
 
@@ -51,6 +57,19 @@ def sources(revision: str, build: Path) -> tuple[str, Path]:
 def _build_extensions(checkout: Path) -> None:
     command = [sys.executable, "setup.py", "-q", "build_ext", "--inplace"]
     subprocess.run(command, cwd=checkout, check=True, stdout=subprocess.DEVNULL)
+
+
+def production_rows(rows: Sequence[production.Row], revision: str, build: Path) -> list[production.Row]:
+    """Return ``rows`` with ``revision`` in place of their peers. Raises ``ConfigError`` if one cannot run on it."""
+    name, source = sources(revision, build)
+    changed: list[production.Row] = []
+    for row in rows:
+        if not isinstance(row, production.Comparison) or row.relay.deployment not in deployments.NODES_OF_REVISION:
+            raise ConfigError(f"the row {row.name} cannot run on another revision; leave it out of --only")
+        deployment = deployments.add_revision(row.relay.deployment, name, source)
+        baseline = attrs.evolve(row.relay, deployment=deployment, label=name)
+        changed.append(attrs.evolve(row, baseline=baseline, target=PRODUCTION_TARGET))
+    return changed
 
 
 def compare(revision: str, build: Path, rounds: int, seconds: float, wanted: tuple[str, ...]) -> str:

@@ -106,11 +106,12 @@ def relay_command(source: Path, config: Path) -> list[str]:
 
 
 @contextlib.contextmanager
-def relay(nodes: int = 1, production: bool = True, **sections: Any) -> Iterator[Deployment]:
+def relay(nodes: int = 1, production: bool = True, source: Path = ROOT, **sections: Any) -> Iterator[Deployment]:
     """Run relay with default settings, apart from its listeners and two kinds of history.
 
     Args:
         production: Whether to require tokens and enforce a rate limit. Without them, this is the plain case.
+        source: The checkout to run.
         sections: Further sections of the configuration.
     """
     issuer = credentials.RelayIssuer()
@@ -158,7 +159,7 @@ def relay(nodes: int = 1, production: bool = True, **sections: Any) -> Iterator[
                 }
             (directory / "relay.json").write_text(json.dumps(config))
             urls = {name: f"{name}://{LOCAL}:{port}" + "/ws" * name.startswith("ws") for name, port in ports.items()}
-            command = relay_command(ROOT, directory / "relay.json")
+            command = relay_command(source, directory / "relay.json")
             servers.append(stack.enter_context(Server(command, urls, directory, pinned="workers" not in sections)))
         for server in servers:
             wait_until(functools.partial(responds, server.addresses["http"] + "/readyz"), "relay to be ready")
@@ -449,6 +450,15 @@ STARTERS_ON_REDIS: dict[str, Callable[[Server], AbstractContextManager[Deploymen
     "bullmq": bullmq,
 }
 """The deployments that share the server of the deployment "redis"."""
+NODES_OF_REVISION = {"relay": 1, "relay-cluster": 3}
+"""The deployments that another revision can run too, with their numbers of nodes."""
+
+
+def add_revision(deployment: str, revision: str, source: Path) -> str:
+    """Add a copy of ``deployment`` that runs the code in ``source``, and return its name."""
+    name = f"{deployment}@{revision}"
+    STARTERS[name] = functools.partial(relay, nodes=NODES_OF_REVISION[deployment], source=source)
+    return name
 
 
 class Pool:
