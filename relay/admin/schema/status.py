@@ -57,25 +57,35 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
     def finalized(self) -> Self:
         """Check the merged views and fill in ``well`` and ``troubles``."""
         views = {view.node: view.sees for view in self.views}
+        labels = {view.node: _label(view) for view in self.views}
         silent = [f"node {missing.node} does not answer: {missing.why}" for missing in self.missing]
         reported = [
-            f"node {view.node}: {problem.message}" if view.node else problem.message
+            f"node {labels[view.node]}: {problem.message}" if view.node else problem.message
             for view in self.views
             for problem in view.health.problems
         ]
-        problems = tuple(dict.fromkeys([*silent, *reported, *_link_problems(views), *_all_group_problems(views)]))
+        descriptions = [*silent, *reported, *_link_problems(views, labels), *_all_group_problems(views)]
+        problems = tuple(dict.fromkeys(descriptions))
         return structs.replace(self, well=not problems, troubles=problems)
 
 
-def _link_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
+def _label(view: View) -> str:
+    """Return how to refer to a node. In a mesh, on Redis or on a bus, its number means nothing to an operator."""
+    if view.sees.by in ("alone", "cluster") or not view.health.name:
+        return view.node
+    return f"{view.health.name} ({view.node})"
+
+
+def _link_problems(views: dict[str, ClusterShown], labels: dict[str, str]) -> Iterator[str]:
     for node, view in views.items():
         links = {link.node: link for link in view.nodes}
         for other in views.keys() - {node}:
             link = links.get(other)
             if link is None or not link.up:
-                yield f"node {node} does not reach node {other}"
+                yield f"node {labels[node]} does not reach node {labels[other]}"
             elif link.via and link.address:
-                yield f"node {node} has no direct link to node {other}: messages go through {_join(link.via)}"
+                route = _join(link.via)
+                yield f"node {labels[node]} has no direct link to node {labels[other]}: messages go through {route}"
 
 
 def _all_group_problems(views: dict[str, ClusterShown]) -> Iterator[str]:

@@ -9,7 +9,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema.base import Missing
 from relay.admin.schema.cluster import ClusterShown, GroupSeen, NodeSeen
-from relay.admin.schema.status import BEHIND_MAX, ClusterStatus, View
+from relay.admin.schema.node import NodeProblem
+from relay.admin.schema.status import BEHIND_MAX, ClusterStatus, NodeHealth, View
 from relay.cli.cluster_status import lines
 
 NODES = ("1", "2", "3")
@@ -63,6 +64,17 @@ class HealthTests(SynchronousTestCase):
         )
         self.assert_problems(
             status(View(node="1", sees=structs.replace(sees, groups=(), begun=False))), "not bootstrapped"
+        )
+
+    def test_nodes_on_redis_are_called_by_name(self):
+        overload = NodeProblem(kind="overload", message="the node is overloaded")
+        first = View(node="17", sees=ClusterShown(by="redis"), health=NodeHealth(name="web-a", problems=(overload,)))
+        links = (NodeSeen(node="17", up=True),)
+        second = View(node="23", sees=ClusterShown(by="redis", nodes=links), health=NodeHealth(name="web-b"))
+        self.assert_problems(
+            ClusterStatus(views=(first, second)).finalized(),
+            "node web-a (17): the node is overloaded",
+            "node web-a (17) does not reach node web-b (23)",
         )
 
     def test_lost_links_are_reported(self):
