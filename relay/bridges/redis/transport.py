@@ -32,6 +32,7 @@ from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -52,6 +53,8 @@ from relay.wire.internode import node_of, worker_of
 log = Logger(namespace="relay.bridges.redis_links")
 
 POLL_INTERVAL_S: Final = 1.0
+SHUTDOWN_TIMEOUT_S: Final = 1.0
+"""How long a stopping node waits for Redis to confirm its last announcement."""
 VERSION: Final = 1
 INBOX_NAME_BYTES: Final = 9
 GENERATIONS: Final = 1 << 31
@@ -65,6 +68,13 @@ def cluster_prefix(names: str) -> str:
 
 def _generation_from_clock() -> int:
     return int(time.monotonic() / RETRY_S_MIN) % GENERATIONS
+
+
+def _report_unconfirmed_shutdown(result: object, timeout_s: float) -> None:
+    log.warn(
+        "Redis did not respond within {timeout_s:g} s, so the other nodes may report this one as missing",
+        timeout_s=timeout_s,
+    )
 
 
 class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
@@ -267,12 +277,20 @@ class RedisTransport:
         # Send several heartbeats per timeout, so that one late heartbeat does not drop the link.
         self._poll_loop.start(min(POLL_INTERVAL_S, self._silent_s / 4), now=False)
 
-    def stop(self) -> None:
-        """Announce the shutdown and disconnect."""
+    def stop(self) -> Deferred[None]:
+        """Announce the shutdown and disconnect.
+
+        The process must not exit before the Deferred fires, or the other nodes will take it for crashed.
+        """
         if self._poll_loop.running:
             self._poll_loop.stop()
         self._stopped = True
-        self._announce()
+        self._receiver = None
+        announced = self._announce()
+        announced.addTimeout(SHUTDOWN_TIMEOUT_S, self._clock, onTimeoutCancel=_report_unconfirmed_shutdown)
+        return announced.addCallback(lambda _: self._disconnect())
+
+    def _disconnect(self) -> None:
         if self._inboxes is not None:
             self._inboxes.stop()
         for connection in (self._publisher, self._subscription.connection):
@@ -365,14 +383,19 @@ class RedisTransport:
         for node, peer in list(self._peers.items()):
             self._unlink(node, peer.inbox)
 
-    def _announce(self) -> None:
-        """Announce this node's number and inbox."""
-        if self._publisher.protocol is not None and self._subscription.name:
-            inbox = "" if self._stopped else self._subscription.name
-            shard_inboxes = self._inboxes.names if self._inboxes is not None and self._publisher.cluster else None
-            announcement = StoreAnnouncement(VERSION, self.node, inbox, self._shares_store, shard_inboxes)
-            content = msgspec.msgpack.encode(announcement)
-            self._publish("nodes", content).addCallbacks(self._announced, partial(self._publish_failed, 0))
+    def _announce(self) -> Deferred[None]:
+        """Announce this node's number and inbox, if it is connected. The Deferred fires when Redis has responded."""
+        if self._publisher.protocol is None or not self._subscription.name:
+            return succeed(None)
+
+        inbox = "" if self._stopped else self._subscription.name
+        shard_inboxes = self._inboxes.names if self._inboxes is not None and self._publisher.cluster else None
+        announcement = StoreAnnouncement(VERSION, self.node, inbox, self._shares_store, shard_inboxes)
+        reply = self._publish("nodes", msgspec.msgpack.encode(announcement))
+        reply.addCallbacks(self._announced, partial(self._publish_failed, 0))
+        finished: Deferred[None] = Deferred()
+        reply.chainDeferred(finished)  # Cancelling ``finished`` leaves txredisapi's queue of replies intact.
+        return finished
 
     def _announced(self, recipients: int) -> None:
         self._subscriber_count = recipients

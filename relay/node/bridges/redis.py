@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
+from twisted.internet.defer import Deferred
+
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.redis.history_feed import HistoryFeed
 from relay.bridges.redis.history_subscriber import ChannelKey, RedisHistorySubscriber
@@ -255,16 +257,17 @@ class RedisService(LeaderlessStatus, NodeService):
         if self.users is not None:
             self.users.start()
 
-    def stopService(self) -> None:
-        """Notify the other nodes and stop watching users."""
+    def stopService(self) -> Deferred[None] | None:
+        """Stop watching users, and notify the other nodes."""
         super().stopService()
-        if self._exchange is not None and self._links is not None:
-            self._exchange.stop()
-            self._links.stop()
         if self.feed is not None:
             self.feed.stop()
         if self.users is not None:
             self.users.stop()
+        if self._exchange is None or self._links is None:
+            return None
+        self._exchange.stop()
+        return self._links.stop()
 
 
 def _random_number() -> int:

@@ -76,6 +76,14 @@ class RedisLinkTests(LinksTestCase):
         survivor._poll()
         self.assertEqual(survivor.missing_nodes.count(), 0)
 
+    async def test_stop_does_not_wait_long_for_a_frozen_redis(self):
+        _, stopping = await self.start_pair()
+        self.redis.send(signal.SIGSTOP)
+        self.addCleanup(self.redis.send, signal.SIGCONT)
+        stopped = stopping.stop()
+        self.assertNoResult(stopped)
+        await stopped
+
     @inlineCallbacks
     def test_redis_that_never_responds_is_dropped(self):
         self.redis.send(signal.SIGSTOP)

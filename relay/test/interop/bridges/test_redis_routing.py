@@ -23,6 +23,7 @@ SETTINGS = {
     "stored_sessions": {"journal_bytes_max": 1_000_000},
     "pushes": [{"pattern": "mail", "inbox": "away"}],
 }
+SILENT_S = 4
 NAMES_KEY = "relay:0:{n0}:names"
 
 
@@ -51,6 +52,15 @@ def frozen(endpoint):
         yield
     finally:
         endpoint.node.send(signal.SIGCONT)
+
+
+class ShutdownTests(SynchronousTestCase):
+    def test_stopped_process_is_not_reported_as_crashed(self):
+        settings = {**SETTINGS, "redis": {"silent_s": SILENT_S}}
+        with sharing(2, settings) as (_, (survivor, stopping)):
+            self.assertEqual(stopping.stop(), 0)
+            is_reported = asyncio.run(holds_within(SILENT_S + 2, lambda: "is silent" in survivor.log))
+            self.assertFalse(is_reported, survivor.log)
 
 
 class RoutingTests(SynchronousTestCase):
