@@ -70,6 +70,10 @@ class TableReplicator:
         """Whether events are copied only to their keepers."""
         return bool(self._keeper_candidates)
 
+    def is_replica(self, node: NodeId) -> bool:
+        """Return whether ``send_change`` currently reaches ``node``."""
+        return node in self._replicas
+
     def keepers_of(self, subject: Subject) -> tuple[NodeId, ...]:
         """Return the keepers of a subject, or nothing if every node has all events."""
         if not self._keeper_candidates:

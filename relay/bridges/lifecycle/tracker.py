@@ -67,8 +67,8 @@ class LifecycleTracker:
         self._webhooks = webhooks
         self._table = OpenEventTable(hub, webhooks.store, self._event_loaded)
         self._replicator = TableReplicator(hub, self._table, reporting_nodes)
-        self._closed_ids: OrderedDict[str, bool] = OrderedDict()
-        """For each recently closed event, whether it was this node that sent the counterpart."""
+        self._closed_ids: OrderedDict[str, NodeId | None] = OrderedDict()
+        """For each recently closed event, the node that first reported that, or None if this node closed it."""
         self._disputed: dict[str, OpenEvent] = {}
         """The events that this node has closed, but that another node had open afterwards."""
         self._absent_at_last_audit: set[str] = set()
@@ -172,13 +172,13 @@ class LifecycleTracker:
 
     def _close(self, event: OpenEvent, counterpart: LifecycleEvent) -> None:
         self._webhooks.enqueue(counterpart, event.id + COUNTERPART_ID_SUFFIX)
-        self._record_closed(event.id, by_this_node=True)
+        self._record_closed(event.id, reported_by=None)
         self._replicator.replicate(event.id, event.subject)
 
-    def _record_closed(self, event_id: str, *, by_this_node: bool) -> None:
+    def _record_closed(self, event_id: str, *, reported_by: NodeId | None) -> None:
         self._table.remove(event_id)
         self._loaded_ids.discard(event_id)
-        self._closed_ids.setdefault(event_id, by_this_node)
+        self._closed_ids.setdefault(event_id, reported_by)
         if len(self._closed_ids) > CLOSED_IDS_MAX:
             self._closed_ids.popitem(last=False)
 
@@ -196,7 +196,7 @@ class LifecycleTracker:
             self._replicator.send_table(batch.sender)
         for change in batch.changes:
             if isinstance(change, str):
-                self._record_closed(change, by_this_node=False)
+                self._record_closed(change, reported_by=batch.sender)
             elif change.id in self._closed_ids:
                 self._correct_peer(batch.sender, change)
             else:
@@ -215,13 +215,22 @@ class LifecycleTracker:
             self.send_waiting_events()
 
     def _correct_peer(self, peer: NodeId, event: OpenEvent) -> None:
-        """Handle a closed event that another node still has open, because that node was stopped or cut off."""
-        self._replicator.replicate(event.id, event.subject)
-        self._replicator.send_change(event.id, [peer])
-        was_closed_here = self._closed_ids[event.id]
-        if was_closed_here and len(self._disputed) < CLOSED_IDS_MAX:
+        """Handle a closed event that another node still has open, because that node was stopped or cut off.
+
+        The node that closed the event decides whether to reopen it. Once corrected, the peer will not show the event to
+        that node, so this one passes it on.
+        """
+        reported_by = self._closed_ids[event.id]
+        if reported_by is not None and self._replicator.is_replica(reported_by):
+            if reported_by != peer:
+                self._replicator.send_change(event, [reported_by])
+                self._replicator.send_change(event.id, [reported_by])  # It may have restarted since.
+        elif len(self._disputed) < CLOSED_IDS_MAX:
             self._disputed[event.id] = event
             self._request_audit()
+
+        self._replicator.replicate(event.id, event.subject)
+        self._replicator.send_change(event.id, [peer])
 
     # --- audits -------------------------------------------------------------------------------------------------------
 

@@ -211,6 +211,18 @@ class CounterpartTests(SynchronousTestCase):
         self.assertEqual(self.names("joined", "left"), ["joined", "left"] * 2)
         self.assertEqual(self.names("occupied", "vacated"), ["occupied", "vacated"] * 2)
 
+    def test_member_joins_again_if_a_bystander_is_reached_first(self):
+        self.start_cluster(3)
+        self.enter(3)
+        self.cluster.partition(3)
+        self.cluster.settle(AUDITS_S)
+        for first, second in ((2, 3), (3, 2)):
+            self.cluster.transports[first].link(second)
+        self.cluster.settle(1)
+        self.cluster.join(3)
+        self.cluster.settle(AUDITS_S)
+        self.assertEqual(self.names("joined", "left"), ["joined", "left", "joined"])
+
     def test_counterparts_wait_for_space_in_the_outbox(self):
         self.start_cluster(1, events=("left",), pending_max=4)
         for number in range(5):
