@@ -17,6 +17,7 @@ from relay.core.rooms.manager import RoomManager
 from relay.core.rooms.room_types import RoomTypes
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
+from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
 from relay.node.service import NodeService, NodeServices
 
@@ -28,7 +29,7 @@ class RoomService(NodeService):
         core = node[CoreService]
         gate = node[AdmissionService].admission
         classes = RoomTypes(import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
-        self._is_standalone = node.config.cluster is None and node.config.mesh is None and node.config.redis is None
+        self._is_standalone = not has_other_nodes(node.config)
         self.manager = RoomManager(
             core.hub,
             core.node_api,

@@ -19,6 +19,7 @@ from relay.test.support.polling import until
 from relay.test.support.scenarios.workers import Values
 
 RELAYED = ClientOptions(direct=DirectSettings(attempts=False))
+ROOM_COUNT = 4
 PLAYER_CLAIMS = {"permissions": {"call": ["table.*"], "publish": ["{room}.chat"], "subscribe": ["{room}.chat"]}}
 
 
@@ -133,6 +134,18 @@ async def seat_continues(fleet, balancer):
     await player.publish(f"{seat.name}.chat", 1)
     await assert_receives(values, [1])
     await _assert_gets_states(fleet, seat)
+
+
+@behaviour("presence and rooms", "leave")
+async def rooms_of_a_leaving_node_continue(fleet):
+    """A new room goes to the node with the fewest, so the new node gets some of these."""
+    seats = []
+    for _ in range(ROOM_COUNT):
+        player = await fleet.a.client()
+        seats.append(await player.rooms.create("table.*", private=True))
+    yield
+    for seat in seats:
+        await _assert_gets_states(fleet, seat)
 
 
 async def _assert_gets_states(fleet, seat):

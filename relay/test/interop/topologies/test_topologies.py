@@ -3,7 +3,7 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.interop.topologies import admin, changes, features, following, ice, routing, steady, tunnels
-from relay.test.interop.topologies.runner import behaviours_in, run_topology
+from relay.test.interop.topologies.runner import BEHAVIOURS, behaviours_in, run_topology
 from relay.test.support.requirements import require
 
 
@@ -30,3 +30,10 @@ class ConformanceTests(SynchronousTestCase):
 
     def test_mesh(self):
         self.assert_conforms("mesh")
+
+    def test_rooms_on_a_bus(self):
+        require("procfs")
+        require("checkout")
+        behaviours = {"rooms": BEHAVIOURS["rooms_of_a_leaving_node_continue"]}
+        results = run_topology("bus", behaviours, freeze=False)
+        self.assertFalse(any(results.values()), results)
