@@ -70,7 +70,7 @@ class LifecycleTracker:
         self._closed_ids: OrderedDict[str, NodeId | None] = OrderedDict()
         """For each recently closed event, the node that first reported that, or None if this node closed it."""
         self._disputed: dict[str, OpenEvent] = {}
-        """The events that this node has closed, but that another node had open afterwards."""
+        """The closed events that another node had open afterwards, and that this node may have to reopen."""
         self._absent_at_last_audit: set[str] = set()
         self._loaded_ids: set[str] = set()
         """The open events that are known only from the store, and not from a running node."""
