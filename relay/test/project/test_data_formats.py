@@ -1,7 +1,7 @@
 """Opens data directories that earlier revisions wrote, and checks through real nodes that nothing is missing.
 
-``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``format1`` with version 0.1, ``format2``
-with 0.2 and ``format3`` with 0.3. Never regenerate them; add a new fixture when the format changes.
+``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``formatN`` with version 0.N.
+Never regenerate them; add a new fixture when the format changes.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from relay.test.tools.make_format import (
     BEGINNING,
     FILE_CONTENT,
     LATER_S,
+    LOGOUT_TIME,
     PASSWORD,
     Written,
     add_secure_listener,
@@ -86,6 +87,16 @@ def dump(data: Path) -> list[Written]:
     return [json.loads(line) for line in relay("store", "dump", str(data)).splitlines()]
 
 
+def restore_redis(case, keys):
+    """Start a Redis that holds a fixture's keys."""
+    redis = RedisProcess()
+    case.addCleanup(redis.close)
+    redis.start()
+    for key, value in keys.items():
+        redis.call("RESTORE", key.encode("latin-1"), 0, base64.b64decode(value))
+    return redis
+
+
 class FixtureCase(SynchronousTestCase):
     """Unpacks ``archive`` and offers checks against ``record``, which says what was stored in it."""
 
@@ -117,6 +128,9 @@ class FixtureCase(SynchronousTestCase):
     def check_webhooks(self, rows: list[Written]) -> None:
         """Every webhook event that was waiting in these rows of a store is delivered."""
         frames = [base64.b64decode(row["frame"]) for row in rows if row.get("queue") == "$webhook.told"]
+        self.check_webhook_frames(frames)
+
+    def check_webhook_frames(self, frames):
         waiting = {re.search(rb'"id":"[^"]+"', frame)[0] for frame in frames}
         self.assertGreater(len(waiting), 0)
         self.assertEqual(len(waiting), len(frames))
@@ -206,7 +220,10 @@ class FixtureCase(SynchronousTestCase):
                 break
         (late,) = (await bob.queue("jobs", "peek"))["messages"]
         self.assertEqual((late["offset"], late["deliver_at"]), (written["later"], (BEGINNING + LATER_S) * 1000))
-        self.assertEqual((await bob.enqueue("jobs", "new")).offset, 9)
+        self.check_next_offset((await bob.enqueue("jobs", "new")).offset)
+
+    def check_next_offset(self, offset):
+        self.assertEqual(offset, 9)
 
     async def check_paused_queue(self, bob: Client) -> None:
         """A queue that was paused still is."""
@@ -305,6 +322,30 @@ class FixtureCase(SynchronousTestCase):
         async with await aio.connect(url, user="ops", password=PASSWORD) as ops:
             table = (await ops.pull("$admin.proxy.get", {})).value
         self.assertEqual({key: table[key] for key in self.written["proxy"]}, self.written["proxy"])
+
+    async def check_revoked_users(self):
+        """A user's revocation and a logout still refuse the earlier tokens, and only those."""
+        url = self.nodes[-1].tcp
+        for user, before, after in (
+            ("banned", BEGINNING - 600, BEGINNING + 170),
+            ("left", LOGOUT_TIME - 0.25, LOGOUT_TIME + 0.25),
+        ):
+            with self.assertRaises(Unauthenticated):
+                await aio.connect(url, token=token("old", user, before))
+            async with await aio.connect(url, token=token("new", user, after)) as client:
+                self.assertEqual(client.welcome.user, user)
+
+    async def check_keys(self):
+        """The keys of a node without a cluster keep their values, revisions and leases."""
+        async with await aio.connect(self.nodes[0].tcp, user="ops", password=PASSWORD) as ops:
+            pairs = (await ops.pull("$raft.range", {"prefix": ""})).value["pairs"]
+        self.assertEqual(pairs, self.written["pairs"])
+
+    async def check_membership(self):
+        """The server still subscribes the user."""
+        async with await aio.connect(self.nodes[0].tcp, token=token("valid", "member")) as member:
+            published = await member.publish("team", "hello")
+        self.assertEqual(published.reached, 1)
 
 
 class SingleNodeChecks:
@@ -427,14 +468,11 @@ class Format3ClusterTests(Format2ClusterTests):
 class Format3RedisTests(SynchronousTestCase):
     """Histories in Redis, written by version 0.3."""
 
-    def test_histories_are_complete_and_continue(self):
-        written = json.loads((DATA / "format3" / "redis.json").read_text("utf-8"))
-        redis = RedisProcess()
-        self.addCleanup(redis.close)
-        redis.start()
-        for key, value in written["keys"].items():
-            redis.call("RESTORE", key, 0, base64.b64decode(value))
+    record = DATA / "format3" / "redis.json"
 
+    def test_histories_are_complete_and_continue(self):
+        written = json.loads(self.record.read_text("utf-8"))
+        redis = restore_redis(self, written["keys"])
         node = NodeProcess(written["config"] | {"redis": {"address": redis.address}})
         self.addCleanup(node.close)
         start([node], BEGINNING + 60)
@@ -454,3 +492,78 @@ class Format3RedisTests(SynchronousTestCase):
             await ann.publish("short", "7")
             events = (await ann.history("short")).events
             self.assertEqual([(event.offset, event.value) for event in events], [(6, "5"), (7, "6"), (8, "7")])
+
+
+class Format4NodeTests(Format2NodeTests):
+    """A node without a cluster, written by version 0.4."""
+
+    archive = DATA / "format4" / "node.tar.xz"
+    record = DATA / "format4" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_revoked_users()
+        await self.check_keys()
+
+
+class Format4ClusterTests(Format3ClusterTests):
+    """A cluster of three nodes, written by version 0.4."""
+
+    archive = DATA / "format4" / "cluster.tar.xz"
+    record = DATA / "format4" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_revoked_users()
+        await self.check_membership()
+
+
+class Format4RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 0.4."""
+
+    record = DATA / "format4" / "redis.json"
+
+
+class Format4RedisStoreTests(FixtureCase):
+    """All state in Redis, written by version 0.4. The node starts with an empty data directory."""
+
+    def setUp(self):
+        self.written = json.loads((DATA / "format4" / "redis_store.json").read_text("utf-8"))
+        redis = restore_redis(self, self.written["keys"])
+        (outbox,) = redis.call("KEYS", "*$webhook.told")
+        self.webhook_frames = redis.call("ZRANGE", outbox, 0, -1)
+        node = NodeProcess(self.configuration() | {"redis": {"address": redis.address}})
+        self.addCleanup(node.close)
+        self.start_nodes(node)
+
+    def test_redis_has_all_data(self):
+        asyncio.run(asyncio.wait_for(self.check_state(), WAIT_S))
+        self.check_mqtt()
+        self.check_webhook_frames(self.webhook_frames)
+        # The reverse proxy's table was in the data directory, so the proxy is not running.
+        metrics = {family for family in self.written["metrics"] if not family.startswith("relay_proxy_")}
+        self.assertEqual(metrics - set(families(self.nodes[0])), set())
+
+    def check_next_offset(self, offset):
+        """A queue's offsets jump ahead in another Redis process, which may have lost the latest ones."""
+        self.assertGreaterEqual(offset, 9)
+
+    async def check_state(self):
+        """Epochs are not compared, because they change whenever the data moves to another Redis process."""
+        url = self.nodes[0].tcp
+        async with (
+            await aio.connect(url, user="ann", password=PASSWORD) as ann,
+            await aio.connect(url, user="bob", password=PASSWORD) as bob,
+        ):
+            values = ["first", {"n": 2, "ü": [True, None]}, b"\x00\xff" * 40, "once", "before the crash"]
+            self.assertEqual([event.value for event in (await ann.history("rooms.blue")).events], values)
+            self.assertEqual((await ann.online("dan")).last_seen, self.written["last_seen"])
+            await self.check_queues(bob)
+            await self.check_paused_queue(bob)
+            await self.check_inbox(ann, bob)
+
+        with self.assertRaises(Unauthenticated):
+            await aio.connect(url, token=token("revoked"))
+        await self.check_revoked_users()
+        await self.check_keys()
+        await self.check_membership()

@@ -170,6 +170,12 @@ class Record3Tests(Record2Tests):
     record = "public3.json"
 
 
+class Record4Tests(Record2Tests):
+    """The names of version 0.4."""
+
+    record = "public4.json"
+
+
 class AliasTests(SynchronousTestCase):
     """Old module paths."""
 

@@ -2,11 +2,12 @@
 
     python -m relay.test.tools.make_format CHECKOUT DIRECTORY
 
-The nodes and commands run the sources in CHECKOUT; the clients are today's. DIRECTORY gets three fixtures:
+The nodes and commands run the sources in CHECKOUT; the clients are today's. DIRECTORY gets four fixtures:
 
 - ``node.tar.xz`` and ``written.json``: a node without a cluster, and the command's file of known server keys.
 - ``cluster.tar.xz`` and ``cluster.json``: three nodes.
 - ``redis.json``: the keys of a Redis that holds histories, as its DUMP command serializes them.
+- ``redis_store.json``: the same for a Redis that holds all the state of a node.
 
 The JSON files hold the configuration and what the nodes answered when they stored each item. The nodes are stopped once
 gracefully and once with SIGKILL while messages are unacknowledged, so their logs need recovery. Their clocks are set
@@ -57,6 +58,7 @@ time.time = lambda: _real() + _ahead
 DAY_S = 86_400
 LATER_S = 20 * DAY_S
 """The time after ``BEGINNING`` at which the scheduled message is due."""
+LOGOUT_TIME = BEGINNING + 10.5
 PASSWORD = "correct horse"
 JWT_SECRET = "the secret of the stored data fixtures"
 FILE_CONTENT = bytes(range(256)) * 4
@@ -76,9 +78,9 @@ def configuration(webhook: int, password: str) -> Written:
                 {"name": "bob", "password_scrypt": password},
                 {"name": "dan", "password_scrypt": password},
                 {"name": "eve", "password_scrypt": password, "realm": "tenant"},
-                {"name": "ops", "password_scrypt": password, "permissions": {"call": ["$admin.**"]}},
+                {"name": "ops", "password_scrypt": password, "permissions": {"call": ["$admin.**", "$raft.**"]}},
             ],
-            "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],
+            "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "leeway_s": 60}],
         },
         "files": {"free_bytes_min": 0},
         "channels": [
@@ -123,6 +125,9 @@ async def channels(client: Client) -> Written:
     await publish("rooms.blue", "once", idempotency_key="k1")
     for number in range(7):
         await publish("short", f"{number}")
+    async with asyncio.timeout(60):  # SQLite trims in the background.
+        while len((await client.history("short")).events) > 3:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
     return found
 
 
@@ -168,6 +173,15 @@ async def cluster(client: Client) -> Written:
     return found
 
 
+async def keys(node: NodeProcess) -> list[Written]:
+    """Store a plain key and a leased one on a node without a cluster, and return them."""
+    async with await aio.connect(node.tcp, user="ops", password=PASSWORD) as ops:
+        lease = (await ops.pull("$raft.lease_grant", {"ttl_s": 80_000})).value["lease"]
+        await ops.pull("$raft.put", {"key": "colour", "value": "blue"})
+        await ops.pull("$raft.put", {"key": "leased", "value": "for long", "lease": lease})
+        return (await ops.pull("$raft.range", {"prefix": ""})).value["pairs"]
+
+
 def mqtt(node: NodeProcess, client: str, level: int = V3, **options: Any) -> MqttSocket:
     """Connect an MQTT client as the user ann."""
     return MqttSocket(node.stream, client, level, user="ann", password=PASSWORD.encode(), **options)
@@ -191,16 +205,19 @@ def offline_session(subscriber_node: NodeProcess, publisher_node: NodeProcess) -
         sensor.disconnect()
 
 
-def token(token_id: str) -> str:
-    """Return a token for the user tom. It expires in 2286, because PyJWT reads the real clock."""
-    return jwt.encode({"sub": "tom", "jti": token_id, "iat": BEGINNING, "exp": 10**10}, JWT_SECRET, "HS256")
+def token(token_id: str, user: str = "tom", issued_at: float = BEGINNING) -> str:
+    """Return a token. It expires in 2286, because PyJWT reads the real clock."""
+    return jwt.encode({"sub": user, "jti": token_id, "iat": issued_at, "exp": 10**10}, JWT_SECRET, "HS256")
 
 
 async def operations(node: NodeProcess) -> Written:
-    """Revoke a token and replace the reverse proxy's table."""
+    """Revoke tokens in each way, subscribe a user, and replace the reverse proxy's table."""
     table = {"routes": [{"pool": "site"}], "pools": [{"name": "site", "backends": [{"address": "procedure:site"}]}]}
     async with await aio.connect(node.tcp, user="ops", password=PASSWORD) as ops:
         await ops.pull("$admin.token.revoke", {"token": "revoked"})
+        await ops.pull("$admin.token.revoke", {"user": "banned"})
+        await ops.pull("$admin.token.revoke", {"user": "left", "issuer_time_us": int(LOGOUT_TIME * 1_000_000)})
+        await ops.pull("$admin.channel.subscribe", {"user": "member", "channel": "team"})
         await ops.pull("$admin.proxy.set", {"table": table})
         return {"proxy": (await ops.pull("$admin.proxy.get", {})).value}
 
@@ -227,6 +244,8 @@ async def first_run(first: NodeProcess, last: NodeProcess) -> Written:
         found = {"node": ann.welcome.node, "channels": await channels(ann)}
         if "cluster" in first.config:
             found["cluster"] = await cluster(ann)
+    if "cluster" not in first.config:
+        found["pairs"] = await keys(first)
     async with await aio.connect(first.tcp, user="dan", password=PASSWORD) as dan:
         (first.folder / "notes.bin").write_bytes(FILE_CONTENT)
         await send(dan, first.folder / "notes.bin", "ann", store="always")
@@ -363,11 +382,29 @@ def write_redis(checkout: str) -> Written:
         start([node], BEGINNING)
         positions = asyncio.run(publish_all(node))
         node.stop()
+        return {"config": config, "channels": positions, "keys": dump_keys(redis)}
 
-        keys = {}
-        for key in sorted(redis.call("KEYS", "*")):
-            keys[key.decode()] = base64.b64encode(redis.call("DUMP", key)).decode()
-    return {"config": config, "channels": positions, "keys": keys}
+
+def write_redis_store(checkout: str, config: Written) -> Written:
+    """Store all of a node's state in a Redis, and return its keys together with what was stored."""
+    config = config | {"store": {"kind": "redis"}}
+    with (
+        contextlib.closing(RedisProcess().start()) as redis,
+        contextlib.closing(NodeProcess(config | {"redis": {"address": redis.address}})) as node,
+    ):
+        use_sources([node], checkout)
+        start([node], BEGINNING)
+        found = asyncio.run(first_run(node, node))
+        found |= {"config": config, "metrics": families(node)}
+        restart([node])
+        found |= asyncio.run(crash([node]))
+        return found | {"keys": dump_keys(redis)}
+
+
+def dump_keys(redis: RedisProcess) -> dict[str, str]:
+    """Return every key, decoded as Latin-1, with its serialized value in Base64."""
+    names = sorted(redis.call("KEYS", "*"))
+    return {name.decode("latin-1"): base64.b64encode(redis.call("DUMP", name)).decode() for name in names}
 
 
 def wait_for_leaders(nodes: Sequence[NodeProcess]) -> None:
@@ -399,6 +436,8 @@ def main(checkout: str, directory: Path) -> None:
         for write, name, record in ((write_node, "node", "written"), (write_cluster, "cluster", "cluster")):
             found = write(checkout, config, directory / f"{name}.tar.xz")
             (directory / f"{record}.json").write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n", "utf-8")
+        found = write_redis_store(checkout, config)
+        (directory / "redis_store.json").write_text(json.dumps(found, indent=1) + "\n", "utf-8")
         receiver.shutdown()
     (directory / "redis.json").write_text(json.dumps(write_redis(checkout), indent=1) + "\n", "utf-8")
 
