@@ -146,6 +146,9 @@ class ProcedureAuthenticator:
 
     async def _authenticate_by_ticket(self, hello: Hello, peer: IPeer, ticket: str) -> Identity:
         principal, identity = await self._call_authenticator(hello, peer, {"authmethod": TICKET, "ticket": ticket})
+        if principal.ticket is None and (principal.secret is not None or principal.authorized_keys is not None):
+            # The procedure has only looked the user up, and expects the node to check another kind of credential.
+            raise errors.Unauthenticated("this user cannot log in with a ticket or password")
         if principal.ticket is not None and not hmac.compare_digest(principal.ticket.encode(), ticket.encode()):
             raise errors.Unauthenticated("wrong ticket")
         return identity
