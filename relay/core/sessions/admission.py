@@ -253,6 +253,9 @@ class ConnectionAdmission:
             options = msgspec.structs.replace(read(message, SubscribeOptions), token="")
             beyond = message.get(kinds.BEYOND, "")
             if beyond is True and not identity.channel:
+                if not identity.user:
+                    # An authenticator that ignores tokens also answers "guest", so that answer proves nothing.
+                    raise errors.Denied("no authenticator has verified the subscription token")
                 # The Centrifuge adapter found the claim in a token that an auth webhook or a plugin has verified.
                 identity = attrs.evolve(identity, channel=message.name)
             grant = grant_for(session, self.sessions.rights.revalidate(identity), message.name)

@@ -15,6 +15,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.compat.centrifuge.protocol import commands
 from relay.compat.centrifuge.protocol.channels import channel_of, name_of
 from relay.config import Slow
+from relay.config.auth import Permit
+from relay.core.identity import Identity
+from relay.core.permissions import Permissions
 from relay.errors import Expired, RemoteProtocolError, Unauthenticated, Unavailable
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.centrifuge import CentrifugeClient, CentrifugeNode, Json
@@ -312,3 +315,12 @@ class SessionTests(SynchronousTestCase):
 
         client.send_raw(b"{}\n{}\n{}\n{}")
         self.assertEqual(self.close_code(client), CLOSE_BAD_REQUEST)
+
+
+class UnverifiedTokenTests(SynchronousTestCase):
+    def test_guest_answer_does_not_verify_a_subscription_token(self):
+        node = CentrifugeNode()
+        guest = Identity("", "default", Permissions(Permit(), ""), "http")
+        node.core.identify = lambda hello, peer: guest
+        reply = node.client().ask(subscribe={"channel": "private", "token": token(channel="private")})
+        self.assertEqual(reply["error"]["code"], PERMISSION_DENIED)
