@@ -11,9 +11,10 @@ from relay.core.realm import LocalDirectory
 if TYPE_CHECKING:
     from relay.core.internode.interfaces import HistoryGaps, ISynchronizedTables, PeerRequests
     from relay.core.internode.lookups import NameLookups
+    from relay.core.internode.peers import Peers
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.remote_counts import RemoteSessionCounts
-    from relay.interfaces import IDirectory, IRemoteAdmin, IRemoteNodes, IRooms, ISignaling
+    from relay.interfaces import IDirectory, IRemoteAdmin, IRooms, ISignaling
 
 
 @attrs.frozen(kw_only=True)
@@ -37,7 +38,7 @@ class HubCollaborators:
     """
 
     directory: IDirectory = attrs.Factory(LocalDirectory)
-    remote_nodes: IRemoteNodes | None = None
+    remote_nodes: Peers | None = None
     lookups: NameLookups | None = None
     migrations: MigrationManager | None = None
     shared_tables: ISynchronizedTables | None = None

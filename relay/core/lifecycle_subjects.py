@@ -56,7 +56,7 @@ class SubjectFinder:
             return absent
 
         peers = requests.peers()
-        if not remote_nodes.meeting.over or len(peers) < len(remote_nodes.others()):
+        if not remote_nodes.startup.is_finished or len(peers) < len(remote_nodes.describe_peers()):
             raise Unavailable("a node was lost only recently, is not linked yet, or runs an earlier version")
         if self._hub.lookups is not None:
             absent -= await self._ask_listed_hosts(list(absent), self._hub.lookups, requests)

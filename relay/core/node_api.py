@@ -104,7 +104,7 @@ class NodeApi:
         remote_count = 0
         if self._hub.remote_nodes is not None:
             target = Target(internode.USER, user, device or None)
-            remote_count = self._hub.remote_nodes.tell(realm, target, push, None, None)
+            remote_count = self._hub.remote_nodes.send_message(realm, target, push, None, None)
         return len(addressed) + remote_count, self._hub.deliver(push, addressed) + remote_count
 
     async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:

@@ -147,7 +147,7 @@ def _combine_callbacks(functions: list[Callable[..., None]]) -> Callable[..., No
 
 
 class ObservedRemoteNodes:
-    """Wraps ``IRemoteNodes`` to report each message sent to other nodes."""
+    """Wraps ``Peers`` to report each message sent to other nodes."""
 
     def __init__(self, watched: Any, passed: Callable[[Message, int], None]) -> None:
         self.wrapped = watched
@@ -156,22 +156,22 @@ class ObservedRemoteNodes:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.wrapped, name)
 
-    def publish(self, realm: str, event: Message, *args: Any) -> int:
+    def send_event(self, realm: str, event: Message, *args: Any) -> int:
         """Forward a publication with its trace ID, and report it."""
-        node_count: int = self.wrapped.publish(realm, event, *args, _trace_id(event))
+        node_count: int = self.wrapped.send_event(realm, event, *args, _trace_id(event))
         self._on_forwarded(event, node_count)
         return node_count
 
-    def tell(self, realm: str, target: Any, message: Message, *args: Any) -> int:
+    def send_message(self, realm: str, target: Any, message: Message, *args: Any) -> int:
         """Forward a push with its trace ID, and report it."""
-        node_count: int = self.wrapped.tell(realm, _with_trace_id(target, message), message, *args)
+        node_count: int = self.wrapped.send_message(realm, _with_trace_id(target, message), message, *args)
         self._on_forwarded(message, node_count)
         return node_count
 
-    def pull(self, node_mask: int, realm: str, target: Any, message: Message, *args: Any) -> Any:
+    def send_call(self, node_mask: int, realm: str, target: Any, message: Message, *args: Any) -> Any:
         """Forward a call with its trace ID, and report it."""
         self._on_forwarded(message, 1)
-        return self.wrapped.pull(node_mask, realm, _with_trace_id(target, message), message, *args)
+        return self.wrapped.send_call(node_mask, realm, _with_trace_id(target, message), message, *args)
 
 
 def _trace_id(message: Message) -> str:

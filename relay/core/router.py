@@ -396,8 +396,8 @@ class Router:
         if target.what == internode.SESSION:
             # Only the session's node knows its user, so that node checks the sender's permission.
             reply = make_reply_callback(session, message, 0, 0)
-            return bool(remote_nodes.tell(session.realm.name, target, outgoing, session, reply))
-        if hub.lookups is None and not remote_nodes.find(session.realm.name, target):
+            return bool(remote_nodes.send_message(session.realm.name, target, outgoing, session, reply))
+        if hub.lookups is None and not remote_nodes.find_known(session.realm.name, target):
             return False
 
         addressed = resolve_receivers(session, fields, "push", message.name)
@@ -431,7 +431,7 @@ class Router:
         remote_nodes = self._hub.remote_nodes
         reply = make_reply_callback(session, message, addressed, reached)
         if remote_nodes is not None:
-            node_count = remote_nodes.tell(
+            node_count = remote_nodes.send_message(
                 session.realm.name, target, outgoing, session, reply if message.seq else None
             )
             if node_count:
@@ -448,7 +448,7 @@ class Router:
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is not None and procedure_name not in self._hub.local_providers:
             local_offer = self.procedures.summarize_providers(session.realm, procedure_name, message)
-            node_mask = remote_nodes.choose(session.realm.name, procedure_name, local_offer, message, 0)
+            node_mask = remote_nodes.choose_provider(session.realm.name, procedure_name, local_offer, message, 0)
             if node_mask:
                 target = Target(internode.PROCEDURE, procedure_name, node=node_mask)
                 self._forward_and_reply(session, message, outgoing, target, addressed=0, reached=0)

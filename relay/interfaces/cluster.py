@@ -32,6 +32,8 @@ class IStartupSync(Interface):
 class IRemoteNodes(Interface):
     """The core's interface to the other nodes. ``Hub.remote_nodes`` is None on a standalone node.
 
+    These names remain for compatibility. relay itself uses the private ``relay.core.internode.peers.Peers``.
+
     Messages arrive in the order in which they were sent. A node also receives all earlier changes to this node's
     subscriptions, users and providers (see ``IDirectory``) before it receives a message. Messages are lost if the link
     between the nodes fails.

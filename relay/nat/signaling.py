@@ -513,11 +513,11 @@ class SignalingService:
         set.
         """
         remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None or not remote_nodes.knows(internode.CALLS):
+        if remote_nodes is None or not remote_nodes.all_support(internode.CALLS):
             return []
         if target.what == internode.SESSION and target.name in self._hub.sessions:
             return []
-        node_mask = remote_nodes.find(realm, target)
+        node_mask = remote_nodes.find_known(realm, target)
         return [1 << bit for bit in range(node_mask.bit_length()) if node_mask >> bit & 1]
 
     def _call_remote(self, node_mask: NodeMask, realm: str, session: str, message: Message) -> Deferred[Message]:
@@ -525,7 +525,7 @@ class SignalingService:
         remote_nodes = self._hub.remote_nodes
         assert remote_nodes is not None
         result: Deferred[Message] = Deferred(lambda _: cancel())
-        if not remote_nodes.find(realm, Target(internode.DIRECT, node=node_mask)):
+        if not remote_nodes.find_known(realm, Target(internode.DIRECT, node=node_mask)):
             result.errback(errors.Unavailable(_NODE_LOST))
             return result
 
@@ -540,7 +540,7 @@ class SignalingService:
                 result.errback(error_of(reply))
 
         request = msgspec.structs.replace(message, kind=kinds.PULL)
-        cancel = remote_nodes.pull(node_mask, realm, Target.for_signaling(session), request, None, on_reply)
+        cancel = remote_nodes.send_call(node_mask, realm, Target.for_signaling(session), request, None, on_reply)
         return result
 
 

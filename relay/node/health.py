@@ -72,7 +72,7 @@ class HealthService(NodeService):
         worker = self._node.worker
         remote_nodes = self._hub.remote_nodes
         is_waiting_for_workers = worker is not None and not worker.complete
-        is_waiting_for_nodes = remote_nodes is not None and not remote_nodes.meeting.over
+        is_waiting_for_nodes = remote_nodes is not None and not remote_nodes.startup.is_finished
         if is_waiting_for_workers or is_waiting_for_nodes:
             return "starting"
 

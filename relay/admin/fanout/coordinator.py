@@ -88,13 +88,13 @@ class FanoutCoordinator:
             return not self._primary_worker and not getattr(request, "node", "")
         if operation.nodes == LEADER:
             remote_nodes = self._hub.remote_nodes
-            return remote_nodes is None or self._leader() in (0, remote_nodes.node)
+            return remote_nodes is None or self._leader() in (0, remote_nodes.node_id)
         return operation.nodes == HERE and (operation.permission == "publish" or not self._is_secondary_worker())
 
     def _is_secondary_worker(self) -> bool:
         """Return True if this process is a worker other than the node's primary worker."""
         remote_nodes = self._hub.remote_nodes
-        return self._primary_worker > 0 and remote_nodes is not None and remote_nodes.node != self._primary_worker
+        return self._primary_worker > 0 and remote_nodes is not None and remote_nodes.node_id != self._primary_worker
 
     async def execute(
         self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller, handler: Handler
@@ -135,7 +135,7 @@ class FanoutCoordinator:
             BadBody: If the request is for all nodes, but the operation can run on only one node at a time.
         """
         remote_nodes = self._hub.remote_nodes
-        local_node = 0 if remote_nodes is None else remote_nodes.node
+        local_node = 0 if remote_nodes is None else remote_nodes.node_id
         if remote_nodes is not None and operation.nodes == LEADER:
             return local_node, self._select_only(self._leader())
 
@@ -161,7 +161,7 @@ class FanoutCoordinator:
 
     def _select_only(self, node: NodeId) -> Targets:
         assert self._hub.remote_nodes is not None
-        for peer in self._hub.remote_nodes.others():
+        for peer in self._hub.remote_nodes.describe_peers():
             if peer.node == node:
                 return {node: peer}
         return {node: _unreachable(node)}
@@ -173,7 +173,7 @@ class FanoutCoordinator:
             return {}
 
         targets: Targets = {node: _unreachable(node) for node in self._members()}
-        for peer in remote_nodes.others():
+        for peer in remote_nodes.describe_peers():
             # Skip dead workers: either they are being restarted, or their whole node is reported missing.
             if peer.bit or not worker_of(peer.node):
                 targets[peer.node] = peer

@@ -138,7 +138,7 @@ def send_request(
 
     result: Deferred[bytes] = Deferred(cancelled)
     timeout = hub.wheel.call_later(timeout_s, timed_out)
-    stop = remote_nodes.pull(node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
+    stop = remote_nodes.send_call(node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
     return result
 
 
@@ -165,7 +165,9 @@ def start_remote_stream(
             on_item(answer.body)
 
     assert hub.remote_nodes is not None
-    return hub.remote_nodes.pull(node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply)
+    return hub.remote_nodes.send_call(
+        node_mask, REALM, Target(internode.OPERATE, message.name), message, None, on_reply
+    )
 
 
 def decode_error(answer: Message) -> errors.RelayError:
@@ -291,7 +293,7 @@ def _send_legacy(hub: Hub, realm: str, target: Target) -> Deferred[int]:
 
     assert hub.remote_nodes is not None
     # Sent as a push, because an overloaded node rejects pushes but silently drops other kinds.
-    if not hub.remote_nodes.tell(realm, target, Message(kinds.PUSH, target.name), None, on_reply):
+    if not hub.remote_nodes.send_message(realm, target, Message(kinds.PUSH, target.name), None, on_reply):
         result.errback(errors.Unavailable("it cannot be reached"))
     return result
 

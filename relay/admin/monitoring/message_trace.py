@@ -324,7 +324,7 @@ class MessageTracer(MessageObserver):
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is not None:
             self._last_correlation_number += 1
-            trace.correlation_id = f"{remote_nodes.node} {trace.at_ms} {self._last_correlation_number}"
+            trace.correlation_id = f"{remote_nodes.node_id} {trace.at_ms} {self._last_correlation_number}"
         trace.add_step(trace.last_step_s, "accepted")
         if message.seq:
             self._awaiting_reply[session, message.seq] = trace

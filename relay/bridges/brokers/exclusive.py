@@ -74,7 +74,7 @@ class ExclusiveSource(Source):
 
     def _is_active_on_another_node(self) -> bool:
         remote_nodes = self._hub.remote_nodes
-        return remote_nodes is not None and bool(remote_nodes.policy(REALM, self._procedure))
+        return remote_nodes is not None and bool(remote_nodes.provider_policy(REALM, self._procedure))
 
     def _announce(self, connected: bool) -> None:
         self._hub.directory.providers_changed(REALM, self._procedure, int(connected), "single")

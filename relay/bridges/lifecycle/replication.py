@@ -115,7 +115,7 @@ class TableReplicator:
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None:
             return set()
-        return {process.node for process in remote_nodes.others() if not worker_of(process.node)}
+        return {process.node for process in remote_nodes.describe_peers() if not worker_of(process.node)}
 
     def poll_peers(self) -> bool:
         """Exchange tables with new nodes. Return whether any process has appeared or disappeared."""

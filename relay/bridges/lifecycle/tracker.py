@@ -282,8 +282,8 @@ class LifecycleTracker:
         remote_nodes = self._hub.remote_nodes
         events = self._table.by_id.values()
         if remote_nodes is not None and self._replicator.has_keepers:
-            return [event for event in events if remote_nodes.node in self._replicator.keepers_of(event.subject)[:1]]
-        return list(events) if remote_nodes is None or remote_nodes.reports else []
+            return [event for event in events if remote_nodes.node_id in self._replicator.keepers_of(event.subject)[:1]]
+        return list(events) if remote_nodes is None or remote_nodes.reports_shared_events else []
 
     async def _close_events_of_absent_subjects(self) -> None:
         """Close events after two audits in a row, because one can miss a migrating session or a late counterpart."""

@@ -2,7 +2,7 @@
 
 ::
 
-    core ── IRemoteNodes ─▶ ``outbound`` ─▶ ``batcher`` ─▶ links ─▶ ``inbound`` ── ILocalNode ─▶ another node's core
+    core ── Peers ─▶ ``outbound`` ─▶ ``batcher`` ─▶ links ─▶ ``inbound`` ── ILocalNode ─▶ another node's core
 
 The *core* is the part of a node that serves its own clients. A node's *interest* is the set of channels, users,
 procedures and sessions for which it wants messages. A *push* is a one-way direct message.
@@ -10,6 +10,7 @@ procedures and sessions for which it wants messages. A *push* is a one-way direc
 ======================  ================================================================================================
 ``exchange``            Creates the components below and connects them.
 ``outbound``            Sends the messages of local clients to other nodes.
+``released_names``      Gives ``outbound`` the method names of earlier releases.
 ``inbound``             Handles the records that other nodes send.
 ``fastpath``            Passes the common kinds of incoming message to compiled code.
 ``remote_calls``        Carries RPC calls and their replies between nodes.

@@ -135,7 +135,7 @@ class MessageExchange:
     def stop(self) -> None:
         """Stop all timers."""
         self.peers.stop()
-        self.remote_nodes.meeting.stop()
+        self.remote_nodes.startup.stop()
 
     def _peer_info(self, link: int) -> PeerInfo:
         return PeerInfo(

@@ -86,7 +86,7 @@ class InternalRpc:
         self.node_of = node_of
         self.process_id = process_id
         self._peers = exchange.peers
-        self._local_id = process_id(exchange.remote_nodes.node)
+        self._local_id = process_id(exchange.remote_nodes.node_id)
         self._request_op, self._response_op = ops
         self._buffers_until_linked = early
         self._handlers: dict[str, tuple[msgspec.msgpack.Decoder[Any], Handler]] = {}

@@ -1,6 +1,6 @@
 """Sends local clients' publications, pushes, calls and presence queries to other nodes.
 
-    publish, tell ─▶ the interested nodes (``InterestDirectory``) ─▶ one record, encoded once ─▶ each ``PeerNode``
+    a message ─▶ the interested nodes (``InterestDirectory``) ─▶ one record, encoded once ─▶ each ``PeerNode``
                               │ a response is wanted
                               ▼
                           ``PendingQueries`` ─▶ the sum of the nodes' delivery counts
@@ -15,7 +15,6 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
-from zope.interface import implementer
 
 from relay import errors
 from relay.cluster.routing.backpressure import PeerBackpressure
@@ -28,11 +27,13 @@ from relay.cluster.routing.peers import PeerNode, PeerNodes
 from relay.cluster.routing.presence_resync import PresenceResync
 from relay.cluster.routing.provider_selection import ProviderSelector
 from relay.cluster.routing.queries import PendingQueries, PendingQuery
+from relay.cluster.routing.released_names import ReleasedNames
 from relay.cluster.routing.remote_calls import RemoteCalls
 from relay.cluster.routing.remote_presence import RemotePresence
 from relay.cluster.routing.startup_sync import StartupSync
-from relay.interfaces import ILocalNode, IRemoteNodes
-from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey
+from relay.core.internode.peers import OnPresence
+from relay.interfaces import ILocalNode
+from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey, OnReply
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode, kinds
@@ -47,12 +48,8 @@ EMPTY_MESSAGE: Final = Message(0)
 """An empty message, used in records whose ``target`` field carries all the information."""
 
 
-@implementer(IRemoteNodes)
-class RemoteNodes:
-    """The interface through which the local message router (the core) sends to other nodes.
-
-    ``node`` is this node's number. A set of nodes is represented as a bitmask, with one bit for each peer.
-    """
+class RemoteNodes(ReleasedNames):
+    """Implements ``Peers`` for processes that announce all their names to each other."""
 
     def __init__(
         self,
@@ -65,30 +62,30 @@ class RemoteNodes:
         wheel: TimerWheel,
         random: Callable[[], float],
     ) -> None:
-        self.node = node
-        self.members = presence.members
+        self.node_id = node
+        self.cached_members = presence.members
         self.was_paused = peers.was_paused
-        self.when_told = announcements.when_acked
-        self.meeting = StartupSync(
-            peers, wheel.clock, partial(self.tell, "-", Target(internode.ARRIVED), EMPTY_MESSAGE, None)
+        self.when_announced = announcements.when_acked
+        self.startup = StartupSync(
+            peers, wheel.clock, partial(self.send_message, "-", Target(internode.ARRIVED), EMPTY_MESSAGE, None)
         )
 
         self.providers = ProviderSelector(node, directory, peers, random)
-        self.choose = self.providers.choose
-        self.candidates = self.providers.candidates
-        self.policy = self.providers.policy
-        self.prevails = self.providers.has_provider_on_higher_node
+        self.choose_provider = self.providers.choose
+        self.find_providers = self.providers.candidates
+        self.provider_policy = self.providers.policy
+        self.has_provider_on_higher_node = self.providers.has_provider_on_higher_node
 
         self.claims = DeviceClaims(
             node,
-            lambda realm, target, done: self.tell(realm, target, EMPTY_MESSAGE, None, done),
+            lambda realm, target, done: self.send_message(realm, target, EMPTY_MESSAGE, None, done),
             wheel,
             peers.options.ack_wait_s,
         )
         self.calls = RemoteCalls(local_node, peers.batcher, self.providers.in_flight)
         self.queries = PendingQueries(wheel, peers.options.answer_s)
         self.presence_resync = PresenceResync(peers, self.queries, presence)
-        self.others = partial(_describe_peers, peers, self.presence_resync)
+        self.describe_peers = partial(_describe_peers, peers, self.presence_resync)
         self.backpressure = PeerBackpressure(peers.batcher, peers.options.queue_bytes_max, wheel)
 
         self._peers = peers
@@ -101,19 +98,19 @@ class RemoteNodes:
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def publish(self, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
+    def send_event(self, realm: str, event: Message, sender: Any, done: Done | None, trace_id: str = "") -> int:
         """Send ``event`` to the nodes with subscribers of its channel, and return how many nodes there are."""
         table = self._directory.realms.get(realm)
         if table is None:
             return 0
         node_mask = table.subscribers.find(event.name) & self._peers.usable_mask
-        return self._send(node_mask, realm, event, mark.encode(), sender, done, EVENT) if node_mask else 0
+        return self._send(node_mask, realm, event, trace_id.encode(), sender, done, EVENT) if node_mask else 0
 
     def _nodes_that_support(self, feature: str, node_mask: NodeMask) -> NodeMask:
         peers = self._peers.in_mask(node_mask)
         return sum(peer.interest.bit for peer in peers if peer.info is not None and feature in peer.info.knows)
 
-    def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
+    def send_message(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the nodes that host ``target``, and return how many nodes there are."""
         if target.what == internode.WATCHERS:
             node_mask = self._directory.nodes_with_watchers(realm, message.name) & self._peers.usable_mask
@@ -124,15 +121,15 @@ class RemoteNodes:
             node_mask = self._directory.migrated_sessions.get(target.name) & self._peers.usable_mask
             node_mask |= self._peers.find_session_issuer(target.name)
         else:
-            node_mask = self.find(realm, target)
+            node_mask = self.find_known(realm, target)
         return self._send(node_mask, realm, message, _encode_target(target), sender, done) if node_mask else 0
 
     @property
-    def grouped(self) -> bool:
+    def has_shared_subscriptions(self) -> bool:
         """Whether any other node has subscribers of a shared subscription."""
         return self._directory.shared_subscription_count > 0
 
-    def groups(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
+    def find_shared_subscriptions(self, realm: str, name: str) -> dict[str, tuple[int, ...]]:
         """Return the shared subscriptions on other nodes that match the channel ``name``.
 
         The result maps each subscription to the nodes that have subscribers, each given as a one-bit mask.
@@ -147,9 +144,9 @@ class RemoteNodes:
                 nodes_by_group[group] = (*nodes_by_group.get(group, ()), bit)
         return nodes_by_group
 
-    def find(self, realm: str, target: Target, passed: NodeMask = 0) -> NodeMask:
-        """Return the bitmask of the nodes that host ``target``, excluding those in ``passed``."""
-        node_mask = self._peers.usable_mask & ~passed
+    def find_known(self, realm: str, target: Target, excluded: NodeMask = 0) -> NodeMask:
+        """Return the bitmask of the nodes that host ``target``, excluding those in ``excluded``."""
+        node_mask = self._peers.usable_mask & ~excluded
         if target.what in (internode.SESSION, internode.COMMANDS):
             migrated_mask = self._directory.migrated_sessions.get(target.name) & node_mask
             if migrated_mask:
@@ -231,14 +228,14 @@ class RemoteNodes:
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
-    def pull(
-        self, node: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: Callable[..., object]
+    def send_call(
+        self, node_mask: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: OnReply
     ) -> Callable[..., None]:
-        """Send an RPC call to the node whose bit is set in ``node``.
+        """Send an RPC call to the node whose bit is set in ``node_mask``.
 
         ``on_reply`` is called with each reply, or with None if the node is lost.
         """
-        (peer,) = self._peers.in_mask(node & -node)  # the lowest set bit
+        (peer,) = self._peers.in_mask(node_mask & -node_mask)  # the lowest set bit
         if peer.has_backlog:
             self.backpressure.admit_record(
                 peer, message, b"", sender
@@ -258,15 +255,15 @@ class RemoteNodes:
     # --- routes for the C fast path -------------------------------------------------------------------------------
 
     def event_route(self, realm: str, channel: str) -> LinkRoute | None:
-        """Return the route that ``publish`` would use, or None if no other node has subscribers.
+        """Return the route that ``send_event`` would use, or None if no other node has subscribers.
 
-        The C fast path uses routes to send messages without calling ``publish``.
+        The C fast path uses routes to send messages without calling ``send_event``.
         """
         node_mask = self._directory.nodes_with_subscribers(realm, channel) & self._peers.usable_mask
         return self._build_route(EVENT, realm, b"", node_mask) if node_mask else None
 
     def push_route(self, realm: str, user: str) -> LinkRoute | None:
-        """Return the route that ``tell`` would use for ``user``, or None if the user is on no other node."""
+        """Return the route that ``send_message`` would use for ``user``, or None if the user is on no other node."""
         node_mask = self._directory.nodes_with_user(realm, user) & self._peers.usable_mask
         return (
             self._build_route(TARGETED, realm, encode(Target(internode.USER, user)), node_mask) if node_mask else None
@@ -282,7 +279,7 @@ class RemoteNodes:
         fields: Fields | None,
         is_only: bool,
     ) -> CallRoute:
-        """Return the route that ``pull`` would use.
+        """Return the route that ``send_call`` would use.
 
         ``plan``, ``fields`` and ``is_only`` are stored unchanged in the result, for use by the C fast path.
         """
@@ -334,7 +331,7 @@ class RemoteNodes:
 
     # --- presence queries -----------------------------------------------------------------------------------------
 
-    def ask(self, question: internode.PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
+    def query_presence(self, question: internode.PresenceQuery, done: OnPresence) -> int:
         """Send a presence query, and return the number of nodes from which results will come.
 
         If that number is 0, ``done`` is never called. Otherwise ``done`` receives two arguments: a function that
@@ -349,7 +346,7 @@ class RemoteNodes:
         self,
         node_mask: NodeMask,
         question: internode.PresenceQuery,
-        done: Callable[[Callable[[], Sequence[Any]], int], object],
+        done: OnPresence,
     ) -> int:
         cached = self._presence.cached_members(question.realm, question.name, node_mask) if question.watch else {}
         if not node_mask:
@@ -379,7 +376,7 @@ class RemoteNodes:
         number: int,
         node_mask: NodeMask,
         question: internode.PresenceQuery,
-        done: Callable[[Callable[[], Sequence[Any]], int], object],
+        done: OnPresence,
     ) -> None:
         presence = self._presence
         realm = question.realm
@@ -404,23 +401,23 @@ class RemoteNodes:
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
-    def moved(self, session: str, here: bool) -> None:
-        """Announce that this node hosts a migrated session. If ``here`` is false, withdraw the announcement."""
-        self._announcements.set((SESSION, "", session), HERE, here)
+    def set_session_hosted(self, name: str, is_hosted: bool) -> None:
+        """Announce that this node hosts a migrated session. If ``is_hosted`` is false, withdraw the announcement."""
+        self._announcements.set((SESSION, "", name), HERE, is_hosted)
 
-    def knows(self, what: str) -> bool:
-        """Return whether all reachable peers support the feature ``what``."""
+    def all_support(self, feature: str) -> bool:
+        """Return whether all reachable peers support a feature."""
         peers = self._peers.in_mask(self._peers.usable_mask)
-        return all(peer.info is not None and what in peer.info.knows for peer in peers)
+        return all(peer.info is not None and feature in peer.info.knows for peer in peers)
 
-    def crowded(self, node: NodeMask) -> bool:
-        """Return whether the queue for ``node`` is more than half full, so that non-urgent sends should wait."""
+    def is_congested(self, node_mask: NodeMask) -> bool:
+        """Return whether the queue for a peer is more than half full, so that non-urgent sends should wait."""
         return any(
             self._batcher.waiting_bytes(peer) * 2 > self._peers.options.queue_bytes_max
-            for peer in self._peers.in_mask(node)
+            for peer in self._peers.in_mask(node_mask)
         )
 
-    def expect(
+    def announce_login(
         self, realm: str, user: str, device: str, refuse: bool, function: Callable[[errors.RelayError | None], object]
     ) -> None:
         """Prepare the other nodes for a new session of ``user``.
@@ -457,14 +454,14 @@ class RemoteNodes:
 
     # --- presence -------------------------------------------------------------------------------------------------
 
-    def watched(self, realm: str, name: str, watched: bool) -> None:
+    def set_watched(self, realm: str, name: str, watched: bool) -> None:
         """Start or stop receiving the ``joined`` and ``left`` events of a channel or pattern."""
         self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
         self._presence.set_watched(realm, name, watched)
         if watched and not is_pattern(name):
-            self.when_told(partial(self.presence_resync.query_unacked, self._announcements.version, realm, name))
+            self.when_announced(partial(self.presence_resync.query_unacked, self._announcements.version, realm, name))
 
-    def occupied(self, realm: str, name: str, occupied: bool) -> bool:
+    def set_occupied(self, realm: str, name: str, occupied: bool) -> bool:
         """Announce that a channel got its first local member or lost its last.
 
         Return False if the channel has members on other nodes.
@@ -473,13 +470,13 @@ class RemoteNodes:
         return not self._directory.nodes_with_members(realm, name)
 
     @property
-    def reports(self) -> bool:
+    def reports_shared_events(self) -> bool:
         """Whether this node should report cluster-wide events.
 
         The task falls to the lowest-numbered node that has event reporting enabled.
         """
         peers = self._peers.in_mask(self._peers.usable_mask)
-        return not any(peer.node < self.node and peer.info is not None and peer.info.reports for peer in peers)
+        return not any(peer.node < self.node_id and peer.info is not None and peer.info.reports for peer in peers)
 
 
 def _encode_target(target: Target) -> bytes:

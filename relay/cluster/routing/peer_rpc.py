@@ -23,7 +23,7 @@ class PeerRpc:
     """Implements ``relay.core.internode.interfaces.PeerRequests``."""
 
     def __init__(self, exchange: MessageExchange, wheel: TimerWheel) -> None:
-        self.node = exchange.remote_nodes.node
+        self.node = exchange.remote_nodes.node_id
         self._peers = exchange.peers
         self._wheel = wheel
         self._rpc = InternalRpc(exchange, node_of=int, process_id=int, ops=(PEER_REQUEST, PEER_RESPONSE), early=False)

@@ -18,6 +18,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.cluster.routing.peers import PeerNodes
+from relay.cluster.routing.released_names import alias
 from relay.interfaces.cluster import IStartupSync
 from relay.wire.internode import Done
 
@@ -48,11 +49,15 @@ class StartupSync:
             ``relay.core.sessions.migration.barrier``).
 
     Attributes:
-        over: Whether the wait is over, so that clients may be served. It is also True before ``begin`` is called.
+        is_finished: Whether clients may be served. It is also True before ``begin`` is called.
     """
 
+    # The names in the released ``IStartupSync``.
+    over = alias("is_finished")
+    after = alias("when_finished")
+
     def __init__(self, peers: PeerNodes, clock: IReactorTime, send_barrier: Callable[[Done], int]) -> None:
-        self.over = True
+        self.is_finished = True
         self._peers = peers
         self._clock = clock
         self._send_barrier = send_barrier
@@ -67,7 +72,7 @@ class StartupSync:
 
         The wait also ends once the missing nodes have been silent for ``within_s`` seconds.
         """
-        self.over = False
+        self.is_finished = False
         self._polled_at_s = self._clock.seconds()
         self._poll(expected, within_s)
 
@@ -78,8 +83,8 @@ class StartupSync:
         self._is_discovering = is_discovering
         self.begin(discovered, within_s)
 
-    def after(self, function: Callable[[], object]) -> None:
-        """Call ``function`` when the wait ends. Use this only while ``over`` is False."""
+    def when_finished(self, function: Callable[[], object]) -> None:
+        """Call ``function`` when the wait ends. Use this only while ``is_finished`` is False."""
         self._callbacks.append(function)
 
     def stop(self) -> None:
@@ -115,7 +120,7 @@ class StartupSync:
 
     def _finish(self, answers: object = None) -> None:
         self.stop()
-        self.over = True
+        self.is_finished = True
         self._peers.reset_pauses()  # start-up blocks the process at times, and early connections are held anyway
         waiting, self._callbacks = self._callbacks, []
         for function in waiting:

@@ -265,7 +265,7 @@ class LeaderHostedHistory:
         self._requests_by_group[group].send(request)
 
     def _is_reachable(self, node: NodeId) -> bool:
-        if node == self._exchange.remote_nodes.node:
+        if node == self._exchange.remote_nodes.node_id:
             return True
         peers = self._exchange.peers
         peer = peers.by_node.get(node)

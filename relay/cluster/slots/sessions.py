@@ -156,7 +156,7 @@ class SlotSessions:
         """Called with the number of each session that another node has adopted."""
         self._slots = slots
         self._exchange = exchange
-        self._supporting_nodes = {exchange.remote_nodes.node}
+        self._supporting_nodes = {exchange.remote_nodes.node_id}
         """The nodes that have announced support for replicated sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
@@ -271,7 +271,7 @@ class SlotSessions:
         An older node would skip a session command that it cannot decode. It would then see a gap in this node's
         sequence of commands, and skip all later commands too, including publications.
         """
-        if not self._exchange.remote_nodes.knows(SESSIONS):
+        if not self._exchange.remote_nodes.all_support(SESSIONS):
             raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
 
         if self._orphans.any_stored:

@@ -165,6 +165,6 @@ class EmulationEndpoint:
         if remote_nodes is None:
             return False
         delivered: Deferred[DeliveryTally] = Deferred()
-        if not remote_nodes.tell(realm, target, Message(kinds.PUSH, "", data), None, delivered.callback):
+        if not remote_nodes.send_message(realm, target, Message(kinds.PUSH, "", data), None, delivered.callback):
             return False
         return (await delivered).reached > 0

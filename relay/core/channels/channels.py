@@ -311,7 +311,7 @@ class Channels:
             raise errors.Unsupported("a subscription with a group takes no other options")
         self.shared_subscriptions.join(session, name)
         if self._hub.remote_nodes is not None:
-            self._hub.remote_nodes.when_told(partial(self._hub.send_reply, session, seq))
+            self._hub.remote_nodes.when_announced(partial(self._hub.send_reply, session, seq))
         else:
             self._hub.send_reply(session, seq)
 
@@ -394,7 +394,7 @@ class Channels:
             self.pending_replies[session] = self.pending_replies.get(session, 0) + 1
             # Once the client has the reply, publications from every node must reach it. That also applies to a second
             # subscriber immediately after the first.
-            when_routed: Callable[[Callable[[], object]], None] = self._hub.remote_nodes.when_told
+            when_routed: Callable[[Callable[[], object]], None] = self._hub.remote_nodes.when_announced
             if self._hub.lookups is not None and not channel.is_pattern:
                 when_routed = self._hub.lookups.when_listed
             on_announced = partial(after_presence_query, reply)

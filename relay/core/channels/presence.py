@@ -13,7 +13,7 @@ to the initial member list always gives the current list. Large channels batch t
 
 In a cluster, member lists include the members on all nodes, and each node notifies its own watchers. ``joined`` and
 ``left`` come from the member's node, while each node detects ``occupied`` and ``vacated`` itself
-(``IRemoteNodes.occupied``).
+(``Peers.set_occupied``).
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class Presence:
         remote_nodes = self._hub.remote_nodes
         limit = self._hub.config.limits.presence_list_max if listed else 0
         query = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
-        if remote_nodes is None or not remote_nodes.ask(query, done):
+        if remote_nodes is None or not remote_nodes.query_presence(query, done):
             done(tuple, 0)
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
@@ -172,7 +172,7 @@ class Presence:
             if channel.presence_watchers is None:
                 channel.presence_watchers = {}
                 if remote_nodes is not None:
-                    remote_nodes.watched(session.realm.name, channel.name, True)
+                    remote_nodes.set_watched(session.realm.name, channel.name, True)
             channel.presence_watchers[session] = None
             self.batcher.add_watcher(channel, session)
         elif channel.presence_watchers is not None:
@@ -181,7 +181,7 @@ class Presence:
             if not channel.presence_watchers:
                 channel.presence_watchers = None
                 if remote_nodes is not None:
-                    remote_nodes.watched(session.realm.name, channel.name, False)
+                    remote_nodes.set_watched(session.realm.name, channel.name, False)
 
     # --- joins and leaves -----------------------------------------------------------------------------------------
 
@@ -293,12 +293,12 @@ class Presence:
 
     def occupied(self, realm: str, name: str) -> None:
         """Handle a channel gaining its first member on this node."""
-        if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, True):
+        if self._hub.remote_nodes is None or self._hub.remote_nodes.set_occupied(realm, name, True):
             self.notify_occupancy(realm, name, occupied=True)
 
     def vacated(self, realm: str, name: str) -> None:
         """Handle a channel losing its last member on this node."""
-        if self._hub.remote_nodes is None or self._hub.remote_nodes.occupied(realm, name, False):
+        if self._hub.remote_nodes is None or self._hub.remote_nodes.set_occupied(realm, name, False):
             self.notify_occupancy(realm, name, occupied=False)
 
     # --- notifications --------------------------------------------------------------------------------------------
@@ -347,7 +347,7 @@ class Presence:
         if realm is not None and notify_local:
             self.notify_watchers(realm, event, session)
         if hub.remote_nodes is not None:
-            hub.remote_nodes.tell(session.realm.name, Target(WATCHERS), event, None, None)
+            hub.remote_nodes.send_message(session.realm.name, Target(WATCHERS), event, None, None)
 
         if hub.on_lifecycle_event is not None and kind != kinds.UPDATED:
             lifecycle_event = LifecycleEvent(

@@ -197,7 +197,11 @@ class SharedSubscriptions:
         patterns = self._patterns.get(realm)
         if self._taps or (patterns is not None and patterns.match(name)):
             return True
-        return remote_nodes is not None and remote_nodes.grouped and bool(remote_nodes.groups(realm, name))
+        return (
+            remote_nodes is not None
+            and remote_nodes.has_shared_subscriptions
+            and bool(remote_nodes.find_shared_subscriptions(realm, name))
+        )
 
     def publish(self, realm: str, event: Message, skip: Session | None) -> int:
         """Send a locally published event to one member of each matching group, on any node.
@@ -211,8 +215,8 @@ class SharedSubscriptions:
         patterns = self._patterns.get(realm)
         local_groups = patterns.match(event.name) if patterns is not None else ()
         remote_groups: dict[str, tuple[int, ...]] = {}
-        if remote_nodes is not None and remote_nodes.grouped and event.get(kinds.AUDIENCE) is None:
-            remote_groups = remote_nodes.groups(realm, event.name)
+        if remote_nodes is not None and remote_nodes.has_shared_subscriptions and event.get(kinds.AUDIENCE) is None:
+            remote_groups = remote_nodes.find_shared_subscriptions(realm, event.name)
 
         reached = 0
         to_forward: list[tuple[str, int]] = []
@@ -229,7 +233,9 @@ class SharedSubscriptions:
         ]
         for name, node_mask in to_forward:
             assert remote_nodes is not None
-            reached += remote_nodes.tell(realm, Target(internode.GROUP, name, node=node_mask), event, None, None)
+            reached += remote_nodes.send_message(
+                realm, Target(internode.GROUP, name, node=node_mask), event, None, None
+            )
         return reached
 
     def deliver_from_remote(self, realm: str, name: str, event: Message) -> int:

@@ -77,7 +77,9 @@ class UserPresenceTracker:
 
             self.find(realm, user, on_local_presence)
 
-        if remote_nodes is None or not remote_nodes.ask(PresenceQuery(PRESENCE, realm, user), on_remote_presence):
+        if remote_nodes is None or not remote_nodes.query_presence(
+            PresenceQuery(PRESENCE, realm, user), on_remote_presence
+        ):
             on_remote_presence(tuple, 0)
 
     def is_online(self, realm: str, user: str) -> bool:
@@ -153,10 +155,10 @@ class UserPresenceTracker:
         if self._hub.lookups is not None:
             return self._hub.lookups.has_peers
         remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None or not remote_nodes.find(realm, Target(USER, user)):
+        if remote_nodes is None or not remote_nodes.find_known(realm, Target(USER, user)):
             return False
         # This repeats the current announcement. The result tells whether the user is online only here.
-        return remote_nodes.occupied(realm, PREFIX + user, True)
+        return remote_nodes.set_occupied(realm, PREFIX + user, True)
 
     def stop(self) -> None:
         """Record all online users as seen now, because the node is stopping."""
@@ -175,7 +177,7 @@ class UserPresenceTracker:
         if not online and self._hub.lookups is not None and (realm, user) in self._unwritten_last_seen:
             self._write()  # The other nodes will no longer ask this one about the user.
         remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None or remote_nodes.occupied(realm, PREFIX + user, online):
+        if remote_nodes is None or remote_nodes.set_occupied(realm, PREFIX + user, online):
             self.notify(realm, user, online, reports_shared_events(self._hub))
 
     def notify(self, realm_name: str, user: str, online: bool, to_webhooks: bool) -> None:

@@ -44,7 +44,7 @@ def locate(
     remote_nodes = session.hub.remote_nodes
     realm = session.realm
     assert remote_nodes is not None
-    node_mask = remote_nodes.candidates(realm.name, name)
+    node_mask = remote_nodes.find_providers(realm.name, name)
     if not node_mask:
         return ONLY_HERE
 
@@ -53,7 +53,7 @@ def locate(
     if not is_only:
         if local_offer is not None and not (is_ready and local_offer[0] == name):
             return UNDECIDED
-        node_mask = remote_nodes.choose(realm.name, name, local_offer, _NO_FIELDS, 0)
+        node_mask = remote_nodes.choose_provider(realm.name, name, local_offer, _NO_FIELDS, 0)
         if not node_mask:
             return CHOSEN_HERE
 

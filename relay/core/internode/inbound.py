@@ -152,7 +152,7 @@ class LocalNode:
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
         if self._router.channels.shared_subscriptions.deliver_from_remote(realm, target.name, message):
             return 1, 1
-        node_masks = self.migrations.remote_nodes.groups(realm, message.name).get(target.name, (0,))
+        node_masks = self.migrations.remote_nodes.find_shared_subscriptions(realm, message.name).get(target.name, (0,))
         return self._forward(realm, target, message, node_masks[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -232,7 +232,7 @@ class LocalNode:
             local_claim = Target.for_older_session(
                 target.name, target.device, age_of(session), connected=_is_in_use(session)
             )
-            self.migrations.remote_nodes.tell(local_realm.name, local_claim, Message(0), None, None)
+            self.migrations.remote_nodes.send_message(local_realm.name, local_claim, Message(0), None, None)
             return 0, 0
 
         self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
@@ -246,7 +246,7 @@ class LocalNode:
         replicated.check_ownership(session)
         if target.age == POSSIBLE_COPY:
             reply = Target.for_older_session(target.name, target.device, POSSIBLE_COPY_REPLY, connected=False)
-            self.migrations.remote_nodes.tell(session.realm.name, reply, Message(0), None, None)
+            self.migrations.remote_nodes.send_message(session.realm.name, reply, Message(0), None, None)
 
     def _push_procedure(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)
@@ -256,7 +256,7 @@ class LocalNode:
         if registration is not None:
             return 1, self._hub.deliver(message, (registration.session,))
 
-        node_mask = self.migrations.remote_nodes.choose(realm, target.name, None, message, 0)
+        node_mask = self.migrations.remote_nodes.choose_provider(realm, target.name, None, message, 0)
         forwarded = self._forward(realm, target, message, node_mask)
         if forwarded is None:
             raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
@@ -281,7 +281,9 @@ class LocalNode:
                 reached.callback(tally.reached)
 
         next_target = msgspec.structs.replace(target, node=node_mask, text=NEXT_HOP_TEXT[target.text])
-        return reached if self.migrations.remote_nodes.tell(realm, next_target, message, None, counted) else None
+        return (
+            reached if self.migrations.remote_nodes.send_message(realm, next_target, message, None, counted) else None
+        )
 
     def _is_local_member(self, message: Message) -> bool:
         """Return whether a presence event from another node is about a member that is now subscribed on this node.

@@ -1,6 +1,6 @@
 """Helpers for addressing sessions, sending messages to other nodes and merging their delivery counts.
 
-    router, channels, presence ── ``Hub.remote_nodes`` (``IRemoteNodes``) ──▶ other nodes
+    router, channels, presence ── ``Hub.remote_nodes`` (``Peers``) ──▶ other nodes
     other nodes ── ``relay.core.internode.inbound`` (``ILocalNode``) ──▶ this node's sessions, channels and users
 
 A message from another node is forwarded again only if it has a single receiver, and that receiver has just migrated to
@@ -151,7 +151,7 @@ def resolve_remote_target(hub: Hub, realm: Realm, target: Target, action: Action
 
 def reports_shared_events(hub: Hub) -> bool:
     """Return whether this node sends the webhooks for the events that every node detects."""
-    return hub.on_lifecycle_event is not None and (hub.remote_nodes is None or hub.remote_nodes.reports)
+    return hub.on_lifecycle_event is not None and (hub.remote_nodes is None or hub.remote_nodes.reports_shared_events)
 
 
 def age_of(session: Session) -> str:
@@ -205,9 +205,9 @@ def publish_remote(
 
     if not is_stored:
         if audience is None and not journal_entry:
-            return hub.remote_nodes.publish(realm, event, publisher, done)
+            return hub.remote_nodes.send_event(realm, event, publisher, done)
         target = Target(internode.CHOSEN, event.name, text=journal_entry, audience=audience)
-        return hub.remote_nodes.tell(realm, target, event, publisher, done)
+        return hub.remote_nodes.send_message(realm, target, event, publisher, done)
 
     fields = None
     if message.fields is not None:
@@ -215,7 +215,7 @@ def publish_remote(
     flags = message.flags & STORED_FLAGS
     request = Message(kinds.PUBLISH, message.name, message.body, message.codec, flags, 0, fields or None, event.sender)
     target = Target(internode.KEPT, text=journal_entry, audience=audience)
-    return hub.remote_nodes.tell(realm, target, request, publisher, done)
+    return hub.remote_nodes.send_message(realm, target, request, publisher, done)
 
 
 def run_commands(hub: Hub, realm: str, target: Target, data: bytes) -> bool:

@@ -22,7 +22,7 @@ def is_user_reachable(hub: Hub, realm_name: str, user: str) -> bool:
     realm = hub.realms.get(realm_name)
     if realm is not None and any(session.peer is not None for session in realm.users.get(user, ())):
         return True
-    return hub.remote_nodes is not None and bool(hub.remote_nodes.find(realm_name, Target(USER, user)))
+    return hub.remote_nodes is not None and bool(hub.remote_nodes.find_known(realm_name, Target(USER, user)))
 
 
 def report_if_offline(hub: Hub, user: str, message: Message, put: QueuePut) -> None:

@@ -1,6 +1,6 @@
 """Carries room messages between components, on this node or across nodes.
 
-A node is identified by its node bit: a bitmask in which only that node's bit is set, as in ``IRemoteNodes``. A value of
+A node is identified by its node bit: a bitmask in which only that node's bit is set, as in ``Peers``. A value of
 0 means this node.
 """
 
@@ -58,13 +58,15 @@ class RoomTransport:
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None:
             return {LOCAL: 0}
-        others = {peer.bit: peer.node for peer in remote_nodes.others() if peer.bit and internode.ROOMS in peer.knows}
-        return {LOCAL: remote_nodes.node, **others}
+        others = {
+            peer.bit: peer.node for peer in remote_nodes.describe_peers() if peer.bit and internode.ROOMS in peer.knows
+        }
+        return {LOCAL: remote_nodes.node_id, **others}
 
     def all_nodes_support(self, feature: str) -> bool:
         """Return whether every reachable node has a feature flag."""
         remote_nodes = self._hub.remote_nodes
-        return remote_nodes is None or all(feature in peer.knows for peer in remote_nodes.others() if peer.bit)
+        return remote_nodes is None or all(feature in peer.knows for peer in remote_nodes.describe_peers() if peer.bit)
 
     def matchmaker_for(self, realm: str, pattern: str) -> NodeMask:
         """Choose a room class's matchmaking node by rendezvous hashing. Nodes that see the same cluster agree on it."""
@@ -85,7 +87,7 @@ class RoomTransport:
         node = LOCAL
         if session not in hub.sessions:
             if hub.remote_nodes is not None:
-                node = hub.remote_nodes.find(realm, Target(internode.SESSION, session))
+                node = hub.remote_nodes.find_known(realm, Target(internode.SESSION, session))
             if node == LOCAL:
                 return False
 
@@ -101,10 +103,10 @@ class RoomTransport:
         assert remote_nodes is not None
         session_target = Target(internode.SESSION, target.text)
         node_mask = target.node
-        while other_node := remote_nodes.find(realm, session_target, passed=node_mask):
+        while other_node := remote_nodes.find_known(realm, session_target, excluded=node_mask):
             node_mask |= other_node
 
-        if node_mask == target.node or not remote_nodes.knows(internode._ROOM_EVENT_COPIES):
+        if node_mask == target.node or not remote_nodes.all_support(internode._ROOM_EVENT_COPIES):
             return target
         return msgspec.structs.replace(target, node=node_mask, move=internode._ROOM_EVENT_COPIES)
 
@@ -113,7 +115,7 @@ class RoomTransport:
         if node == LOCAL:
             self._components.told(LOCAL, realm, target, message)
         elif self._hub.remote_nodes is not None:
-            self._hub.remote_nodes.tell(realm, target, message, sender, None)
+            self._hub.remote_nodes.send_message(realm, target, message, sender, None)
 
     async def request(
         self, node: NodeMask, realm: str, request: NodeRequest, answer: type[T], timeout_factor: int = 1
@@ -144,7 +146,7 @@ class RoomTransport:
             f"a node has not answered within {timeout_s:g} s (rooms.nodes_timeout_s)"
         )
         timer = self._hub.wheel.call_later(timeout_s, lambda: on_reply(Failure(timeout_error)))
-        cancel_call = remote_nodes.pull(node, realm, Target(internode.ROOM, node=node), message, None, on_reply)
+        cancel_call = remote_nodes.send_call(node, realm, Target(internode.ROOM, node=node), message, None, on_reply)
         try:
             received = await reply
         finally:

@@ -408,7 +408,7 @@ class ProcedureRouter:
         else:
             self.pending_registrations[session] += 1
             confirm = partial(_confirm_registration, self, session, message, procedure_key(name, prefix))
-            self._hub.remote_nodes.when_told(confirm)
+            self._hub.remote_nodes.when_announced(confirm)
 
     def revoke(self, session: Session, key: str, reason: str) -> bool:
         """Remove a registration and notify its client.
@@ -437,7 +437,7 @@ class ProcedureRouter:
         key = procedure_key(name, prefix)
         procedure = realm.procedures.get(key)
         if self._hub.remote_nodes is not None and since_ms is None:
-            check_policy(name, self._hub.remote_nodes.policy(realm.name, key), options.policy)
+            check_policy(name, self._hub.remote_nodes.provider_policy(realm.name, key), options.policy)
         if procedure is None:
             procedure = realm.procedures[key] = Procedure(name, options.policy, prefix)
             if procedure.is_pattern:
@@ -542,7 +542,11 @@ def _confirm_registration(procedures: ProcedureRouter, session: Session, message
     hub = session.hub
     registration = session.registrations.get(key)
     is_exclusive = registration is not None and registration.procedure.policy == "single"
-    if is_exclusive and hub.remote_nodes is not None and hub.remote_nodes.prevails(session.realm.name, key):
+    if (
+        is_exclusive
+        and hub.remote_nodes is not None
+        and hub.remote_nodes.has_provider_on_higher_node(session.realm.name, key)
+    ):
         procedures.remove_provider(session, key)
         hub.send_error(session, message, errors.Conflict(f"{message.name} was just registered on another node"))
     else:

@@ -1,6 +1,6 @@
 """Calls between nodes, both to remote providers and from remote callers.
 
-    caller ─▶ OutboundRemoteCall ══ IRemoteNodes.pull ══▶ ILocalNode.pull ─▶ InboundRemoteCall ─▶ provider
+    caller ─▶ OutboundRemoteCall ══ Peers.send_call ══▶ ILocalNode.pull ─▶ InboundRemoteCall ─▶ provider
        ── further chunks ═══════════════════════════════════════════════════════════════════════▶──
        ◀── partial replies, reply, error ═══════════════════════════════════════════════════════◀──
 
@@ -107,7 +107,9 @@ class OutboundRemoteCall(PendingCall):
         flags = message.flags & REQUEST_FLAGS
         request = Message(kinds.PULL, message.name, message.body, message.codec, flags, 0, fields, caller.sender)
         self.tried_mask |= node_mask
-        self._send_or_cancel = remote_nodes.pull(node_mask, caller.realm.name, self.plan.target, request, caller, self)
+        self._send_or_cancel = remote_nodes.send_call(
+            node_mask, caller.realm.name, self.plan.target, request, caller, self
+        )
 
     def stream_name(self) -> str:
         return self.message.name if self._open else ""
@@ -233,9 +235,9 @@ class RemoteCallRouter:
             return False
 
         local_offer = self._procedures.summarize_providers(realm, name, message) if include_local else None
-        if message.flags & kinds.MORE and local_offer is not None and not remote_nodes.knows(internode.PARTS):
+        if message.flags & kinds.MORE and local_offer is not None and not remote_nodes.all_support(internode.PARTS):
             return False
-        node_mask = remote_nodes.choose(realm.name, name, local_offer, message, tried_mask)
+        node_mask = remote_nodes.choose_provider(realm.name, name, local_offer, message, tried_mask)
         if not node_mask:
             return False
         self._start_call(session, message, self.plan(name, deadline_s, include_local), node_mask, tried_mask)
@@ -257,7 +259,7 @@ class RemoteCallRouter:
         if target.what == internode.USER and resolve_receivers(session, fields, "call", message.name):
             return False
 
-        hosts_mask = remote_nodes.find(session.realm.name, target)
+        hosts_mask = remote_nodes.find_known(session.realm.name, target)
         if self._hub.lookups is not None and self._hub.lookups.has_peers:
             hosts_mask = 0  # This makes ``pull`` look the callee up.
         elif not hosts_mask:
@@ -282,7 +284,7 @@ class RemoteCallRouter:
 
         name = plan.target.name
         local_offer = self._procedures.summarize_providers(realm, name, message) if plan.include_local else None
-        node_mask = remote_nodes.choose(realm.name, name, local_offer, message, call.tried_mask)
+        node_mask = remote_nodes.choose_provider(realm.name, name, local_offer, message, call.tried_mask)
         if node_mask:
             call.send_to(node_mask)
         elif local_offer is None and not (plan.include_local and self._hub.fallback_provider is not None):
@@ -306,7 +308,7 @@ class RemoteCallRouter:
                 self._hub.send_error(session, call.message, error)
             return True
 
-        hosts_mask = remote_nodes.find(session.realm.name, target, call.tried_mask)
+        hosts_mask = remote_nodes.find_known(session.realm.name, target, call.tried_mask)
         if hosts_mask:
             first_host_mask = hosts_mask & -hosts_mask
             call.send_to(first_host_mask)
@@ -337,7 +339,7 @@ class RemoteCallRouter:
         self, session: Session, message: Message, plan: CallPlan, node_mask: NodeMask, tried_mask: NodeMask = 0
     ) -> None:
         remote_nodes = self._hub.remote_nodes
-        if message.flags & kinds.MORE and remote_nodes is not None and not remote_nodes.knows(internode.PARTS):
+        if message.flags & kinds.MORE and remote_nodes is not None and not remote_nodes.all_support(internode.PARTS):
             raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
 
         call_class = OutboundRemoteCall if self._hub.on_accepted is None else ObservedOutboundCall

@@ -57,10 +57,12 @@ class RivalProviders:
         has_open_conflict = False
         for realm in list(self._hub.realms.values()):
             for key, procedure in list(realm.procedures.items()):
-                if procedure.policy != "single" or not remote_nodes.policy(realm.name, key):
+                if procedure.policy != "single" or not remote_nodes.provider_policy(realm.name, key):
                     continue
                 session = procedure.providers[0].session
-                loses = session.peer is None or (is_second_step and remote_nodes.prevails(realm.name, key))
+                loses = session.peer is None or (
+                    is_second_step and remote_nodes.has_provider_on_higher_node(realm.name, key)
+                )
                 if loses and not migrations.in_transit(session):
                     self._procedures.remove_provider(session, key)
                     error = errors.Conflict(f"{procedure.name} was also registered on another node during a partition")

@@ -77,7 +77,7 @@ class StickyRoutes:
         conflict = errors.Conflict(f"another provider of {procedure.name} has bound the key {key}")
         if key not in registration.sticky_keys:
             if key in procedure.sticky_providers or (
-                hub.remote_nodes is not None and hub.remote_nodes.policy(realm, name)
+                hub.remote_nodes is not None and hub.remote_nodes.provider_policy(realm, name)
             ):
                 raise conflict
             limit = hub.config.limits.routes_max
@@ -86,7 +86,7 @@ class StickyRoutes:
             self.bind(registration, key, int(hub.unix_time() * 1000))
 
         def confirm() -> None:
-            if hub.remote_nodes is not None and hub.remote_nodes.prevails(realm, name):
+            if hub.remote_nodes is not None and hub.remote_nodes.has_provider_on_higher_node(realm, name):
                 self.unbind(registration, key)
                 answer.fail(conflict)
             else:
@@ -98,7 +98,7 @@ class StickyRoutes:
         if self._hub.remote_nodes is None:
             function()
         else:
-            self._hub.remote_nodes.when_told(function)
+            self._hub.remote_nodes.when_announced(function)
 
     def bind(self, registration: Registration, key: str, since_ms: int) -> None:
         """Route calls with ``key`` to ``registration``.

@@ -108,12 +108,12 @@ class ConnectionAdmission:
         if self._is_stopping:
             # It was admitted before shutdown began and was still in protocol detection.
             self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
-        elif self.hub.remote_nodes is not None and not self.hub.remote_nodes.meeting.over:
+        elif self.hub.remote_nodes is not None and not self.hub.remote_nodes.startup.is_finished:
             connection.is_awaiting_admission = True
             peer.pause("meeting")
             if self.hub.migrations is not None:
                 self.hub.migrations.resumes.record_paused(connection, self.hub.config.timing.handshake_timeout_s)
-            self.hub.remote_nodes.meeting.after(partial(self._cluster_ready, connection))
+            self.hub.remote_nodes.startup.when_finished(partial(self._cluster_ready, connection))
         elif self.hub.hooks.accept is not None:
             self._run_accept_hook(connection, self.hub.hooks.accept)
         return connection
@@ -277,7 +277,7 @@ class ConnectionAdmission:
         if self.hub.remote_nodes is None:
             session.send(reply)
         else:
-            self.hub.remote_nodes.when_told(lambda: session.send(reply))
+            self.hub.remote_nodes.when_announced(lambda: session.send(reply))
 
     # --- shutdown -------------------------------------------------------------------------------------------------
 

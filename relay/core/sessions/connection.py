@@ -482,7 +482,7 @@ class Connection(TimerEntry):
             assert hub.remote_nodes is not None
             # A stored session already has its device. A claim would delete it if another node has just adopted it.
             claimed_device = "" if continues_stored_session and not refuses_duplicates else device
-            hub.remote_nodes.expect(identity.realm, identity.user, claimed_device, must_not_replace, done)
+            hub.remote_nodes.announce_login(identity.realm, identity.user, claimed_device, must_not_replace, done)
 
         def start(error: errors.RelayError | None, remote_sessions: int = 0) -> None:
             if error is None and continues_session and not holds_session():

@@ -92,7 +92,7 @@ class RemoteSessionCounts:
         """Ask the processes that have the user and have not been asked. Return False if there are none."""
         login = state.login
         assert self._hub.remote_nodes is not None
-        node_mask = self._hub.remote_nodes.find(login.realm, Target(USER, login.user))
+        node_mask = self._hub.remote_nodes.find_known(login.realm, Target(USER, login.user))
         rivals = self._pending_logins[login.realm, login.user][login]
         nodes = sorted(rivals.union(self._requests.peers(node_mask)) - state.asked_nodes)
         if not nodes:

@@ -235,7 +235,7 @@ class ReplicatedSessions:
             assert self._hub.remote_nodes is not None
             name = device_session_name(*device)
             if self._hub.lookups is None:
-                claim(self._hub.remote_nodes.find("-", Target(SESSION, name)))
+                claim(self._hub.remote_nodes.find_known("-", Target(SESSION, name)))
             else:
                 self._hub.lookups.locate_session(name).addCallback(lambda hosts: claim(hosts.possible))
 

@@ -62,7 +62,7 @@ def is_stale_device_hello(hub: Hub, peer: IPeer, identity: Identity, hello: Hell
     if hub.remote_nodes is None or not (isinstance(hello, Login) and hello.go_on):
         return False  # the device claim finds out whether another node has a connected session
     persistent_session = Target(SESSION, device_session_name(identity.realm, identity.user, device))
-    return bool(hub.remote_nodes.find("-", persistent_session)) and peer.hung_up()
+    return bool(hub.remote_nodes.find_known("-", persistent_session)) and peer.hung_up()
 
 
 def _was_paused(hub: Hub) -> bool:

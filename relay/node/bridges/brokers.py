@@ -177,11 +177,11 @@ class BridgeService(NodeService):
             sink.startService()
 
         remote_nodes = self._core.hub.remote_nodes
-        if remote_nodes is None or remote_nodes.meeting.over:
+        if remote_nodes is None or remote_nodes.startup.is_finished:
             self._start_sources()
         else:
             # Until then, messages would be acknowledged without having reached the subscribers on other nodes.
-            remote_nodes.meeting.after(self._start_sources)
+            remote_nodes.startup.when_finished(self._start_sources)
 
     def _start_sources(self) -> None:
         if self.running and not self._node.is_draining:

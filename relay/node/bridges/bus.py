@@ -73,7 +73,7 @@ class BusService(LeaderlessStatus, NodeService):
         super().startService()
         self._exchange.start()
         self._bus.startService()
-        self._exchange.remote_nodes.meeting.begin_with_discovery(
+        self._exchange.remote_nodes.startup.begin_with_discovery(
             self._bus.links.discovered_nodes, self._is_discovering, self._startup_wait_s
         )
 

@@ -249,7 +249,7 @@ class RedisService(LeaderlessStatus, NodeService):
             self._exchange.start()
             self._links.start()
             if not self._shares_store:  # Otherwise ``RedisStateService`` waits for the nodes in its roster.
-                self._exchange.remote_nodes.meeting.begin_with_discovery(
+                self._exchange.remote_nodes.startup.begin_with_discovery(
                     self._links.discovered_nodes, self._links.is_discovering, self._config.messages.meeting_s
                 )
         if self.feed is not None:

@@ -88,7 +88,7 @@ class MeshService(NodeService):
 
         finder = self._mesh.finder
         discovery_ends_s = self._reactor.seconds() + DISCOVERY_S
-        self._exchange.remote_nodes.meeting.begin_with_discovery(
+        self._exchange.remote_nodes.startup.begin_with_discovery(
             finder.discovered_nodes,
             lambda: finder.is_probing or self._reactor.seconds() < discovery_ends_s,
             self._section.messages.meeting_s,

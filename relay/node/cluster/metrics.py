@@ -264,7 +264,7 @@ class MessageCollector(Collector):
 
         by_node: dict[str, list[PeerNode]] = {}  # a node's workers are reported as one peer
         for process in sorted(peers.all, key=lambda process: process.node):
-            if node_of(process.node) != node_of(exchange.remote_nodes.node):
+            if node_of(process.node) != node_of(exchange.remote_nodes.node_id):
                 by_node.setdefault(str(node_of(process.node)), []).append(process)
         for peer, (primary, *_) in by_node.items():
             up.add_metric([peer], int(bool(primary.interest.bit & peers.usable_mask)))

@@ -208,7 +208,7 @@ class ClusterNodeService(NodeService):
 
         section = self._service.config
         within_s = math.inf if section.is_member else section.messages.meeting_s
-        self.exchange.remote_nodes.meeting.begin(self._expected_nodes, within_s)
+        self.exchange.remote_nodes.startup.begin(self._expected_nodes, within_s)
 
     def _expected_nodes(self) -> list[int]:
         """Return the nodes that this node must wait for at start-up before it serves clients.

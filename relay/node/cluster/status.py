@@ -78,7 +78,7 @@ class MeshStatus:
 
     def describe_cluster(self) -> ClusterShown:
         """Describe this node and its peers."""
-        this_node = NodeSeen(node=str(self._exchange.remote_nodes.node), up=True, here=True)
+        this_node = NodeSeen(node=str(self._exchange.remote_nodes.node_id), up=True, here=True)
         return ClusterShown(
             by=self._kind, name=self._name, nodes=(this_node, *describe_peers(self._exchange, self._routes))
         )

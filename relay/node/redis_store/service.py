@@ -70,7 +70,7 @@ class RedisStateService(NodeService):
         self._is_loaded = False
         self._logged_risks: set[str] = set()
 
-        self._roster = roster.Roster(client, names, core.prefix, self._exchange.remote_nodes.node, reactor)
+        self._roster = roster.Roster(client, names, core.prefix, self._exchange.remote_nodes.node_id, reactor)
         self.keys = RedisKeyValueStore(node, self._roster)
         self.outboxes = RedisOutboxes(client, names, self._roster, reactor, now_ms)
         self.queues = RedisQueues(client, names, node.config.store, now_ms)
@@ -155,7 +155,7 @@ class RedisStateService(NodeService):
         self._history_interest.review()
         self._sessions.start()
         self._last_values.serve_peers()
-        self._exchange.remote_nodes.meeting.begin(self._awaited_nodes, math.inf)
+        self._exchange.remote_nodes.startup.begin(self._awaited_nodes, math.inf)
         self._starting = Deferred.fromCoroutine(self._start())
         self._starting.addErrback(Failure.trap, CancelledError)
         self._starting.addErrback(lambda failure: log.failure("loading the state from Redis failed", failure))

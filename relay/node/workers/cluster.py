@@ -194,7 +194,7 @@ class RemoteQueues(QueueTransport):
     """Routes a secondary worker's queue requests to the cluster's leaders."""
 
     def __init__(self, exchange: MessageExchange, view: ClusterView) -> None:
-        super().__init__(exchange.remote_nodes.node, exchange)
+        super().__init__(exchange.remote_nodes.node_id, exchange)
         self._view = view
 
     def leader(self, realm: str, queue: str) -> int:

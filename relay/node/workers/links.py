@@ -147,13 +147,13 @@ class WorkerLinkService(NodeService):
             self.exchange = self.connector.exchange
             processes.start(self.exchange.peers)
             self._begin_sync = partial(
-                self.exchange.remote_nodes.meeting.begin, processes.expected, section.messages.meeting_s
+                self.exchange.remote_nodes.startup.begin, processes.expected, section.messages.meeting_s
             )
             self._links.set_receiver(processes.workers)
         else:
             self.connector = node[ClusterNodeService].connector
             self.exchange = self.connector.exchange
-            worker.node = self.exchange.remote_nodes.node
+            worker.node = self.exchange.remote_nodes.node_id
             self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
 
         self.rpc = self._create_node_rpc()

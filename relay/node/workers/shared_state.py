@@ -57,7 +57,7 @@ class PrimaryQueueRouting(QueueTransport):
     """
 
     def __init__(self, first: int, exchange: MessageExchange, is_open: Callable[[], bool]) -> None:
-        super().__init__(exchange.remote_nodes.node, exchange)
+        super().__init__(exchange.remote_nodes.node_id, exchange)
         self._first = first
         self._is_open = is_open
 
@@ -255,11 +255,11 @@ class SharedStateService(NodeService):
 
         Worker 0 may still be waiting for its cluster and for the list of revoked tokens.
         """
-        startup_sync = self._exchange.remote_nodes.meeting
-        if startup_sync.over:
+        startup_sync = self._exchange.remote_nodes.startup
+        if startup_sync.is_finished:
             self._send_values(worker, None, answer)
         else:
-            startup_sync.after(partial(self._send_values, worker, None, answer))
+            startup_sync.when_finished(partial(self._send_values, worker, None, answer))
 
     def _send_values(self, worker: int, unsent: list[LastValue] | None, answer: Answer) -> None:
         """Send all last values to ``worker``, one batch per reactor iteration."""
@@ -311,7 +311,7 @@ class SharedStateService(NodeService):
         super().startService()
         self._on_started()
         if self._node.config.store.kind == "redis":
-            self._exchange.remote_nodes.meeting.after(partial(self.ready.callback, None))
+            self._exchange.remote_nodes.startup.when_finished(partial(self.ready.callback, None))
         elif self._number:
             self._request_initial_state()
 

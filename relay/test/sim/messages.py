@@ -253,9 +253,9 @@ class World:
         source, target = self.link()
         self.cluster.cores[target].add_collaborators(remote_admin=_Operators())
         delivery = self.cluster.messages[source].remote_nodes
-        for other in delivery.others():
+        for other in delivery.describe_peers():
             if other.node == target and other.bit:
-                delivery.pull(other.bit, "-", Target(OPERATE), Message(kinds.PULL), None, lambda reply: None)
+                delivery.send_call(other.bit, "-", Target(OPERATE), Message(kinds.PULL), None, lambda reply: None)
 
     # --- faults ---------------------------------------------------------------------------------------------------
 

@@ -61,7 +61,7 @@ PLANTS = (
         "push-to-one-place",
         "cluster.routing.outbound",
         "            node_mask = self._directory.migrated_sessions.get(target.name) & self._peers.usable_mask\n",
-        "            node_mask = self.find(realm, target)\n",
+        "            node_mask = self.find_known(realm, target)\n",
     ),
     (
         "silent-members-not-listed",

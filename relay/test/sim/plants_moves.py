@@ -118,7 +118,7 @@ PLANTS = (
     (
         "list-before-watching-is-known",
         "core.sessions.migration.presence",
-        "        migrations.remote_nodes.when_told(query)\n",
+        "        migrations.remote_nodes.when_announced(query)\n",
         "        query()\n",
     ),
     (

@@ -115,7 +115,7 @@ class SlowCluster(MessageCluster):
     @property
     def whole(self) -> bool:
         """Whether all nodes are running and have finished their start-up synchronization."""
-        met = all(each.remote_nodes.meeting.over for each in self.messages.values())
+        met = all(each.remote_nodes.startup.is_finished for each in self.messages.values())
         return met and len(self.running) == len(self.cores)
 
     def begin(self, node: int) -> None:
@@ -175,9 +175,9 @@ class SlowCluster(MessageCluster):
         self.begin(node)
         self.down.remove(node)
         others = [each for each in self.cores if each != node]
-        meeting = self.messages[node].remote_nodes.meeting
+        meeting = self.messages[node].remote_nodes.startup
         meeting.begin(lambda: others, MEETING_S)
-        meeting.after(lambda: self.moves.serves(node))
+        meeting.when_finished(lambda: self.moves.serves(node))
         for other in others:
             self.clock.callLater(self.dice.choice(DIAL_S), self.transports[node].link, other)
             self.clock.callLater(self.dice.choice(DIAL_S), self.transports[other].link, node)

@@ -112,7 +112,7 @@ class LookupExchange(MessageExchange):
             return
         for realm, user, device, age, connected in devices:
             target = Target.for_older_session(user, device, age, connected=connected)
-            self.remote_nodes.tell(realm, target, EMPTY_MESSAGE, sender=None, done=None)
+            self.remote_nodes.send_message(realm, target, EMPTY_MESSAGE, sender=None, done=None)
         self.rounds.when_finished(lambda: self._clock.callLater(0, self._check_next_devices))
 
     def _refresh_peers(self) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from relay.cluster.routing.peers import PeerNodes
 from relay.cluster.routing.remote_presence import RemotePresence
 from relay.core.internode.lookups import Hosts, Listings, OnRunCounted, anonymous_user
 from relay.core.internode.outbound import EMPTY_TALLY
+from relay.core.internode.peers import OnPresence
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import LinkRoute, OnReply
 from relay.util.node_ids import NodeId, NodeMask
@@ -36,9 +37,9 @@ UNKNOWN_NODE_COUNT: Final = 1
 
 
 class LookupRemoteNodes(RemoteNodes):
-    """Implements ``IRemoteNodes`` and ``NameLookups`` with a shared table.
+    """Implements ``Peers`` and ``NameLookups`` with a shared table.
 
-    ``find`` knows a user's processes only during the callback of ``expect``. Other callers need ``locate_user``.
+    ``find_known`` knows a user's processes only during the callback of ``announce_login``.
     """
 
     def __init__(
@@ -117,11 +118,13 @@ class LookupRemoteNodes(RemoteNodes):
 
     # --- messages ---------------------------------------------------------------------------------------------------
 
-    def publish(self, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
+    def send_event(self, realm: str, event: Message, sender: Any, done: Done | None, trace_id: str = "") -> int:
         """Send ``event`` to the processes with subscribers of its channel."""
-        return self._send_by_name(EVENT, realm, (CHANNEL, realm, event.name), HERE, event, mark.encode(), sender, done)
+        return self._send_by_name(
+            EVENT, realm, (CHANNEL, realm, event.name), HERE, event, trace_id.encode(), sender, done
+        )
 
-    def tell(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
+    def send_message(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
         """Send ``message`` to the processes that host ``target``."""
         flag = HERE
         if target.what == internode.WATCHERS:
@@ -139,7 +142,7 @@ class LookupRemoteNodes(RemoteNodes):
             # Peers without the table do not announce anonymous devices, so with such peers a claim goes to all.
             key = USER, realm, target.name or anonymous_user(target.device or "")
         else:
-            return super().tell(realm, target, message, sender, done)
+            return super().send_message(realm, target, message, sender, done)
         return self._send_by_name(TARGETED, realm, key, flag, message, encode(target), sender, done)
 
     def _send_by_name(
@@ -179,16 +182,16 @@ class LookupRemoteNodes(RemoteNodes):
         else:
             done(EMPTY_TALLY)
 
-    def pull(
-        self, node: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: Callable[..., object]
+    def send_call(
+        self, node_mask: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: OnReply
     ) -> Callable[..., None]:
-        """Send a call. If ``node`` is 0, ``target`` is a user or session that has to be looked up."""
-        pull = super().pull
-        if node:
-            return pull(node, realm, target, message, sender, on_reply)
+        """Send a call. If ``node_mask`` is 0, ``target`` is a user or session that has to be looked up."""
+        send_call = super().send_call
+        if node_mask:
+            return send_call(node_mask, realm, target, message, sender, on_reply)
 
         def send(host: NodeMask, on_host_reply: OnReply) -> Callable[..., None]:
-            return pull(host, realm, target, message, sender, on_host_reply)
+            return send_call(host, realm, target, message, sender, on_host_reply)
 
         key = key_of_session(target.name) if target.what == internode.SESSION else (USER, realm, target.name)
         call = LookupCall(key, self._rounds, self._hosts, self._batcher, send, on_reply)
@@ -255,10 +258,10 @@ class LookupRemoteNodes(RemoteNodes):
 
     # --- presence and logins ----------------------------------------------------------------------------------------
 
-    def ask(self, question: internode.PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
+    def query_presence(self, question: internode.PresenceQuery, done: OnPresence) -> int:
         """Send a presence query to the processes on which the channel has members, or the user is online."""
         if not self.has_peers:
-            return super().ask(question, done)
+            return super().query_presence(question, done)
         is_about_user = question.what == internode.PRESENCE
         key = USER if is_about_user else CHANNEL, question.realm, question.name
 
@@ -272,19 +275,19 @@ class LookupRemoteNodes(RemoteNodes):
         self._rounds.read(key, looked_up)
         return UNKNOWN_NODE_COUNT
 
-    def occupied(self, realm: str, name: str, occupied: bool) -> bool:
+    def set_occupied(self, realm: str, name: str, occupied: bool) -> bool:
         """Record a channel's first or last local member. Return False, because any event is delivered later."""
         self._occupancy.set_occupied(key_of_channel(realm, name), occupied)
         return False
 
-    def find(self, realm: str, target: Target, passed: NodeMask = 0) -> NodeMask:
-        """Return the processes that are known to host ``target`` without a lookup, except for those in ``passed``."""
-        node_mask = super().find(realm, target, passed)
+    def find_known(self, realm: str, target: Target, excluded: NodeMask = 0) -> NodeMask:
+        """Return the processes that are known to host ``target`` without a lookup, except for those in ``excluded``."""
+        node_mask = super().find_known(realm, target, excluded)
         if target.what == internode.USER:
-            node_mask |= self._hosts_of_logins.get((USER, realm, target.name), 0) & ~passed
+            node_mask |= self._hosts_of_logins.get((USER, realm, target.name), 0) & ~excluded
         return node_mask
 
-    def expect(
+    def announce_login(
         self, realm: str, user: str, device: str, refuse: bool, function: Callable[[errors.RelayError | None], object]
     ) -> None:
         """List ``user``, and claim the device on the processes that have the user too.

@@ -102,16 +102,16 @@ class MigrationFences:
         """Tell all nodes that a session has migrated to this node. ``number`` must increase with each migration."""
         # Start announcing only if all nodes support it. If the session later moved to an older node, that node would
         # not announce it, and the other nodes would drop its messages.
-        if number > 1 or all(FENCES in peer.knows for peer in self._migrations.remote_nodes.others()):
+        if number > 1 or all(FENCES in peer.knows for peer in self._migrations.remote_nodes.describe_peers()):
             self.announcement_numbers[session] = number
             self.record_owner(session.id, LOCAL, number)
             self._send(session, self._migrations.others_mask())
 
     def _send(self, session: Session, nodes_mask: NodeMask) -> None:
         remote_nodes = self._migrations.remote_nodes
-        nodes_mask &= sum(peer.bit for peer in remote_nodes.others() if FENCES in peer.knows)
+        nodes_mask &= sum(peer.bit for peer in remote_nodes.describe_peers() if FENCES in peer.knows)
         if nodes_mask:
-            remote_nodes.tell(
+            remote_nodes.send_message(
                 "-",
                 Target.for_owner(session.id, self.announcement_numbers[session], nodes_mask),
                 Message(0),
@@ -159,7 +159,7 @@ class MigrationFences:
 
     def _covers_all(self, nodes_mask: NodeMask) -> bool:
         """Return whether all other nodes are reachable and included in ``nodes_mask``."""
-        return all(peer.bit & nodes_mask for peer in self._migrations.remote_nodes.others())
+        return all(peer.bit & nodes_mask for peer in self._migrations.remote_nodes.describe_peers())
 
     def _poll(self) -> None:
         complete = {nodes_mask for nodes_mask in set(self.receivers.values()) if self._covers_all(nodes_mask)}
@@ -169,7 +169,7 @@ class MigrationFences:
         self._poll_scheduled = bool(self.receivers)
         if self.receivers:
             self._wheel.call_later(POLL_S, self._poll)
-            for peer in self._migrations.remote_nodes.others():
+            for peer in self._migrations.remote_nodes.describe_peers():
                 self._probe(peer.bit)
 
     def _probe(self, node: NodeMask) -> None:
@@ -189,4 +189,4 @@ class MigrationFences:
                     self.receivers[session] |= node
 
         if waiting:
-            self._migrations.remote_nodes.tell("-", Target(OFFER, node=node), Message(0), None, answered)
+            self._migrations.remote_nodes.send_message("-", Target(OFFER, node=node), Message(0), None, answered)

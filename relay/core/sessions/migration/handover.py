@@ -110,7 +110,7 @@ class ShutdownHandover:
                 self._idle_rounds += 1
 
         target = Target(OFFER, node=self._migrations.others_mask())
-        return self._migrations.remote_nodes.tell("-", target, Message(0), None, on_tally) > 0
+        return self._migrations.remote_nodes.send_message("-", target, Message(0), None, on_tally) > 0
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """Offer the next waiting sessions to the other nodes in turn."""
@@ -125,7 +125,7 @@ class ShutdownHandover:
 
             self.offered[session.id] = now_s
             offer = Target(OFFER, session.id, node=self._choose_successor(session))
-            self._migrations.remote_nodes.tell("-", offer, Message(0), None, None)
+            self._migrations.remote_nodes.send_message("-", offer, Message(0), None, None)
 
     def _choose_successor(self, session: Session) -> int:
         """Return the next node to offer ``session`` to, as a bitmask of nodes with only that node's bit set.
@@ -138,8 +138,8 @@ class ShutdownHandover:
         remote_nodes = self._migrations.remote_nodes
         is_persistent = session in self._migrations.dialects
         eligible_mask = 0
-        for peer in remote_nodes.others():
-            is_sibling = node_of(peer.node) == node_of(remote_nodes.node)
+        for peer in remote_nodes.describe_peers():
+            is_sibling = node_of(peer.node) == node_of(remote_nodes.node_id)
             if not is_sibling and not (is_persistent and worker_of(peer.node)):
                 eligible_mask |= peer.bit
         if not eligible_mask:

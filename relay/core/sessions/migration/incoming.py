@@ -113,7 +113,7 @@ class IncomingMigration:
 
         remote_nodes = self._remote_nodes = migrations.remote_nodes
         message = Message(kinds.PULL, body=msgspec.json.encode(request))
-        stop = remote_nodes.pull(node, "-", Target(TAKE, node=node), message, None, self._on_reply)
+        stop = remote_nodes.send_call(node, "-", Target(TAKE, node=node), message, None, self._on_reply)
         self._origin = PreviousNode(migrations.router, remote_nodes, node, self.name, stop)
         self._poll()
 
@@ -201,14 +201,14 @@ class IncomingMigration:
         if not initial_state.asleep:
             show_in_presence(self._migrations, session)
         if initial_state.node != self._migrations.prefix and not self._migrations.is_own_id(session.id):
-            self._remote_nodes.moved(session.id, True)
+            self._remote_nodes.set_session_hosted(session.id, True)
             self._migrations.locations.announce(session, AFTER_ARRIVAL_S)
         # Everything that this node has sent so far is buffered by the old node.
         self._send_marker(session, presence.NOT_YET if self.name else presence.describe_links(self._migrations))
 
         def prepared() -> None:
             self._marker_request = Target.for_mark(session.id, f"{initial_state.node}-", self.name)
-            self._remote_nodes.when_told(on_announced)
+            self._remote_nodes.when_announced(on_announced)
 
         def on_announced() -> None:
             # The other nodes must know about the session before this marker is sent. Otherwise, on a congested link,
@@ -222,7 +222,7 @@ class IncomingMigration:
     def _send_marker(self, session: Session, text: str) -> None:
         """Send a marker to the old node. See ``OutgoingMigration.on_marker`` for ``text``."""
         marked = Target.for_marked(session.id, text, self._old_node_mask, self.name)
-        self._remote_nodes.tell("-", marked, EMPTY_MESSAGE, None, None)
+        self._remote_nodes.send_message("-", marked, EMPTY_MESSAGE, None, None)
 
     def _request_markers(self) -> None:
         unmarked_mask = self._migrations.others_mask() & ~self._old_node_mask & ~self._markers.mask
@@ -231,7 +231,7 @@ class IncomingMigration:
         if unmarked_mask and is_due and self._marker_request is not None and self._done is not None:
             self._requested_mask = unmarked_mask
             self._requested_s = now_s
-            self._remote_nodes.tell(
+            self._remote_nodes.send_message(
                 "-", msgspec.structs.replace(self._marker_request, node=unmarked_mask), EMPTY_MESSAGE, None, None
             )
 
@@ -296,7 +296,7 @@ class IncomingMigration:
             self.fail(errors.Unavailable("the migration timed out"))
             return
         if self._marker_request is not None:
-            self._remote_nodes.when_told(self._request_markers)
+            self._remote_nodes.when_announced(self._request_markers)
         self._try_complete()
         self._hub.wheel.call_later(self._migrations.poll_s, self._poll)
 
@@ -369,7 +369,7 @@ class IncomingMigration:
                 older = Target.for_older_session(session.user, session.device, POSSIBLE_COPY, connected=False)
             else:
                 older = Target.for_older_session(session.user, session.device, age_of(session), connected=True)
-            self._remote_nodes.tell(session.realm.name, older, EMPTY_MESSAGE, None, None)
+            self._remote_nodes.send_message(session.realm.name, older, EMPTY_MESSAGE, None, None)
         presence.send_changes(self._migrations, session, known_members)
 
         self._hub.wheel.call_later(LINGER_S, self._origin.release_if_idle)

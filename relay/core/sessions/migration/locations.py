@@ -44,7 +44,7 @@ class LocationAnnouncements:
         self.announce(session)
         if session in self._reviews:
             acknowledged: Deferred[None] = Deferred()
-            self._migrations.remote_nodes.when_told(lambda: acknowledged.callback(None))
+            self._migrations.remote_nodes.when_announced(lambda: acknowledged.callback(None))
             await acknowledged
 
     def withdraw(self, session: Session) -> None:

@@ -237,7 +237,7 @@ class SessionLookup:
         listed_mask = self._hosts.known & self._migrations.others_mask() & ~self._excluded_mask
         if listed_mask:
             return listed_mask & -listed_mask  # the lowest set bit
-        return self._migrations.remote_nodes.find("-", Target(SESSION, self._request.name), self._excluded_mask)
+        return self._migrations.remote_nodes.find_known("-", Target(SESSION, self._request.name), self._excluded_mask)
 
     def proceed(self) -> None:
         """Request the session, or wait until it can be requested."""
@@ -297,14 +297,14 @@ class SessionLookup:
 
     def _hold_session(self) -> None:
         """Ask the old node to keep the session until its client has had time to try again."""
-        if self._node > 0 and self._migrations.remote_nodes.knows(_HOLDS):
+        if self._node > 0 and self._migrations.remote_nodes.all_support(_HOLDS):
             hold_s = RETRY_WITHIN_S + self._migrations.hub.config.timing.resume_window_s
             self._notify_old_node(self._node, msgspec.structs.replace(self._request, hold_s=hold_s))
 
     def _notify_old_node(self, node_mask: NodeMask, request: messages.TakeoverRequest) -> None:
         message = Message(kinds.PULL, body=msgspec.json.encode(request))
         target = Target(TAKE, node=node_mask)
-        self._migrations.remote_nodes.pull(node_mask, "-", target, message, None, lambda reply: None)
+        self._migrations.remote_nodes.send_call(node_mask, "-", target, message, None, lambda reply: None)
 
     def _leave_queue(self) -> None:
         """Stop waiting, because another migration may now start or the wait has timed out."""
@@ -334,7 +334,7 @@ class SessionLookup:
             reason=self._obstacle,
         )
 
-        if node_mask > 0 and self._migrations.remote_nodes.knows(ORDER):
+        if node_mask > 0 and self._migrations.remote_nodes.all_support(ORDER):
             request = msgspec.structs.replace(self._request, waited_s=self._age_s(), given_up=True)
             self._notify_old_node(node_mask, request)
         self._done(None)

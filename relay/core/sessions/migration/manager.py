@@ -43,11 +43,11 @@ from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.internode.peers import Peers
     from relay.core.router import Router
     from relay.core.sessions.connection import Connection
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
-    from relay.interfaces import IRemoteNodes
     from relay.util.timer_wheel import TimerEntry
     from relay.wire.internode import MessageOrigin
 
@@ -98,7 +98,7 @@ class MigrationManager:
         self._catch_up: Callable[[CaughtUp], object] = self.unstored.when_delivered
 
     @property
-    def remote_nodes(self) -> IRemoteNodes:
+    def remote_nodes(self) -> Peers:
         """The other nodes."""
         assert self.hub.remote_nodes is not None
         return self.hub.remote_nodes
@@ -135,7 +135,7 @@ class MigrationManager:
         If it is already known that no other node has the session, return False and do not call ``done``.
         """
         lookup = SessionLookup(self, request, done, connection)
-        if not (lookup.locate() or lookup.needs_table) or not self.remote_nodes.knows("moves"):
+        if not (lookup.locate() or lookup.needs_table) or not self.remote_nodes.all_support("moves"):
             return False
         lookup.proceed()
         return True
@@ -153,7 +153,7 @@ class MigrationManager:
 
         The name keeps late messages of one migration from being mistaken for those of the session's next migration.
         """
-        return f"{self.prefix}.{next(self._numbers)}" if self.remote_nodes.knows(internode.ORDER) else ""
+        return f"{self.prefix}.{next(self._numbers)}" if self.remote_nodes.all_support(internode.ORDER) else ""
 
     # --- requests from other nodes ----------------------------------------------------------------------------------
 
@@ -227,10 +227,10 @@ class MigrationManager:
         departed = self.departed.get(target.name, {}).get(target.move)
 
         if kind == internode.MARK:
-            old_node_mask = self.remote_nodes.find("-", Target(internode.SESSION, target.origin_prefix))
+            old_node_mask = self.remote_nodes.find_known("-", Target(internode.SESSION, target.origin_prefix))
             if old_node_mask:  # otherwise both nodes would keep the same messages once the link to the old one recovers
                 both = Target(internode.MARKED, target.name, node=origin_mask | old_node_mask, move=target.move)
-                self.remote_nodes.tell("-", both, message, None, None)
+                self.remote_nodes.send_message("-", both, message, None, None)
         elif kind == internode.MARKED:
             session = self.hub.sessions.get(target.name)
             moving = None if session is None else session.migration
@@ -276,22 +276,24 @@ class MigrationManager:
             then(True)
 
     def _confirm_delivery(self, done: Callable[[bool], object]) -> None:
-        are_all_linked = all(peer.bit for peer in self.remote_nodes.others())
+        are_all_linked = all(peer.bit for peer in self.remote_nodes.describe_peers())
 
         def answered(tally: DeliveryTally) -> None:
             done(are_all_linked and not tally.unsure)
 
-        if not self.remote_nodes.tell("-", Target(internode.BEHIND), Message(0), None, answered):
+        if not self.remote_nodes.send_message("-", Target(internode.BEHIND), Message(0), None, answered):
             answered(DeliveryTally())
 
     def others_mask(self) -> int:
         """Return a bitmask of the other nodes."""
-        return self.remote_nodes.find("-", Target(internode.ALL))
+        return self.remote_nodes.find_known("-", Target(internode.ALL))
 
     def has_successors(self) -> bool:
         """Return whether any other node can take over this node's sessions. This node's other workers do not count."""
-        this_node = internode.node_of(self.remote_nodes.node)
-        return any(peer.bit and internode.node_of(peer.node) != this_node for peer in self.remote_nodes.others())
+        this_node = internode.node_of(self.remote_nodes.node_id)
+        return any(
+            peer.bit and internode.node_of(peer.node) != this_node for peer in self.remote_nodes.describe_peers()
+        )
 
     def congestion_check(self) -> Callable[[], bool]:
         """Return a function that reports whether outgoing migrations are backed up.
@@ -347,7 +349,7 @@ class MigrationManager:
         row = SPECS_BY_NAME.get(dialect)
         if session not in self.dialects and session.device and row is not None and row.restored is not None:
             self.dialects[session] = dialect
-            self.remote_nodes.moved(
+            self.remote_nodes.set_session_hosted(
                 messages.device_session_name(session.realm.name, session.user, session.device), True
             )
 
@@ -357,9 +359,9 @@ class MigrationManager:
         self.locations.withdraw(session)
         self._copies.pop(session, None)
         if not self.is_own_id(session.id):
-            self.remote_nodes.moved(session.id, False)
+            self.remote_nodes.set_session_hosted(session.id, False)
         if self.dialects.pop(session, None) is not None:
-            self.remote_nodes.moved(
+            self.remote_nodes.set_session_hosted(
                 messages.device_session_name(session.realm.name, session.user, session.device), False
             )
 

@@ -295,7 +295,7 @@ class OutgoingMigration:
             window_s=self._window_s,
             memory={**state.hand_over(), **parts} if isinstance(state, PersistentSessionState) else None,
             seen=presence.seen_members(migrations, session, self._missed),
-            clears=migrations.remote_nodes.knows(ORDER),
+            clears=migrations.remote_nodes.all_support(ORDER),
             positions=positions.of(session),
             lagging=not caught_up,
             announced=migrations.fences.announcement_numbers.get(session, 0),
@@ -352,7 +352,7 @@ class OutgoingMigration:
         self._sending = True
         for part in parts:
             self._reply(messages.step(messages.BUFFER, part))
-            if self._migrations.remote_nodes.crowded(self._new_node_mask):
+            if self._migrations.remote_nodes.is_congested(self._new_node_mask):
                 self._migrations.hub.wheel.call_later(POLL_S, partial(self._send_buffer, parts))
                 return
         self._sending = False

@@ -14,9 +14,9 @@ from relay.wire.internode import FRAME_OF, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
+    from relay.core.internode.peers import Peers
     from relay.core.router import Router
     from relay.core.sessions.session import Session
-    from relay.interfaces import IRemoteNodes
 
 LINGER_S: Final = 5.0
 """The minimum time for which the old node forwards replies to a session that has left.
@@ -76,7 +76,7 @@ class PreviousNode:
     """
 
     def __init__(
-        self, router: Router, remote_nodes: IRemoteNodes, node: NodeMask, move: str, stop: Callable[[], None]
+        self, router: Router, remote_nodes: Peers, node: NodeMask, move: str, stop: Callable[[], None]
     ) -> None:
         self.session: Session | None = None
         self.lost = False
@@ -125,7 +125,7 @@ class PreviousNode:
         """Forward the client's reply or cancellation to the old node."""
         if self.session is not None and not self.lost:
             target = Target(FRAME_OF, self.session.id, node=self._node, move=self._move)
-            self._remote_nodes.tell("-", target, message, None, None)
+            self._remote_nodes.send_message("-", target, message, None, None)
 
     def _forwarded_calls(self) -> list[MigratedOutboundCall | MigratedInboundCall]:
         session = self.session

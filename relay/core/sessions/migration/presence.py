@@ -48,8 +48,8 @@ def describe_links(migrations: MigrationManager) -> str:
     Two nodes return the same string if they know the members of the same nodes.
     """
     remote_nodes = migrations.remote_nodes
-    node_ids = (peer.node for peer in remote_nodes.others() if peer.bit and not peer.unlisted)
-    return " ".join(map(str, sorted((remote_nodes.node, *node_ids))))
+    node_ids = (peer.node for peer in remote_nodes.describe_peers() if peer.bit and not peer.unlisted)
+    return " ".join(map(str, sorted((remote_nodes.node_id, *node_ids))))
 
 
 def prepare(migrations: MigrationManager, session: Session, then: Callable[[], object]) -> None:
@@ -83,7 +83,7 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
         query = partial(
             migrations.router.presence.query_other_nodes, realm, name, True, partial(on_members, name), watch=True
         )
-        migrations.remote_nodes.when_told(query)
+        migrations.remote_nodes.when_announced(query)
 
 
 def seen_members(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:
@@ -98,7 +98,7 @@ def seen_members(migrations: MigrationManager, session: Session, withheld: Seque
     by_channel: dict[str, Members] = {}
     bytes_left = SEEN_BYTES_MAX
     for name in _watched_channels(session):
-        members = presence.members(session.realm, name, True, remote_nodes.members(session.realm.name, name))
+        members = presence.members(session.realm, name, True, remote_nodes.cached_members(session.realm.name, name))
         bytes_left -= len(msgspec.json.encode(members))
         if bytes_left < 0:
             break
@@ -163,7 +163,7 @@ def _send_differences(migrations: MigrationManager, session: Session, name: str,
     if subscription is None or not subscription.options.presence:
         return
     # Every later change to the cached lists reaches the session as an event, so they need not be complete yet.
-    others = migrations.remote_nodes.members(session.realm.name, name)
+    others = migrations.remote_nodes.cached_members(session.realm.name, name)
     listing = migrations.router.presence.members(session.realm, name, True, others)
     if listing.count != len(listing.members):
         return

@@ -72,7 +72,7 @@ def remove_departing(migrations: MigrationManager, session: Session) -> None:
 
 def is_remote_member(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
     """Return whether ``member`` is also listed on another node. If so, that node will report when the member leaves."""
-    lists = migrations.remote_nodes.members(session.realm.name, name)
+    lists = migrations.remote_nodes.cached_members(session.realm.name, name)
     return any(other.key == member.key for listing in lists for other in listing.members)
 
 
@@ -123,4 +123,4 @@ def _announce_move(migrations: MigrationManager, session: Session, subscription:
     if rule.presence and rule.joined_left:
         event = write(kind, member_of(session, subscription), 0, name)
         event.sender = session.sender
-        hub.remote_nodes.tell(session.realm.name, MOVED, event, None, None)
+        hub.remote_nodes.send_message(session.realm.name, MOVED, event, None, None)

@@ -237,7 +237,7 @@ class PartsTests(CallTestCase):
         self.assert_no_pending_calls()
 
     def test_older_node_receives_no_streamed_calls(self) -> None:
-        self.patch(self.all.messages[1].remote_nodes, "knows", lambda what: False)
+        self.patch(self.all.messages[1].remote_nodes, "all_support", lambda what: False)
         self.caller.send(CALL, 7, {"progress": True}, "p")
         self.assertEqual(self.received_by(self.caller)[0][4], "wamp.error.feature_not_supported")
         self.assertEqual(self.received_by(self.callee), [])

@@ -181,7 +181,7 @@ class PushTests(MessageTestCase):
         eve.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
         eve.disconnect()
         self.all.settle()
-        self.assertEqual(self.all.messages[1].remote_nodes.find("default", Target(USER, "eve")), 0)
+        self.assertEqual(self.all.messages[1].remote_nodes.find_known("default", Target(USER, "eve")), 0)
         self.assertEqual(len(self.all.cores[2].hub.sessions), 1)
 
     def test_session_push_is_authorized_by_its_node(self):

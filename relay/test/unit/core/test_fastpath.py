@@ -271,8 +271,17 @@ class ChangeTests(FastPathCase):
 
     def test_fast_path_works_in_cluster(self) -> None:
         """Messages stay on the fast path in a cluster, which asks where else they must go."""
-        results = {"candidates": 0, "push_route": None, "event_route": None, "choose": 0, "find": 0, "publish": 0}
-        remote_nodes = mock.Mock(grouped=False, **{f"{name}.return_value": result for name, result in results.items()})
+        results = {
+            "find_providers": 0,
+            "push_route": None,
+            "event_route": None,
+            "choose_provider": 0,
+            "find_known": 0,
+            "send_event": 0,
+        }
+        remote_nodes = mock.Mock(
+            has_shared_subscriptions=False, **{f"{name}.return_value": result for name, result in results.items()}
+        )
         self.assertEqual(self.after(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes)), set())
         self.assertEqual([getattr(remote_nodes, name).call_count for name in results], [1] * 6)
 

@@ -44,7 +44,7 @@ class SeriesTests(FastPathCase):
 
     def test_history_shared_by_a_cluster(self) -> None:
         """Subscribers are counted but left to the store to notify. A shared subscription is served from here."""
-        remote_nodes = mock.Mock(grouped=False)
+        remote_nodes = mock.Mock(has_shared_subscriptions=False)
         self.twins.both(lambda side: alsoProvides(side.core.durable, ISharedHistory))
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
         self.publish_batch()
@@ -57,15 +57,15 @@ class SeriesTests(FastPathCase):
             self.twins.agree()
             self.assertEqual([message.get(kinds.REACHED) for message in self.ann.take()], [reached] * 2)
             self.assertEqual(len(self.bob.take()), 3 if reached == 2 else 0)
-        self.assertNotIn(kinds.PUBLISH, [call.args[2].kind for call in remote_nodes.tell.call_args_list])
+        self.assertNotIn(kinds.PUBLISH, [call.args[2].kind for call in remote_nodes.send_message.call_args_list])
 
     def test_history_of_one_node_is_forwarded(self) -> None:
         """If the store is not shared, the other nodes get each publication once it is stored."""
-        remote_nodes = mock.Mock(grouped=False)
+        remote_nodes = mock.Mock(has_shared_subscriptions=False)
         self.twins.both(lambda side: side.core.add_collaborators(remote_nodes=remote_nodes))
         self.publish_batch()
         self.publish_batch()
-        forwarded = [call.args[2].body for call in remote_nodes.tell.call_args_list]
+        forwarded = [call.args[2].body for call in remote_nodes.send_message.call_args_list]
         self.assertEqual(forwarded, [message.body for message in SAFE] * 4)
 
     def test_store_error_reaches_each_publication(self) -> None:

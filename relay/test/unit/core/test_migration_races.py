@@ -24,7 +24,7 @@ class StartTests(RaceTestCase):
     def setUp(self):
         super().setUp()
         self.all.begin(4)
-        self.meeting = self.all.messages[4].remote_nodes.meeting
+        self.meeting = self.all.messages[4].remote_nodes.startup
         self.meeting.begin(lambda: (1, 2, 3), 3.0)
 
     def test_early_client_waits_for_links(self):
@@ -46,22 +46,22 @@ class StartTests(RaceTestCase):
             client.send(kinds.HELLO, "", {}, seq=0)
         gone.disconnect()
         self.all.settle(2.9)
-        self.assertFalse(self.meeting.over)
+        self.assertFalse(self.meeting.is_finished)
         self.all.settle(0.2)
         self.assertEqual((self.resumed(gone), self.resumed(guest)), ([], [False]))
 
     def test_own_startup_time_does_not_count_against_peers(self):
         self.all.clock.advance(5.0)
         self.all.settle(1.0)
-        self.assertFalse(self.meeting.over)
+        self.assertFalse(self.meeting.is_finished)
 
     def test_slow_node_gets_longer_but_limited_wait(self):
         self.all.transports[4].held.add(1)
         self.all.join(4)
         self.all.settle(8.8)
-        self.assertFalse(self.meeting.over)
+        self.assertFalse(self.meeting.is_finished)
         self.all.settle(0.4)
-        self.assertTrue(self.meeting.over)
+        self.assertTrue(self.meeting.is_finished)
 
     def test_hook_runs_for_clients_that_waited(self):
         def refuse(peer: Any) -> None:
@@ -81,11 +81,11 @@ class StartTests(RaceTestCase):
         guest = self.start_resume(2)
         self.all.join(4)
         self.all.settle(0.3)
-        self.assertFalse(self.meeting.over)
+        self.assertFalse(self.meeting.is_finished)
 
         release()
         self.all.settle(0.2)
-        self.assertEqual((self.resumed(guest), self.meeting.over), ([True], True))
+        self.assertEqual((self.resumed(guest), self.meeting.is_finished), ([True], True))
 
 
 class StopTests(RaceTestCase):

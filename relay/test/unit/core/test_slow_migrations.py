@@ -111,7 +111,7 @@ class SlowLinkTests(RaceTestCase):
         for body in bodies:
             self.bob.send(kinds.PUBLISH, "room", body, seq=0)
             self.all.settle()
-        self.patch(migrations_of(self.all.cores[1]).remote_nodes, "crowded", lambda node: True)
+        self.patch(migrations_of(self.all.cores[1]).remote_nodes, "is_congested", lambda node: True)
         guest = self.start_resume(2)
         self.patch(outgoing, "POLL_S", 7.0)
         self.all.settle(20.0)

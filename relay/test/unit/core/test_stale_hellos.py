@@ -101,7 +101,7 @@ class StaleHelloTests(SynchronousTestCase):
         """A node that was busy while it started does not reject its first clients."""
         self.ann.disconnect()
         self.all.clock.advance(3.0)
-        self.all.messages[2].remote_nodes.meeting.begin(lambda: (1, 3), 3.0)
+        self.all.messages[2].remote_nodes.startup.begin(lambda: (1, 3), 3.0)
         self.assertTrue(self.ann.resume_on(2).resumed)
 
     def test_closed_connection_without_a_rival(self):

@@ -119,7 +119,7 @@ class StalledTests(RaceTestCase):
 
     def test_hello_has_waited_for_a_start(self):
         """A hello that waited for its node to start does not take the session from a later connection."""
-        self.all.messages[2].remote_nodes.meeting.begin(lambda: [9], 1.0)
+        self.all.messages[2].remote_nodes.startup.begin(lambda: [9], 1.0)
         self.ann.disconnect()
         self.start_resume(2)
         self.all.settle(0.3)

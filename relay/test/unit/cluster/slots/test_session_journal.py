@@ -204,7 +204,9 @@ class InterruptedMigrationTests(JournalCase):
         core = self.all.cores[1]
         (session,) = core.hub.sessions.values()
         announcements = []
-        self.patch(type(core.hub.remote_nodes), "expect", lambda *arguments: announcements.append(arguments[-1]))
+        self.patch(
+            type(core.hub.remote_nodes), "announce_login", lambda *arguments: announcements.append(arguments[-1])
+        )
         self.ann = MqttNode(core=core).client("ann", clean=False)
         (finish_announcement,) = self.all.until(lambda: announcements)
 
@@ -287,7 +289,7 @@ class DeviceClaimTests(JournalCase):
         self.ann.lose()
         remote_nodes = self.all.cores[1].hub.remote_nodes
         announcements = []
-        patch = self.patch(type(remote_nodes), "expect", lambda _, *arguments: announcements.append(arguments))
+        patch = self.patch(type(remote_nodes), "announce_login", lambda _, *arguments: announcements.append(arguments))
         MqttNode(core=self.all.cores[1]).client("ann", clean=False)
         (arguments,) = self.all.until(lambda: announcements)
         patch.restore()
@@ -296,7 +298,7 @@ class DeviceClaimTests(JournalCase):
         self.all.until(lambda: len(self.holders("ann")) == 2)
         self.all.messages.join(1)
         self.all.run(0.2)
-        remote_nodes.expect(*arguments)
+        remote_nodes.announce_login(*arguments)
         self.all.run(0.2)
 
         self.all.kill(1)

@@ -220,7 +220,7 @@ class RemoteAdmissionTests(AdmissionTests):
 
     def test_reservation_of_a_lost_matchmaker_expires(self):
         # The player is on the lost node, because any other node would retry the join.
-        bob = self.player("bob", self.matchmaker().links.node)
+        bob = self.player("bob", self.matchmaker().links.node_id)
         bob.client.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True})
         while not self.homes():
             self.wait(0.01)
@@ -248,7 +248,7 @@ class InterruptedJoinTests(RoomCase):
         self.start(Guarded)
         self.first_matchmaker = self.matchmaker()
         self.home, self.survivor = (node for node in self.nodes if node is not self.first_matchmaker)
-        self.bob = self.player("bob", self.survivor.links.node)
+        self.bob = self.player("bob", self.survivor.links.node_id)
 
     def begin_join(self, room, **options):
         """Start a join that creates its room on ``self.home``, and return the request's sequence number."""

@@ -1,0 +1,171 @@
+"""The core's interface to the other processes of a deployment, its *peers*. A peer is a node or a worker.
+
+There are two implementations, in ``relay.cluster.routing``. In one, each process announces its users, channels and
+sessions to all peers. In the other, they are looked up in a shared table. Every method means the same in both, which
+``relay.test.support.clusters.peers_contract`` checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from relay.errors import RelayError
+from relay.interfaces.links import CallRoute, LinkRoute, OnReply
+from relay.util.node_ids import NodeId, NodeMask
+from relay.wire.internode import Done, NodeInfo, PresenceQuery, Target
+from relay.wire.message import Fields, Message
+
+OnPresence = Callable[[Callable[[], Sequence[Any]], int], object]
+"""Receives a function that returns the peers' answers, and the number of peers that did not answer."""
+
+
+class Startup(Protocol):
+    """The phase in which a new process waits for its peers before it serves clients."""
+
+    is_finished: bool
+
+    def when_finished(self, function: Callable[[], object]) -> None:
+        """Call ``function`` when the phase finishes. Use this only while ``is_finished`` is false."""
+
+
+class Peers(Protocol):
+    """Sends messages and requests to the peers. ``Hub.remote_nodes`` holds it, or None if the process runs alone.
+
+    A peer receives messages in the order in which they were sent, and can by then see all earlier changes to this
+    process's subscriptions, users and providers. Messages are lost if the link fails.
+
+    A set of peers is a ``NodeMask``, with one bit for each. A ``sender`` is the ``Session`` to pause if a peer cannot
+    keep up, or None.
+    """
+
+    # --- the peers themselves ---------------------------------------------------------------------------------------
+
+    node_id: NodeId
+    """This process's number on its links."""
+
+    @property
+    def startup(self) -> Startup:
+        """The wait for the peers at start-up."""
+
+    def describe_peers(self) -> Sequence[NodeInfo]:
+        """Return the peers, including recently lost ones, whose ``bit`` is 0."""
+
+    def all_support(self, feature: str) -> bool:
+        """Return whether all reachable peers support a feature. Those that run an earlier release may not."""
+
+    def is_congested(self, node_mask: NodeMask) -> bool:
+        """Return whether the link to one of these peers is so full that non-urgent traffic should wait."""
+
+    def was_paused(self) -> bool:
+        """Return whether this process has just resumed after a stall, so that its sockets may hold outdated data."""
+
+    # --- finding users, sessions and subscribers --------------------------------------------------------------------
+
+    def find_known(self, realm: str, target: Target, excluded: NodeMask = 0) -> NodeMask:
+        """Return the peers that host ``target``, except for those in ``excluded``."""
+
+    @property
+    def has_shared_subscriptions(self) -> bool:
+        """Whether any peer has a member of a shared subscription."""
+
+    def find_shared_subscriptions(self, realm: str, name: str) -> dict[str, tuple[NodeMask, ...]]:
+        """Return the shared subscriptions that match a channel, each with the peers on which it has members."""
+
+    # --- being found ------------------------------------------------------------------------------------------------
+
+    def when_announced(self, function: Callable[[], object]) -> None:
+        """Call ``function`` once all peers can see the ``IDirectory`` changes so far, or after a short timeout."""
+
+    def announce_login(
+        self, realm: str, user: str, device: str, refuse: bool, function: Callable[[RelayError | None], object]
+    ) -> None:
+        """Call ``function``, which starts or refuses a session, once all peers can find ``user`` here.
+
+        If ``device`` is not empty, its sessions on the peers are ended. If ``refuse`` is true, they are kept instead,
+        and ``function`` receives an error.
+        """
+
+    def set_session_hosted(self, name: str, is_hosted: bool) -> None:
+        """Record whether this process hosts a session that cannot be found by the process named in its ID.
+
+        ``name`` is the ID of a migrated session, or a ``device_session_name``.
+        """
+
+    # --- messages ---------------------------------------------------------------------------------------------------
+
+    def send_event(self, realm: str, event: Message, sender: Any, done: Done | None, trace_id: str = "") -> int:
+        """Send ``event`` to the peers with subscribers of its channel. See ``send_message``."""
+
+    def send_message(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
+        """Send ``message`` to the peers that host ``target``. If the result is 0, ``done`` is never called."""
+
+    # --- calls ------------------------------------------------------------------------------------------------------
+
+    def send_call(
+        self, node_mask: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: OnReply
+    ) -> Callable[..., None]:
+        """Send a call to one peer. ``on_reply`` receives each reply, or None if the peer is lost.
+
+        Returns:
+            A function that cancels the call, or, given a message, sends that as the call's next part. Parts require
+            ``all_support(PARTS)``.
+        """
+
+    def choose_provider(
+        self, realm: str, name: str, local_offer: tuple[str, int, int] | None, message: Message, excluded: NodeMask, /
+    ) -> NodeMask:
+        """Return the peer that should handle a call, or 0 if this process should or there is no provider.
+
+        ``local_offer`` is the result of ``ProcedureRouter.summarize_providers``.
+        """
+
+    def find_providers(self, realm: str, name: str, /) -> NodeMask:
+        """Return the peers that ``choose_provider`` considers for a call without a label or key."""
+
+    def provider_policy(self, realm: str, name: str, /) -> str:
+        """Return the load-balancing policy of a procedure's providers on the peers, or "" if there are none."""
+
+    def has_provider_on_higher_node(self, realm: str, name: str, /) -> bool:
+        """Return whether a peer with a higher number provides a procedure. It wins if both claim to be the only one."""
+
+    # --- presence ---------------------------------------------------------------------------------------------------
+
+    def query_presence(self, question: PresenceQuery, done: OnPresence) -> int:
+        """Ask the peers about a channel's members or a user's status."""
+
+    def set_watched(self, realm: str, name: str, watched: bool) -> None:
+        """Start or stop receiving the ``joined`` and ``left`` events of a channel or pattern."""
+
+    def cached_members(self, realm: str, name: str, /) -> Sequence[Any]:
+        """Return the members that the peers have reported for a watched channel."""
+
+    def set_occupied(self, realm: str, name: str, occupied: bool) -> bool:
+        """Record that a channel, or ``$user.NAME``, has gained its first local member or lost its last."""
+
+    @property
+    def reports_shared_events(self) -> bool:
+        """Whether this process sends the webhooks for the events that every process detects."""
+
+    # --- routes, with which the C fast path sends a batch of messages -----------------------------------------------
+
+    def event_route(self, realm: str, channel: str) -> LinkRoute | None:
+        """Return the route that ``send_event`` would use, or None if it is certain that no peer has subscribers."""
+
+    def push_route(self, realm: str, user: str) -> LinkRoute | None:
+        """Return the route that ``send_message`` would use, or None if it is certain that no peer has the user."""
+
+    def call_route(
+        self,
+        node: NodeMask,
+        realm: str,
+        target: Target,
+        sender: Any,
+        plan: object,
+        fields: Fields | None,
+        is_only: bool,
+    ) -> CallRoute:
+        """Return the route that ``send_call`` would use. The last three arguments are stored in it unchanged."""
+
+    def await_counts(self, nodes: NodeMask, done: Done) -> int:
+        """Return the request number for a message that the caller sends next through a route to ``nodes``."""
