@@ -120,7 +120,7 @@ class Context:
             extras: Message options such as ``ttl_ms`` and ``conflation_key``.
 
         Returns:
-            The number of sessions addressed and the number reached.
+            The number of sessions addressed and the number reached, on all nodes that answer.
         """
         message = self._build_message(kinds.PUSH, name, value, metadata, extras)
         node = self._application.node

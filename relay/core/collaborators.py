@@ -10,7 +10,6 @@ from relay.core.realm import LocalDirectory
 
 if TYPE_CHECKING:
     from relay.core.internode.interfaces import HistoryGaps, ISynchronizedTables, PeerRequests
-    from relay.core.internode.lookups import NameLookups
     from relay.core.internode.peers import Peers
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.remote_counts import RemoteSessionCounts
@@ -24,7 +23,6 @@ class HubCollaborators:
     Attributes:
         directory: Is notified when a user, channel or procedure appears on this node or leaves it.
         remote_nodes: Sends messages and requests to the other nodes.
-        lookups: Is set if the users and channels of other nodes have to be looked up.
         migrations: Moves sessions to and from the other nodes.
         shared_tables: The tables that all nodes share, such as token revocations.
         peer_requests: Sends internal requests to the other processes.
@@ -39,7 +37,6 @@ class HubCollaborators:
 
     directory: IDirectory = attrs.Factory(LocalDirectory)
     remote_nodes: Peers | None = None
-    lookups: NameLookups | None = None
     migrations: MigrationManager | None = None
     shared_tables: ISynchronizedTables | None = None
     peer_requests: PeerRequests | None = None

@@ -138,7 +138,6 @@ class Hub:
         "hooks",
         "is_observed",
         "local_providers",
-        "lookups",
         "may_have_shared_subscriptions",
         "metrics",
         "migrating_services",
@@ -262,7 +261,6 @@ class Hub:
         self.migrations = collaborators.migrations
         self.shared_tables = collaborators.shared_tables
         self.peer_requests = collaborators.peer_requests
-        self.lookups = collaborators.lookups
         self.session_counts = collaborators.session_counts
         self.history_gaps = collaborators.history_gaps
         self.features = collaborators.features

@@ -5,11 +5,12 @@ from __future__ import annotations
 from functools import cache
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import gatherResults
 
-from relay.core.internode.lookups import Hosts, NameLookups
+from relay.core.internode.peers import Peers
 from relay.errors import Unavailable
 from relay.util.node_ids import NodeMask
+from relay.wire.internode import CHOSEN, SESSION, USER, Target
 
 if TYPE_CHECKING:
     from relay.core.channels.presence import Presence
@@ -58,19 +59,16 @@ class SubjectFinder:
         peers = requests.peers()
         if not remote_nodes.startup.is_finished or len(peers) < len(remote_nodes.describe_peers()):
             raise Unavailable("a node was lost only recently, is not linked yet, or runs an earlier version")
-        if self._hub.lookups is not None:
-            absent -= await self._ask_listed_hosts(list(absent), self._hub.lookups, requests)
+        absent -= await self._ask_listed_hosts(list(absent), remote_nodes, requests)
         for peer in peers:
             if absent:
                 absent.difference_update(await requests.call(peer, FIND_PRESENT, list(absent), list[Subject]))
         return absent
 
-    async def _ask_listed_hosts(
-        self, subjects: list[Subject], lookups: NameLookups, requests: PeerRequests
-    ) -> set[Subject]:
+    async def _ask_listed_hosts(self, subjects: list[Subject], peers: Peers, requests: PeerRequests) -> set[Subject]:
         """Return the subjects that are where a lookup says, so that the other processes need not be asked."""
         subjects_by_host: dict[NodeMask, list[Subject]] = {}
-        located = await gatherResults([_locate(subject, lookups) for subject in subjects])
+        located = await gatherResults([peers.locate(subject.realm, _target_of(subject)) for subject in subjects])
         for subject, hosts in zip(subjects, located, strict=True):
             first_bit = hosts.known & -hosts.known
             subjects_by_host.setdefault(first_bit, []).append(subject)
@@ -107,9 +105,7 @@ class SubjectFinder:
         return ids
 
 
-def _locate(subject: Subject, lookups: NameLookups) -> Deferred[Hosts]:
+def _target_of(subject: Subject) -> Target:
     if subject.session:
-        return lookups.locate_session(subject.session)
-    if subject.channel:
-        return lookups.locate_channel(subject.realm, subject.channel)
-    return lookups.locate_user(subject.realm, subject.user)
+        return Target(SESSION, subject.session)
+    return Target(CHOSEN, subject.channel) if subject.channel else Target(USER, subject.user)

@@ -20,7 +20,7 @@ from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import internode, kinds
 from relay.wire.events import Event, History, compose
 from relay.wire.handshake import SubscribeOptions
-from relay.wire.internode import Target
+from relay.wire.internode import DeliveryTally, Done, Target
 from relay.wire.message import Message
 from relay.wire.names import check_pattern
 
@@ -97,25 +97,31 @@ class NodeApi:
         """Send a push to all of a user's sessions, or only to ``device`` if it is not empty.
 
         Returns:
-            The number of sessions that were addressed, and the number that the push reached.
+            The number of sessions that were addressed, and the number that the push reached. Each other process that is
+            known to have the user, without a lookup, counts as one session.
         """
-        push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
-        addressed = self._sessions_of(realm, user, device)
-        remote_count = 0
-        if self._hub.remote_nodes is not None:
-            target = Target(internode.USER, user, device or None)
-            remote_count = self._hub.remote_nodes.send_message(realm, target, push, None, None)
-        return len(addressed) + remote_count, self._hub.deliver(push, addressed) + remote_count
+        addressed, reached, _ = self._push_user(realm, user, device, message, done=None)
+        peers = self._hub.remote_nodes
+        host_count = 0 if peers is None else peers.find_known(realm, Target(internode.USER, user)).bit_count()
+        return addressed + host_count, reached + host_count
 
     async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-        """Like ``push_user``, which assumes one other node if the user has to be looked up, but wait for the lookup."""
-        addressed, reached = self.push_user(realm, user, device, message)
-        lookups = self._hub.lookups
-        if lookups is None or not lookups.has_peers:
-            return addressed, reached
-        hosts = await lookups.locate_user(realm, user)
-        correction = hosts.known.bit_count() - 1
-        return addressed + correction, reached + correction
+        """Like ``push_user``, but wait for the other processes to count their sessions."""
+        counted: Deferred[DeliveryTally] = Deferred()
+        addressed, reached, is_forwarded = self._push_user(realm, user, device, message, counted.callback)
+        tally = await counted if is_forwarded else DeliveryTally()
+        return addressed + tally.addressed, reached + tally.reached
+
+    def _push_user(
+        self, realm: str, user: str, device: str, message: Message, done: Done | None
+    ) -> tuple[int, int, bool]:
+        """Send a push. Return the local sessions addressed and reached, and whether ``done`` will be called."""
+        push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
+        addressed = self._sessions_of(realm, user, device)
+        peers = self._hub.remote_nodes
+        target = Target(internode.USER, user, device or None)
+        is_forwarded = peers is not None and peers.send_message(realm, target, push, None, done)
+        return len(addressed), self._hub.deliver(push, addressed), is_forwarded
 
     def _sessions_of(self, realm: str, user: str, device: str) -> list[Session]:
         local_realm = self._hub.realms.get(realm)

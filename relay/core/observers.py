@@ -11,10 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
+from relay.core.internode.peers import OnRouted
 from relay.wire import kinds
 from relay.wire.internode import Target
 
@@ -156,22 +158,27 @@ class ObservedRemoteNodes:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.wrapped, name)
 
-    def send_event(self, realm: str, event: Message, *args: Any) -> int:
+    def send_event(self, realm: str, event: Message, sender: Any, done: Any, on_routed: Any = None) -> Any:
         """Forward a publication with its trace ID, and report it."""
-        node_count: int = self.wrapped.send_event(realm, event, *args, _trace_id(event))
-        self._on_forwarded(event, node_count)
-        return node_count
+        report = partial(self._report, event, on_routed)
+        return self.wrapped.send_event(realm, event, sender, done, report, _trace_id(event))
 
-    def send_message(self, realm: str, target: Any, message: Message, *args: Any) -> int:
+    def send_message(
+        self, realm: str, target: Target, message: Message, sender: Any, done: Any, on_routed: Any = None
+    ) -> Any:
         """Forward a push with its trace ID, and report it."""
-        node_count: int = self.wrapped.send_message(realm, _with_trace_id(target, message), message, *args)
-        self._on_forwarded(message, node_count)
-        return node_count
+        report = partial(self._report, message, on_routed)
+        return self.wrapped.send_message(realm, _with_trace_id(target, message), message, sender, done, report)
 
-    def send_call(self, node_mask: int, realm: str, target: Any, message: Message, *args: Any) -> Any:
+    def send_call(self, node_mask: int, realm: str, target: Target, message: Message, *args: Any) -> Any:
         """Forward a call with its trace ID, and report it."""
-        self._on_forwarded(message, 1)
-        return self.wrapped.send_call(node_mask, realm, _with_trace_id(target, message), message, *args)
+        report = partial(self._on_forwarded, message)
+        return self.wrapped.send_call(node_mask, realm, _with_trace_id(target, message), message, *args, report)
+
+    def _report(self, message: Message, on_routed: OnRouted | None, node_count: int) -> None:
+        self._on_forwarded(message, node_count)
+        if on_routed is not None:
+            on_routed(node_count)
 
 
 def _trace_id(message: Message) -> str:

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 from zope.interface import implementer
 
 from relay.core.authorization import pattern_reaches
-from relay.core.internode.lookups import anonymous_user
 from relay.interfaces import IDirectory
 from relay.wire import names
 from relay.wire.names import PatternTable
@@ -297,9 +296,9 @@ class Realm:
         return user not in self.users or not self.count_online(user)
 
     def _list_anonymous_device(self, session: Session, *, is_present: bool) -> None:
-        """Let device claims find a session without a user, where they are not sent to all nodes."""
-        if not session.user and session.hub.lookups is not None:
-            self.directory.user_interest(self.name, anonymous_user(session.device), is_present)
+        """Let device claims find a session without a user."""
+        if not session.user and session.hub.remote_nodes is not None:
+            session.hub.remote_nodes.set_anonymous_device(self.name, session.device, is_present=is_present)
 
     def count_online(self, user: str) -> int:
         """Count the user's sessions that appear online to others."""

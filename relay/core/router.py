@@ -33,7 +33,6 @@ from relay.core.channels.presence import Presence
 from relay.core.channels.recovery import RecoveryLimiter
 from relay.core.frame_order import HISTORY, LAST_VALUES, QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FIELDS, FORWARDED_FLAGS
-from relay.core.internode.lookups import Hosts
 from relay.core.internode.outbound import EMPTY_TALLY, NOT_CONNECTED, make_reply_callback, resolve_receivers, target_of
 from relay.core.queues.queues import Queues
 from relay.core.realm_limits import charge_deliveries
@@ -396,20 +395,20 @@ class Router:
         if target.what == internode.SESSION:
             # Only the session's node knows its user, so that node checks the sender's permission.
             reply = make_reply_callback(session, message, 0, 0)
-            return bool(remote_nodes.send_message(session.realm.name, target, outgoing, session, reply))
-        if hub.lookups is None and not remote_nodes.find_known(session.realm.name, target):
+            return remote_nodes.send_message(session.realm.name, target, outgoing, session, reply)
+        if not remote_nodes.find_possible(session.realm.name, target):
             return False
 
         addressed = resolve_receivers(session, fields, "push", message.name)
         reached = hub.deliver(outgoing, addressed, skip)
+        if not addressed and not message.seq:
+            on_routed = partial(self._reject_if_absent, session, message)
+            return remote_nodes.send_message(session.realm.name, target, outgoing, session, None, on_routed)
         self._forward_and_reply(session, message, outgoing, target, len(addressed), reached)
-        if hub.lookups is not None and hub.lookups.has_peers and not addressed and not message.seq:
-            located = hub.lookups.locate_user(session.realm.name, target.name)
-            located.addCallback(self._reject_if_absent, session, message)
         return True
 
-    def _reject_if_absent(self, hosts: Hosts, session: Session, message: Message) -> None:
-        if not hosts.possible:
+    def _reject_if_absent(self, session: Session, message: Message, node_count: int) -> None:
+        if not node_count:
             self._hub.send_error(session, message, errors.NoReceiver(NOT_CONNECTED))
 
     def _push_to_queue(self, session: Session, message: Message) -> bool:
@@ -430,13 +429,9 @@ class Router:
         """
         remote_nodes = self._hub.remote_nodes
         reply = make_reply_callback(session, message, addressed, reached)
-        if remote_nodes is not None:
-            node_count = remote_nodes.send_message(
-                session.realm.name, target, outgoing, session, reply if message.seq else None
-            )
-            if node_count:
-                return
-        reply(EMPTY_TALLY)
+        done = reply if message.seq else None
+        if remote_nodes is None or not remote_nodes.send_message(session.realm.name, target, outgoing, session, done):
+            reply(EMPTY_TALLY)
 
     def _push_procedure(self, session: Session, message: Message, outgoing: Message) -> None:
         procedure_name = message.get(kinds.PROCEDURE, message.name)

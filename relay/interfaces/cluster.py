@@ -277,10 +277,7 @@ class ILocalNode(Interface):
         """Answer a presence query about this node. ``done`` receives the result or a ``RelayError``."""
 
     def occupied(realm: str, name: str, occupied: bool) -> None:
-        """Report that a channel gained its first member on another node, or lost its last such member.
-
-        This is called only for channels that have no members on this node.
-        """
+        """Report that a channel gained its first member among all nodes, or lost its last."""
 
 
 class IRemoteAdmin(Interface):

@@ -48,10 +48,13 @@ class INode(Interface):
     def push_user(realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         """Send a one-way message to all of a user's sessions, or only to the session of ``device`` if that is given.
 
+        This does not wait for other nodes and workers. To learn whether the user was reached, use
+        ``await node.push_user_and_count(realm, user, device, message)``, which counts the sessions in all processes.
+
         Returns:
             Two numbers: the sessions to which the message was addressed, and the sessions that it reached. Each other
             node to which the message is forwarded counts as one session. With ``store.kind: redis``, those nodes are
-            not known yet, so all other nodes together count as one.
+            not known yet, so they are not counted.
         """
 
     def publish(realm: str, message: Message) -> Any:

@@ -487,15 +487,14 @@ class SignalingService:
         return execute(self._deliver, session, message)
 
     async def _find_callee_nodes(self, realm: str, target: CallTarget) -> list[NodeMask]:
-        if target.session and self._hub.lookups is not None and target.session not in self._hub.sessions:
-            hosts = await self._hub.lookups.locate_session(target.session)
-            return self._find_nodes(realm, Target(internode.DIRECT, node=hosts.known or hosts.possible))
+        peers = self._hub.remote_nodes
+        if peers is None or target.session in self._hub.sessions:
+            return []
         if target.session:
-            return self._find_nodes(realm, Target(internode.SESSION, target.session))
-        if self._hub.lookups is not None:
-            hosts = await self._hub.lookups.locate_user(realm, target.user)
-            return self._find_nodes(realm, Target(internode.DIRECT, node=hosts.possible))
-        return self._find_nodes(realm, Target(internode.USER, target.user))
+            hosts = await peers.locate(realm, Target(internode.SESSION, target.session))
+            return self._find_nodes(realm, Target(internode.DIRECT, node=hosts.known or hosts.possible))
+        hosts = await peers.locate(realm, Target(internode.USER, target.user))
+        return self._find_nodes(realm, Target(internode.DIRECT, node=hosts.possible))
 
     def _invite_remotely(
         self, node_masks: list[NodeMask], realm: str, procedure: str, target: CallTarget

@@ -361,8 +361,12 @@ class MessageTracer(MessageObserver):
         if trace is None:
             return
         trace.add_step(self.now(), "delivered", count=reached)
-        if not trace.seq:
+        if trace.seq:
+            return
+        if self._hub.remote_nodes is None:
             self._hub.clock.callLater(0, self._finish, trace)
+        else:  # The step "nodes" may be waiting for a lookup.
+            self._hub.clock.callLater(0, self._hub.remote_nodes.when_routed, lambda: self._finish(trace))
 
     def _trace_of(self, message: Message, receivers: Iterable[Session], realm: str) -> MessageTrace | None:
         """Find or start the trace of an outgoing message. Return None if no subscriber wants it.

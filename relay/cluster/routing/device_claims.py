@@ -52,14 +52,14 @@ class DeviceClaims:
     """Tracks this node's pending device claims.
 
     Args:
-        send_claim: Sends a claim to the other nodes, and returns how many there are.
+        send_claim: Sends a claim to the other nodes, and returns False if it is certain that there are none.
         wait_s: The longest time to wait for their responses.
     """
 
     def __init__(
         self,
         node: NodeId,
-        send_claim: Callable[[str, Target, Callable[[DeliveryTally], object]], int],
+        send_claim: Callable[[str, Target, Callable[[DeliveryTally], object]], bool],
         wheel: TimerWheel,
         wait_s: float,
     ) -> None:
@@ -103,8 +103,7 @@ class DeviceClaims:
             is_connected_elsewhere = refuse and tally.reached > 0
             claim.end(refused=tally.error is not None or is_connected_elsewhere)
 
-        peer_count = self._send_claim(realm, target, answered)
-        if peer_count:
+        if self._send_claim(realm, target, answered):
             claim.timer = self._wheel.call_later(self._wait_s, lambda: claim.end(refused=False))
         else:
             claim.end(refused=False)

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+from twisted.internet.defer import Deferred, succeed
 
 from relay import errors
 from relay.cluster.routing.backpressure import PeerBackpressure
@@ -31,7 +32,8 @@ from relay.cluster.routing.released_names import ReleasedNames
 from relay.cluster.routing.remote_calls import RemoteCalls
 from relay.cluster.routing.remote_presence import RemotePresence
 from relay.cluster.routing.startup_sync import StartupSync
-from relay.core.internode.peers import OnPresence
+from relay.core.authorization import USER_CHANNEL_PREFIX
+from relay.core.internode.peers import Hosts, OnPresence, OnRouted, OnRunCounted
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey, OnReply
 from relay.util.node_ids import NodeId, NodeMask
@@ -51,6 +53,8 @@ EMPTY_MESSAGE: Final = Message(0)
 class RemoteNodes(ReleasedNames):
     """Implements ``Peers`` for processes that announce all their names to each other."""
 
+    knows_all_names = True
+
     def __init__(
         self,
         node: NodeId,
@@ -65,7 +69,7 @@ class RemoteNodes(ReleasedNames):
         self.node_id = node
         self.cached_members = presence.members
         self.was_paused = peers.was_paused
-        self.when_announced = announcements.when_acked
+        self.when_announced = self.when_findable = announcements.when_acked
         self.startup = StartupSync(
             peers, wheel.clock, partial(self.send_message, "-", Target(internode.ARRIVED), EMPTY_MESSAGE, None)
         )
@@ -88,6 +92,7 @@ class RemoteNodes(ReleasedNames):
         self.describe_peers = partial(_describe_peers, peers, self.presence_resync)
         self.backpressure = PeerBackpressure(peers.batcher, peers.options.queue_bytes_max, wheel)
 
+        self._local_node = local_node
         self._peers = peers
         self._batcher = peers.batcher
         self._announcements = announcements
@@ -98,20 +103,36 @@ class RemoteNodes(ReleasedNames):
 
     # --- messages -------------------------------------------------------------------------------------------------
 
-    def send_event(self, realm: str, event: Message, sender: Any, done: Done | None, trace_id: str = "") -> int:
-        """Send ``event`` to the nodes with subscribers of its channel, and return how many nodes there are."""
+    def send_event(
+        self,
+        realm: str,
+        event: Message,
+        sender: Any,
+        done: Done | None,
+        on_routed: OnRouted | None = None,
+        trace_id: str = "",
+    ) -> bool:
+        """Send ``event`` to the nodes with subscribers of its channel. Return False if there are none."""
         table = self._directory.realms.get(realm)
-        if table is None:
-            return 0
-        node_mask = table.subscribers.find(event.name) & self._peers.usable_mask
-        return self._send(node_mask, realm, event, trace_id.encode(), sender, done, EVENT) if node_mask else 0
+        node_mask = 0 if table is None else table.subscribers.find(event.name) & self._peers.usable_mask
+        if node_mask:
+            self._send(node_mask, realm, event, trace_id.encode(), sender, done, on_routed, EVENT)
+        return node_mask != 0
 
     def _nodes_that_support(self, feature: str, node_mask: NodeMask) -> NodeMask:
         peers = self._peers.in_mask(node_mask)
         return sum(peer.interest.bit for peer in peers if peer.info is not None and feature in peer.info.knows)
 
-    def send_message(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
-        """Send ``message`` to the nodes that host ``target``, and return how many nodes there are."""
+    def send_message(
+        self,
+        realm: str,
+        target: Target,
+        message: Message,
+        sender: Any,
+        done: Done | None,
+        on_routed: OnRouted | None = None,
+    ) -> bool:
+        """Send ``message`` to the nodes that host ``target``. Return False if there are none."""
         if target.what == internode.WATCHERS:
             node_mask = self._directory.nodes_with_watchers(realm, message.name) & self._peers.usable_mask
             if message.kind == kinds.UPDATED:
@@ -122,7 +143,18 @@ class RemoteNodes(ReleasedNames):
             node_mask |= self._peers.find_session_issuer(target.name)
         else:
             node_mask = self.find_known(realm, target)
-        return self._send(node_mask, realm, message, _encode_target(target), sender, done) if node_mask else 0
+        if node_mask:
+            self._send(node_mask, realm, message, _encode_target(target), sender, done, on_routed)
+        return node_mask != 0
+
+    def when_routed(self, function: Callable[[], object]) -> None:
+        """Call ``function`` now, because messages are routed as they are sent."""
+        function()
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether any other process is reachable."""
+        return bool(self._peers.usable_mask)
 
     @property
     def has_shared_subscriptions(self) -> bool:
@@ -163,6 +195,13 @@ class RemoteNodes(ReleasedNames):
             node_mask &= 0 if table is None else table.subscribers.find(target.name)
         return node_mask
 
+    find_possible = find_known
+
+    def locate(self, realm: str, target: Target) -> Deferred[Hosts]:
+        """Return the nodes that have announced ``target``."""
+        node_mask = self.find_known(realm, target)
+        return succeed(Hosts(known=node_mask, possible=node_mask))
+
     def _send(
         self,
         node_mask: NodeMask,
@@ -171,14 +210,17 @@ class RemoteNodes(ReleasedNames):
         target: bytes,
         sender: Any,
         done: Done | None,
+        on_routed: OnRouted | None,
         op: int = TARGETED,
-    ) -> int:
+    ) -> None:
         encoded_realm = self._encode_realm(realm)
         number = 0 if done is None else self.queries.next_number()
         record = message_record(encoded_realm, message, target, number, op)
         if done is not None:
             self._collect_counts(number, node_mask, done)
-        return self._send_record(self._batcher.send, node_mask, record, number, realm, message, target, sender)
+        if on_routed is not None:
+            on_routed(node_mask.bit_count())
+        self._send_record(self._batcher.send, node_mask, record, number, realm, message, target, sender)
 
     def _collect_counts(self, number: int, node_mask: NodeMask, done: Done) -> None:
         self.queries.begin(number, node_mask, lambda query: done(tally_of(query)))
@@ -193,9 +235,8 @@ class RemoteNodes(ReleasedNames):
         message: Message,
         target: bytes,
         sender: Any,
-    ) -> int:
-        recipients = self._peers.in_mask(node_mask)
-        for peer in recipients:
+    ) -> None:
+        for peer in self._peers.in_mask(node_mask):
             # Fast path: a peer with an empty queue needs no backpressure check.
             if len(record) < peer.frame_bytes_max and (
                 not peer.has_backlog or self.backpressure.admit_record(peer, message, record, sender, realm, target)
@@ -205,7 +246,6 @@ class RemoteNodes(ReleasedNames):
                 peer.dropped += 1
                 if number:
                     self._wheel.call_later(0, partial(self._report_dropped, peer, number, message.kind == PUSH))
-        return len(recipients)
 
     def _encode_realm(self, realm: str) -> bytes:
         encoded = self._encoded_realms.get(realm)
@@ -228,13 +268,27 @@ class RemoteNodes(ReleasedNames):
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
+    def choose_host(self, realm: str, target: Target) -> NodeMask | None:
+        """Return one node that hosts a user or session, or None."""
+        node_mask = self.find_known(realm, target)
+        return (node_mask & -node_mask) or None  # the lowest set bit
+
     def send_call(
-        self, node_mask: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: OnReply
+        self,
+        node_mask: NodeMask,
+        realm: str,
+        target: Target,
+        message: Message,
+        sender: Any,
+        on_reply: OnReply,
+        on_routed: OnRouted | None = None,
     ) -> Callable[..., None]:
         """Send an RPC call to the node whose bit is set in ``node_mask``.
 
         ``on_reply`` is called with each reply, or with None if the node is lost.
         """
+        if on_routed is not None:
+            on_routed(1)
         (peer,) = self._peers.in_mask(node_mask & -node_mask)  # the lowest set bit
         if peer.has_backlog:
             self.backpressure.admit_record(
@@ -262,7 +316,7 @@ class RemoteNodes(ReleasedNames):
         node_mask = self._directory.nodes_with_subscribers(realm, channel) & self._peers.usable_mask
         return self._build_route(EVENT, realm, b"", node_mask) if node_mask else None
 
-    def push_route(self, realm: str, user: str) -> LinkRoute | None:
+    def push_route(self, realm: str, user: str, on_absent: Callable[[], object] | None = None) -> LinkRoute | None:
         """Return the route that ``send_message`` would use for ``user``, or None if the user is on no other node."""
         node_mask = self._directory.nodes_with_user(realm, user) & self._peers.usable_mask
         return (
@@ -300,14 +354,13 @@ class RemoteNodes(ReleasedNames):
             is_only,
         )
 
-    def await_counts(self, nodes: NodeMask, done: Done) -> int:
-        """Prepare to receive delivery counts from ``nodes`` for a record that the caller is about to send.
-
-        Return the request number that the caller must put in the record.
-        """
-        number = self.queries.next_number()
-        self.queries.begin(number, nodes, lambda query: done(tally_of(query)))
-        return number
+    def expect_counts(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
+        """Prepare to receive delivery counts for records that the caller is about to send, and return their numbers."""
+        numbers = []
+        for index in range(count):
+            numbers.append(self.queries.next_number())
+            self.queries.begin(numbers[index], node_mask, partial(report_counts, done, slice(index, index + 1)))
+        return numbers
 
     def _build_route(self, op: int, realm: str, target: bytes, node_mask: NodeMask) -> LinkRoute:
         peers = self._peers.in_mask(node_mask)
@@ -331,23 +384,14 @@ class RemoteNodes(ReleasedNames):
 
     # --- presence queries -----------------------------------------------------------------------------------------
 
-    def query_presence(self, question: internode.PresenceQuery, done: OnPresence) -> int:
-        """Send a presence query, and return the number of nodes from which results will come.
-
-        If that number is 0, ``done`` is never called. Otherwise ``done`` receives two arguments: a function that
-        returns the results, and the number of nodes that did not respond.
-        """
+    def query_presence(self, question: internode.PresenceQuery, done: OnPresence) -> None:
+        """Send a presence query to the nodes on which the channel has members, or for a user, to all nodes."""
         node_mask = self._peers.usable_mask
         if question.what == internode.MEMBERS:
             node_mask &= self._directory.nodes_with_members(question.realm, question.name)
-        return self._ask_nodes(node_mask, question, done)
+        self._ask_nodes(node_mask, question, done)
 
-    def _ask_nodes(
-        self,
-        node_mask: NodeMask,
-        question: internode.PresenceQuery,
-        done: OnPresence,
-    ) -> int:
+    def _ask_nodes(self, node_mask: NodeMask, question: internode.PresenceQuery, done: OnPresence) -> None:
         cached = self._presence.cached_members(question.realm, question.name, node_mask) if question.watch else {}
         if not node_mask:
             if cached:
@@ -355,7 +399,9 @@ class RemoteNodes(ReleasedNames):
                 self._wheel.call_later(
                     0, lambda: done(partial(self._presence.members, question.realm, question.name), 0)
                 )
-            return len(cached)
+            else:
+                done(tuple, 0)
+            return
 
         number = self.queries.next_number()
         if question.what == internode.MEMBERS:
@@ -366,17 +412,11 @@ class RemoteNodes(ReleasedNames):
             )
 
         record = numbered_record(ASK, number, question)
-        recipients = self._peers.in_mask(node_mask)
-        for peer in recipients:
+        for peer in self._peers.in_mask(node_mask):
             self._batcher.send(peer, record)
-        return len(recipients)
 
     def _query_members(
-        self,
-        number: int,
-        node_mask: NodeMask,
-        question: internode.PresenceQuery,
-        done: OnPresence,
+        self, number: int, node_mask: NodeMask, question: internode.PresenceQuery, done: OnPresence
     ) -> None:
         presence = self._presence
         realm = question.realm
@@ -404,6 +444,17 @@ class RemoteNodes(ReleasedNames):
     def set_session_hosted(self, name: str, is_hosted: bool) -> None:
         """Announce that this node hosts a migrated session. If ``is_hosted`` is false, withdraw the announcement."""
         self._announcements.set((SESSION, "", name), HERE, is_hosted)
+
+    def announce_session(self, session_id: str, *, is_announced: bool) -> None:
+        """Do nothing, because ``set_session_hosted`` announces every session."""
+
+    def set_anonymous_device(self, realm: str, device: str, *, is_present: bool) -> None:
+        """Do nothing, because device claims go to all nodes."""
+
+    def may_be_logging_in(self, realm: str, user: str) -> bool:
+        """Return whether a node has announced the user, but none their presence, which follows the welcome."""
+        is_announced = self._directory.nodes_with_user(realm, user) & self._peers.usable_mask
+        return bool(is_announced) and not self._directory.nodes_with_members(realm, USER_CHANNEL_PREFIX + user)
 
     def all_support(self, feature: str) -> bool:
         """Return whether all reachable peers support a feature."""
@@ -461,13 +512,23 @@ class RemoteNodes(ReleasedNames):
         if watched and not is_pattern(name):
             self.when_announced(partial(self.presence_resync.query_unacked, self._announcements.version, realm, name))
 
-    def set_occupied(self, realm: str, name: str, occupied: bool) -> bool:
-        """Announce that a channel got its first local member or lost its last.
-
-        Return False if the channel has members on other nodes.
-        """
+    def set_occupied(self, realm: str, name: str, occupied: bool) -> None:
+        """Announce a channel's first or last local member. Each node then notifies its own watchers."""
         self._announcements.set((CHANNEL, realm, name), OCCUPIED, occupied)
-        return not self._directory.nodes_with_members(realm, name)
+        if not self._directory.nodes_with_members(realm, name):
+            self._local_node.occupied(realm, name, occupied)
+
+    def is_occupancy_pending(self, realm: str, channel: str) -> bool:
+        """Return False, because ``set_occupied`` notifies the local watchers at once."""
+        return False
+
+    def after_occupancy(self, realm: str, channel: str, function: Callable[[], object]) -> None:
+        """Call ``function`` now, because no notification is ever pending."""
+        function()
+
+    def reporting_nodes(self) -> tuple[NodeId, ...]:
+        """Return no nodes, because one node reports all events."""
+        return ()
 
     @property
     def reports_shared_events(self) -> bool:
@@ -498,6 +559,11 @@ def _describe_peers(peers: PeerNodes, resync: PresenceResync) -> list[NodeInfo]:
         for peer in peers.all
         if not peer.is_expired
     ]
+
+
+def report_counts(done: OnRunCounted, part: slice, query: PendingQuery) -> None:
+    """Pass a query's counts to ``done``, for one part of a batch."""
+    done(part, tally_of(query))
 
 
 def tally_of(query: PendingQuery) -> DeliveryTally:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any
 
-from zope.interface import implementer
+from zope.interface import classImplements
 
+from relay.core.internode.peers import OnPresence
 from relay.interfaces import IRemoteNodes
 from relay.interfaces.links import OnReply
 from relay.util.node_ids import NodeMask
-from relay.wire.internode import Done, Target
+from relay.wire.internode import MEMBERS, Done, PresenceQuery, Target
 from relay.wire.message import Message
 
 
@@ -19,7 +20,6 @@ def alias(name: str) -> Any:
     return property(attrgetter(name))
 
 
-@implementer(IRemoteNodes)
 class ReleasedNames:
     """Adds the names of ``IRemoteNodes`` to ``RemoteNodes``. Methods stand in where parameters or results differ."""
 
@@ -37,13 +37,36 @@ class ReleasedNames:
     expect = alias("announce_login")
     watched = alias("set_watched")
     members = alias("cached_members")
-    tell = alias("send_message")
-    ask = alias("query_presence")
-    occupied = alias("set_occupied")
 
-    def publish(self: Any, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> Any:
-        """Call ``send_event``."""
-        return self.send_event(realm, event, sender, done, mark)
+    def publish(self: Any, realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
+        """Call ``send_event``, and return the number of nodes, or 1 if they are being looked up."""
+        counts: list[int] = []
+        is_sent = self.send_event(realm, event, sender, done, counts.append, mark)
+        return sum(counts) or int(is_sent)
+
+    def tell(self: Any, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
+        """Call ``send_message``, and return the number of nodes, or 1 if they are being looked up."""
+        counts: list[int] = []
+        is_sent = self.send_message(realm, target, message, sender, done, counts.append)
+        return sum(counts) or int(is_sent)
+
+    def await_counts(self: Any, nodes: NodeMask, done: Done) -> Any:
+        """Call ``expect_counts`` for one message."""
+        return self.expect_counts(nodes, 1, lambda part, tally: done(tally))[0]
+
+    def ask(self: Any, question: PresenceQuery, done: OnPresence) -> int:
+        """Call ``query_presence``, unless there is no node to ask. Return the number of nodes that may be asked."""
+        node_mask: NodeMask = self._peers.usable_mask
+        if self.knows_all_names and question.what == MEMBERS:
+            node_mask &= self._directory.nodes_with_members(question.realm, question.name)
+        if node_mask:
+            self.query_presence(question, done)
+        return node_mask.bit_count()
+
+    def occupied(self: Any, realm: str, name: str, occupied: bool) -> bool:
+        """Call ``set_occupied``. Return whether it is already known that no other node has members."""
+        self.set_occupied(realm, name, occupied)
+        return self.knows_all_names and not self._directory.nodes_with_members(realm, name)
 
     def find(self: Any, realm: str, target: Target, passed: NodeMask = 0) -> Any:
         """Call ``find_known``."""
@@ -66,3 +89,6 @@ class ReleasedNames:
     def crowded(self: Any, node: NodeMask) -> Any:
         """Call ``is_congested``."""
         return self.is_congested(node)
+
+
+classImplements(ReleasedNames, IRemoteNodes)  # The remaining members have the same names in ``Peers``.

@@ -43,7 +43,7 @@ class StartupSync:
     """Waits for the peer nodes at start-up.
 
     Args:
-        send_barrier: Sends a request to each peer, and returns the number of peers that were asked. Each peer delays
+        send_barrier: Sends a request to each peer, and returns False if there is no peer to ask. Each peer delays
             its response until its own incoming session migrations have finished. Those migrations may have started
             without this node, so messages from this node could otherwise reach the sessions out of order (see
             ``relay.core.sessions.migration.barrier``).
@@ -56,7 +56,7 @@ class StartupSync:
     over = alias("is_finished")
     after = alias("when_finished")
 
-    def __init__(self, peers: PeerNodes, clock: IReactorTime, send_barrier: Callable[[Done], int]) -> None:
+    def __init__(self, peers: PeerNodes, clock: IReactorTime, send_barrier: Callable[[Done], bool]) -> None:
         self.is_finished = True
         self._peers = peers
         self._clock = clock
@@ -114,8 +114,7 @@ class StartupSync:
         self._poll_call = self._clock.callLater(POLL_S, self._poll, expected, within_s)
         if not missing and not self._barrier_sent and not self._is_discovering():
             self._barrier_sent = True
-            peer_count = self._send_barrier(self._finish)
-            if not peer_count:
+            if not self._send_barrier(self._finish):
                 self._finish()
 
     def _finish(self, answers: object = None) -> None:

@@ -394,9 +394,8 @@ class Channels:
             self.pending_replies[session] = self.pending_replies.get(session, 0) + 1
             # Once the client has the reply, publications from every node must reach it. That also applies to a second
             # subscriber immediately after the first.
-            when_routed: Callable[[Callable[[], object]], None] = self._hub.remote_nodes.when_announced
-            if self._hub.lookups is not None and not channel.is_pattern:
-                when_routed = self._hub.lookups.when_listed
+            peers = self._hub.remote_nodes
+            when_routed = peers.when_announced if channel.is_pattern else peers.when_findable
             on_announced = partial(after_presence_query, reply)
             self.journal.when_subscribed(session, name, partial(when_routed, on_announced))
         else:

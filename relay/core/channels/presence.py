@@ -102,8 +102,10 @@ class Presence:
         remote_nodes = self._hub.remote_nodes
         limit = self._hub.config.limits.presence_list_max if listed else 0
         query = PresenceQuery(MEMBERS, realm.name, name, limit, watch)
-        if remote_nodes is None or not remote_nodes.query_presence(query, done):
+        if remote_nodes is None:
             done(tuple, 0)
+        else:
+            remote_nodes.query_presence(query, done)
 
     def members(self, realm: Realm, name: str, listed: bool = True, others: Sequence[Members] = ()) -> Members:
         """Count a channel's members across the cluster. ``others`` holds the results from the other nodes.
@@ -293,13 +295,17 @@ class Presence:
 
     def occupied(self, realm: str, name: str) -> None:
         """Handle a channel gaining its first member on this node."""
-        if self._hub.remote_nodes is None or self._hub.remote_nodes.set_occupied(realm, name, True):
-            self.notify_occupancy(realm, name, occupied=True)
+        self._set_occupied(realm, name, occupied=True)
 
     def vacated(self, realm: str, name: str) -> None:
         """Handle a channel losing its last member on this node."""
-        if self._hub.remote_nodes is None or self._hub.remote_nodes.set_occupied(realm, name, False):
-            self.notify_occupancy(realm, name, occupied=False)
+        self._set_occupied(realm, name, occupied=False)
+
+    def _set_occupied(self, realm: str, name: str, *, occupied: bool) -> None:
+        if self._hub.remote_nodes is None:
+            self.notify_occupancy(realm, name, occupied)
+        else:
+            self._hub.remote_nodes.set_occupied(realm, name, occupied)
 
     # --- notifications --------------------------------------------------------------------------------------------
 
@@ -363,11 +369,11 @@ class Presence:
                 info=member.info,
                 since=member.since,
             )
-            if hub.lookups is None:
+            if hub.remote_nodes is None:
                 hub.on_lifecycle_event(lifecycle_event)
             else:
                 report = partial(hub.on_lifecycle_event, with_current_trace(lifecycle_event))
-                hub.lookups.after_occupancy(session.realm.name, name, report)
+                hub.remote_nodes.after_occupancy(session.realm.name, name, report)
 
     def notify_watchers(self, realm: Realm, event: Message, member: Session | None = None) -> None:
         """Deliver a ``joined``, ``left`` or ``updated`` event to the local watchers other than ``member``."""
@@ -392,12 +398,13 @@ class Presence:
             _add_watchers(watchers, realm, event.name)
         if member is not None:
             watchers.pop(member, None)
-        if watchers and self._hub.lookups is not None and len(realm.patterns):
+        peers = self._hub.remote_nodes
+        if watchers and len(realm.patterns) and peers and peers.is_occupancy_pending(realm.name, event.name):
             # Watchers of patterns must get ``occupied`` first, and that may still be waiting for a lookup.
             direct_watchers = (channel and channel.presence_watchers) or {}
             postponed = [session for session in watchers if session not in direct_watchers]
             watchers = {session: None for session in watchers if session in direct_watchers}
-            self._hub.lookups.after_occupancy(realm.name, event.name, partial(self._deliver_late, event, postponed))
+            peers.after_occupancy(realm.name, event.name, partial(self._deliver_late, event, postponed))
         if watchers:
             self._hub.deliver(event, watchers)
 

@@ -15,8 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.authorization import USER_CHANNEL_PREFIX, authorize
-from relay.core.internode.lookups import Hosts
-from relay.core.internode.outbound import reports_shared_events
+from relay.core.internode.peers import Hosts
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.wire import kinds
 from relay.wire.handshake import SubscribeOptions, UserPresence, write
@@ -77,10 +76,10 @@ class UserPresenceTracker:
 
             self.find(realm, user, on_local_presence)
 
-        if remote_nodes is None or not remote_nodes.query_presence(
-            PresenceQuery(PRESENCE, realm, user), on_remote_presence
-        ):
+        if remote_nodes is None:
             on_remote_presence(tuple, 0)
+        else:
+            remote_nodes.query_presence(PresenceQuery(PRESENCE, realm, user), on_remote_presence)
 
     def is_online(self, realm: str, user: str) -> bool:
         """Return whether the user is online on this node, or in their grace period."""
@@ -127,12 +126,15 @@ class UserPresenceTracker:
         self._record_seen(realm.name, user)
         key = (realm.name, user)
         grace_s = self._hub.config.timing.presence_grace_s
-        if grace_s < REMOTE_LOGIN_S and self._may_be_logging_in_remotely(*key):
+        peers = self._hub.remote_nodes
+        # Race with a login elsewhere: a node welcomes its client before it announces that the user is online.
+        if grace_s < REMOTE_LOGIN_S and peers is not None and peers.may_be_logging_in(*key):
             grace_s = REMOTE_LOGIN_S
         if grace_s > 0 and len(self._grace_timers) < self._hub.config.limits.absent_members_max:
             self._grace_timers[key] = self._hub.wheel.call_later(grace_s, lambda: self._grace_expired(*key))
-            if grace_s > self._hub.config.timing.presence_grace_s and self._hub.lookups is not None:
-                self._hub.lookups.locate_user(*key).addCallback(self._shorten_grace, key, self._grace_timers[key])
+            if grace_s > self._hub.config.timing.presence_grace_s and peers is not None:
+                located = peers.locate(realm.name, Target(USER, user))
+                located.addCallback(self._shorten_grace, key, self._grace_timers[key])
         else:
             self._set_online(*key, False)
 
@@ -146,19 +148,6 @@ class UserPresenceTracker:
             self._grace_timers[key] = self._hub.wheel.call_later(grace_s, lambda: self._grace_expired(*key))
         else:
             self._grace_expired(*key)
-
-    def _may_be_logging_in_remotely(self, realm: str, user: str) -> bool:
-        """Return whether another node has announced a user who is still online here, but not their presence.
-
-        A node announces the user before it welcomes their client, and their presence only afterwards.
-        """
-        if self._hub.lookups is not None:
-            return self._hub.lookups.has_peers
-        remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None or not remote_nodes.find_known(realm, Target(USER, user)):
-            return False
-        # This repeats the current announcement. The result tells whether the user is online only here.
-        return remote_nodes.set_occupied(realm, PREFIX + user, True)
 
     def stop(self) -> None:
         """Record all online users as seen now, because the node is stopping."""
@@ -174,11 +163,13 @@ class UserPresenceTracker:
 
     def _set_online(self, realm: str, user: str, online: bool) -> None:
         """Announce a change in the user's status on this node, unless the user is online on another node."""
-        if not online and self._hub.lookups is not None and (realm, user) in self._unwritten_last_seen:
+        peers = self._hub.remote_nodes
+        if peers is None:
+            self.notify(realm, user, online, to_webhooks=True)
+            return
+        if not online and not peers.knows_all_names and (realm, user) in self._unwritten_last_seen:
             self._write()  # The other nodes will no longer ask this one about the user.
-        remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None or remote_nodes.set_occupied(realm, PREFIX + user, online):
-            self.notify(realm, user, online, reports_shared_events(self._hub))
+        peers.set_occupied(realm, PREFIX + user, online)
 
     def notify(self, realm_name: str, user: str, online: bool, to_webhooks: bool) -> None:
         """Notify local watchers, and optionally webhooks, that a user came online or went offline."""

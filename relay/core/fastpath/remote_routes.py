@@ -69,10 +69,8 @@ def link_route(session: Session, route: CachedRoute, user: str) -> LinkRoute | N
     remote_nodes = session.hub.remote_nodes
     assert remote_nodes is not None
     if route.action == "push":
-        lookups = session.hub.lookups
-        if lookups is not None and user not in session.realm.users:
-            return lookups.user_route(session.realm.name, user, partial(_reject_push, session, route.name))
-        return remote_nodes.push_route(session.realm.name, user)
+        on_absent = None if user in session.realm.users else partial(_reject_push, session, route.name)
+        return remote_nodes.push_route(session.realm.name, user, on_absent)
     return remote_nodes.event_route(session.realm.name, route.name)
 
 
@@ -111,11 +109,4 @@ def await_counts(
         for seq, reached in requests[part]:
             make_reply_callback(session, Message(kind, route.name, seq=seq), locally_addressed, reached)(tally)
 
-    if session.hub.lookups is not None:
-        return session.hub.lookups.await_run(len(requests), run_counted)
-
-    request_numbers = []
-    for seq, reached in requests:
-        reply = make_reply_callback(session, Message(kind, route.name, seq=seq), locally_addressed, reached)
-        request_numbers.append(remote_nodes.await_counts(remote.nodes, reply))
-    return request_numbers
+    return remote_nodes.expect_counts(remote.nodes, len(requests), run_counted)

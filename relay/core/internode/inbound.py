@@ -349,10 +349,7 @@ class LocalNode:
             raise errors.Unsupported(f"unsupported query {question.what!r} from another node")
 
     def occupied(self, realm: str, name: str, occupied: bool) -> None:
-        """Notify local watchers that a channel has become occupied or empty because of a change on other nodes.
-
-        This applies only to channels with no local members. The channel may be a user's presence channel.
-        """
+        """Notify local watchers that a channel, or a user's presence channel, has become occupied or empty."""
         self._router.presence.notify_occupancy(realm, name, occupied)
 
 

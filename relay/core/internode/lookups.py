@@ -1,23 +1,17 @@
-"""The interfaces of deployments whose processes look users and channels up in a shared table."""
+"""The shared table in which the processes of some deployments look users and channels up."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from hashlib import blake2b
 from struct import Struct
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
 
-from relay.interfaces.links import LinkRoute
-from relay.util.node_ids import NodeId, NodeMask
-from relay.wire.internode import DeliveryTally
-
 NameKey = tuple[int, str, str]
 """The kind (user, channel or session), realm and name."""
-OnRunCounted = Callable[[slice, DeliveryTally], object]
-"""Receives the positions of some messages in a run, and the counts that apply to each of them."""
 
 PROCESS_ID_BYTES: Final = 8
 ENTRY: Final = Struct(f"{PROCESS_ID_BYTES}sB")
@@ -64,48 +58,3 @@ class SharedNameTable(Protocol):
         self, writes: Mapping[NameKey, int], reads: Collection[NameKey], results: Listings
     ) -> list[Deferred[Any]]:
         """Write this process's flags and read names. ``results`` is complete when all the Deferreds have fired."""
-
-
-class Hosts(NamedTuple):
-    """The peers that are known to have a name, and those that may have it. They differ only after a failure."""
-
-    known: NodeMask
-    possible: NodeMask
-
-
-class NameLookups(Protocol):
-    """Offers asynchronously what ``IRemoteNodes`` cannot tell at once in such a deployment.
-
-    Callbacks run in the order of the calls.
-    """
-
-    @property
-    def has_peers(self) -> bool:
-        """Whether any other process is reachable."""
-
-    def locate_user(self, realm: str, user: str) -> Deferred[Hosts]:
-        """Find the peers that have sessions of a user."""
-
-    def locate_channel(self, realm: str, channel: str) -> Deferred[Hosts]:
-        """Find the peers that have subscribers of a channel."""
-
-    def locate_session(self, name: str) -> Deferred[Hosts]:
-        """Find the peers that have a session, by its ID or its ``device_session_name``."""
-
-    def announce_session(self, session_id: str, *, is_announced: bool) -> None:
-        """Start or stop announcing a migrated session, so that ``IRemoteNodes.find`` knows it on all nodes."""
-
-    def reporting_nodes(self) -> tuple[NodeId, ...]:
-        """Return the reachable nodes that report lifecycle events, including this one."""
-
-    def when_listed(self, function: Callable[[], object]) -> None:
-        """Call ``function`` once all processes can find this one's current users and channels, patterns excepted."""
-
-    def after_occupancy(self, realm: str, channel: str, function: Callable[[], object]) -> None:
-        """Call ``function`` once any pending ``occupied`` or ``vacated`` event of the channel has been sent."""
-
-    def await_run(self, count: int, done: OnRunCounted) -> list[int]:
-        """Like ``IRemoteNodes.await_counts``, for consecutive messages, which usually get the same counts."""
-
-    def user_route(self, realm: str, user: str, on_absent: Callable[[], object] | None) -> LinkRoute | None:
-        """Like ``IRemoteNodes.push_route``. ``on_absent`` is called for each unacknowledged push that finds no peer."""

@@ -188,8 +188,8 @@ def publish_remote(
     publisher: Session | None,
     done: Done | None,
     journal_entry: str = "",
-) -> int:
-    """Send a publication to other nodes, and return the number of nodes involved.
+) -> bool:
+    """Send a publication to other nodes. The result is that of ``Peers.send_message``.
 
     ``is_stored`` means that every node stores the channel's history. The original request ``message`` is then sent to
     all nodes, and each stores it under an offset of its own. Otherwise only ``event`` is sent.
@@ -201,7 +201,7 @@ def publish_remote(
     if event.fields is not None and kinds.AUDIENCE in event.fields:
         audience = event.fields[kinds.AUDIENCE]
         if not isinstance(audience, Audience):
-            return 0  # the audience is a local function that other nodes cannot apply, so do not forward
+            return False  # the audience is a local function that other nodes cannot apply, so do not forward
 
     if not is_stored:
         if audience is None and not journal_entry:

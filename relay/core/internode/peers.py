@@ -8,16 +8,32 @@ sessions to all peers. In the other, they are looked up in a shared table. Every
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, Final, NamedTuple, Protocol
+
+from twisted.internet.defer import Deferred
 
 from relay.errors import RelayError
 from relay.interfaces.links import CallRoute, LinkRoute, OnReply
 from relay.util.node_ids import NodeId, NodeMask
-from relay.wire.internode import Done, NodeInfo, PresenceQuery, Target
+from relay.wire.internode import DeliveryTally, Done, NodeInfo, PresenceQuery, Target
 from relay.wire.message import Fields, Message
 
+ANY_HOST: Final = 0
+"""In place of a peer, makes ``send_call`` look the callee up."""
+
+OnRunCounted = Callable[[slice, DeliveryTally], object]
+"""Receives the positions of some messages in a batch, and the counts that apply to each of them."""
+OnRouted = Callable[[int], object]
+"""Receives the number of peers to which a message is sent."""
 OnPresence = Callable[[Callable[[], Sequence[Any]], int], object]
 """Receives a function that returns the peers' answers, and the number of peers that did not answer."""
+
+
+class Hosts(NamedTuple):
+    """The peers that are known to have a name, and those that may have it. They differ only after a failure."""
+
+    known: NodeMask
+    possible: NodeMask
 
 
 class Startup(Protocol):
@@ -48,6 +64,10 @@ class Peers(Protocol):
     def startup(self) -> Startup:
         """The wait for the peers at start-up."""
 
+    @property
+    def has_peers(self) -> bool:
+        """Whether any peer is reachable."""
+
     def describe_peers(self) -> Sequence[NodeInfo]:
         """Return the peers, including recently lost ones, whose ``bit`` is 0."""
 
@@ -62,8 +82,30 @@ class Peers(Protocol):
 
     # --- finding users, sessions and subscribers --------------------------------------------------------------------
 
+    knows_all_names: bool
+    """Whether the peers announce all their users, channels and sessions, so that ``find_known`` is complete.
+
+    Use this only to skip work. Code that ignores it and calls ``locate`` is right in every deployment.
+    """
+
+    def locate(self, realm: str, target: Target) -> Deferred[Hosts]:
+        """Find the peers that have a ``USER``, a ``SESSION``, or subscribers of a channel (``CHOSEN``).
+
+        The Deferred may have fired already, and never fails.
+        """
+
     def find_known(self, realm: str, target: Target, excluded: NodeMask = 0) -> NodeMask:
-        """Return the peers that host ``target``, except for those in ``excluded``."""
+        """Return the peers that host ``target`` as far as is known without waiting, except for ``excluded``.
+
+        A result of 0 does not prove that no peer has a user, channel or session. A session that has not been announced
+        is assumed to be in the process that its ID names.
+        """
+
+    def find_possible(self, realm: str, target: Target) -> NodeMask:
+        """Return the peers that cannot be ruled out as hosts of a user, channel or session without waiting."""
+
+    def may_be_logging_in(self, realm: str, user: str) -> bool:
+        """Return False if it is certain, without waiting, that no peer is about to report ``user`` as newly online."""
 
     @property
     def has_shared_subscriptions(self) -> bool:
@@ -77,13 +119,16 @@ class Peers(Protocol):
     def when_announced(self, function: Callable[[], object]) -> None:
         """Call ``function`` once all peers can see the ``IDirectory`` changes so far, or after a short timeout."""
 
+    def when_findable(self, function: Callable[[], object]) -> None:
+        """Like ``when_announced``, but possibly sooner, because it does not cover patterns and providers."""
+
     def announce_login(
         self, realm: str, user: str, device: str, refuse: bool, function: Callable[[RelayError | None], object]
     ) -> None:
         """Call ``function``, which starts or refuses a session, once all peers can find ``user`` here.
 
         If ``device`` is not empty, its sessions on the peers are ended. If ``refuse`` is true, they are kept instead,
-        and ``function`` receives an error.
+        and ``function`` receives an error. While ``function`` runs, ``find_known`` is complete for ``user``.
         """
 
     def set_session_hosted(self, name: str, is_hosted: bool) -> None:
@@ -92,25 +137,71 @@ class Peers(Protocol):
         ``name`` is the ID of a migrated session, or a ``device_session_name``.
         """
 
+    def announce_session(self, session_id: str, *, is_announced: bool) -> None:
+        """Start or stop ensuring that the peers' ``find_known`` knows a session passed to ``set_session_hosted``."""
+
+    def set_anonymous_device(self, realm: str, device: str, *, is_present: bool) -> None:
+        """Record whether a device without a user has a session here, so that the peers' device claims reach it."""
+
     # --- messages ---------------------------------------------------------------------------------------------------
 
-    def send_event(self, realm: str, event: Message, sender: Any, done: Done | None, trace_id: str = "") -> int:
-        """Send ``event`` to the peers with subscribers of its channel. See ``send_message``."""
+    def send_message(
+        self,
+        realm: str,
+        target: Target,
+        message: Message,
+        sender: Any,
+        done: Done | None,
+        on_routed: OnRouted | None = None,
+    ) -> bool:
+        """Send ``message`` to the peers that host ``target``.
 
-    def send_message(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
-        """Send ``message`` to the peers that host ``target``. If the result is 0, ``done`` is never called."""
+        Args:
+            done: Receives the sum of the peers' delivery counts, after this method has returned.
+            on_routed: Is called before ``done``, as soon as the receiving peers are known, which may be at once.
+
+        Returns:
+            False if it is already certain that there is no such peer. Neither callback is then called. True means only
+            that each will be called once; there may still turn out to be no receiver.
+        """
+
+    def send_event(
+        self,
+        realm: str,
+        event: Message,
+        sender: Any,
+        done: Done | None,
+        on_routed: OnRouted | None = None,
+        trace_id: str = "",
+    ) -> bool:
+        """Like ``send_message``, for the peers with subscribers of the event's channel."""
+
+    def when_routed(self, function: Callable[[], object]) -> None:
+        """Call ``function`` once the receiving peers of all messages so far are known."""
 
     # --- calls ------------------------------------------------------------------------------------------------------
 
     def send_call(
-        self, node_mask: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: OnReply
+        self,
+        node_mask: NodeMask,
+        realm: str,
+        target: Target,
+        message: Message,
+        sender: Any,
+        on_reply: OnReply,
+        on_routed: OnRouted | None = None,
     ) -> Callable[..., None]:
         """Send a call to one peer. ``on_reply`` receives each reply, or None if the peer is lost.
+
+        ``on_routed`` is called for each peer that is tried.
 
         Returns:
             A function that cancels the call, or, given a message, sends that as the call's next part. Parts require
             ``all_support(PARTS)``.
         """
+
+    def choose_host(self, realm: str, target: Target) -> NodeMask | None:
+        """Return where to send a call to a user or session: a peer, ``ANY_HOST``, or None if no peer can have it."""
 
     def choose_provider(
         self, realm: str, name: str, local_offer: tuple[str, int, int] | None, message: Message, excluded: NodeMask, /
@@ -131,8 +222,8 @@ class Peers(Protocol):
 
     # --- presence ---------------------------------------------------------------------------------------------------
 
-    def query_presence(self, question: PresenceQuery, done: OnPresence) -> int:
-        """Ask the peers about a channel's members or a user's status."""
+    def query_presence(self, question: PresenceQuery, done: OnPresence) -> None:
+        """Ask the peers about a channel's members or a user's status. ``done`` is called once, possibly at once."""
 
     def set_watched(self, realm: str, name: str, watched: bool) -> None:
         """Start or stop receiving the ``joined`` and ``left`` events of a channel or pattern."""
@@ -140,8 +231,20 @@ class Peers(Protocol):
     def cached_members(self, realm: str, name: str, /) -> Sequence[Any]:
         """Return the members that the peers have reported for a watched channel."""
 
-    def set_occupied(self, realm: str, name: str, occupied: bool) -> bool:
-        """Record that a channel, or ``$user.NAME``, has gained its first local member or lost its last."""
+    def set_occupied(self, realm: str, name: str, occupied: bool) -> None:
+        """Record that a channel, or ``$user.NAME``, has gained its first local member or lost its last.
+
+        Unless a peer has members, the watchers in all processes, including this one, are then notified.
+        """
+
+    def is_occupancy_pending(self, realm: str, channel: str) -> bool:
+        """Return whether ``after_occupancy`` would have to wait."""
+
+    def after_occupancy(self, realm: str, channel: str, function: Callable[[], object]) -> None:
+        """Call ``function`` once local watchers have been notified of the channel's ``set_occupied`` calls so far."""
+
+    def reporting_nodes(self) -> tuple[NodeId, ...]:
+        """Return the nodes that divide the occupancy webhooks among them by name, or nothing if one sends them all."""
 
     @property
     def reports_shared_events(self) -> bool:
@@ -152,8 +255,11 @@ class Peers(Protocol):
     def event_route(self, realm: str, channel: str) -> LinkRoute | None:
         """Return the route that ``send_event`` would use, or None if it is certain that no peer has subscribers."""
 
-    def push_route(self, realm: str, user: str) -> LinkRoute | None:
-        """Return the route that ``send_message`` would use, or None if it is certain that no peer has the user."""
+    def push_route(self, realm: str, user: str, on_absent: Callable[[], object] | None = None) -> LinkRoute | None:
+        """Return the route that ``send_message`` would use, or None if it is certain that no peer has the user.
+
+        ``on_absent`` is called for each push without a request number for which the route then finds no peer.
+        """
 
     def call_route(
         self,
@@ -167,5 +273,5 @@ class Peers(Protocol):
     ) -> CallRoute:
         """Return the route that ``send_call`` would use. The last three arguments are stored in it unchanged."""
 
-    def await_counts(self, nodes: NodeMask, done: Done) -> int:
-        """Return the request number for a message that the caller sends next through a route to ``nodes``."""
+    def expect_counts(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
+        """Return request numbers for ``count`` messages, which the caller sends next through a route to these peers."""

@@ -26,13 +26,14 @@ from relay.core.authorization import authorize, authorize_enqueue
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
-from relay.core.internode.lookups import Hosts
+from relay.core.internode.peers import Hosts
 from relay.core.queues.inbox_events import is_user_reachable, report_if_offline
 from relay.core.queues.registry import INBOX
 from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
 from relay.wire.binary import encode_frame
+from relay.wire.internode import USER, Target
 from relay.wire.message import Message, Sender
 
 if TYPE_CHECKING:
@@ -117,9 +118,11 @@ class EnqueueHandler:
         Returns:
             The push with an explicit level, or None if ``queue_for`` can decide alone.
         """
-        lookups = self._hub.lookups
+        peers = self._hub.remote_nodes
         fields = message.fields or {}
-        if lookups is None or not lookups.has_peers or kinds.LEVEL in fields or kinds.QUEUE in fields:
+        if peers is None or peers.knows_all_names or not peers.has_peers:
+            return None
+        if kinds.LEVEL in fields or kinds.QUEUE in fields:
             return None
         if self._inbox_policy(message.name) != "away" or self.queue_for(session, message) is None:
             return None
@@ -128,7 +131,7 @@ class EnqueueHandler:
             level = AT_MOST_ONCE if hosts.known else AT_LEAST_ONCE
             return msgspec.structs.replace(message, fields={**fields, kinds.LEVEL: level})
 
-        return lookups.locate_user(session.realm.name, fields[kinds.USER]).addCallback(add_level)
+        return peers.locate(session.realm.name, Target(USER, fields[kinds.USER])).addCallback(add_level)
 
     def _rule_requires_inbox(self, session: Session, name: str, user: str) -> bool:
         """Return whether the ``pushes`` rule for ``name`` sends this push to the user's inbox."""

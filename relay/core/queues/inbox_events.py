@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from relay.core.internode.lookups import Hosts
+from relay.core.internode.peers import Hosts
 from relay.core.lifecycle_events import OFFLINE_MESSAGE, InboxMessage, LifecycleEvent, with_current_trace
 from relay.wire import kinds
 from relay.wire.internode import USER, Target
@@ -38,10 +38,11 @@ def report_if_offline(hub: Hub, user: str, message: Message, put: QueuePut) -> N
     from_user = "" if message.sender is None else message.sender.user
     summary = InboxMessage(name=message.name, offset=put.number, from_user=from_user, text=text, deliver_at=put.due_ms)
     event = LifecycleEvent(OFFLINE_MESSAGE, put.realm, put.at_ms, user=user, message=summary)
-    if hub.lookups is None:
+    if hub.remote_nodes is None:
         hub.on_lifecycle_event(event)
     else:
-        hub.lookups.locate_user(put.realm, user).addCallback(_report_if_absent, hub, with_current_trace(event))
+        located = hub.remote_nodes.locate(put.realm, Target(USER, user))
+        located.addCallback(_report_if_absent, hub, with_current_trace(event))
 
 
 def _report_if_absent(hosts: Hosts, hub: Hub, event: LifecycleEvent) -> None:

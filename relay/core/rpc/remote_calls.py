@@ -259,14 +259,11 @@ class RemoteCallRouter:
         if target.what == internode.USER and resolve_receivers(session, fields, "call", message.name):
             return False
 
-        hosts_mask = remote_nodes.find_known(session.realm.name, target)
-        if self._hub.lookups is not None and self._hub.lookups.has_peers:
-            hosts_mask = 0  # This makes ``pull`` look the callee up.
-        elif not hosts_mask:
+        host_mask = remote_nodes.choose_host(session.realm.name, target)
+        if host_mask is None:
             return False
         target = msgspec.structs.replace(target, deadline_ms=int(deadline_s * 1000))
-        first_host_mask = hosts_mask & -hosts_mask
-        self._start_call(session, message, CallPlan(self, target, deadline_s), first_host_mask)
+        self._start_call(session, message, CallPlan(self, target, deadline_s), host_mask)
         return True
 
     def retry(self, call: OutboundRemoteCall) -> bool:

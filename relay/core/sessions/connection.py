@@ -25,7 +25,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.identity import Identity
-from relay.core.internode.lookups import Hosts
+from relay.core.internode.peers import Hosts
 from relay.core.sessions import stale_hellos
 from relay.core.sessions.manager import hash_secret
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
@@ -36,6 +36,7 @@ from relay.interfaces import IConnection, IPeer
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Hello, Login, Resume, read, write
+from relay.wire.internode import SESSION, Target
 from relay.wire.message import Message, is_loose
 
 if TYPE_CHECKING:
@@ -611,8 +612,10 @@ def _fetch_session(connection: Connection, hello: Hello, resume: Resume) -> bool
 
 def _look_up_if_abandoned(connection: Connection, identity: Identity, hello: Hello) -> bool:
     """Finish the check of ``is_stale_device_hello`` if that takes a lookup. Return False if it does not."""
-    lookups = connection._admission.hub.lookups
-    if lookups is None or not (isinstance(hello, Login) and hello.go_on and connection.peer.hung_up()):
+    peers = connection._admission.hub.remote_nodes
+    if peers is None or peers.knows_all_names:
+        return False
+    if not (isinstance(hello, Login) and hello.go_on and connection.peer.hung_up()):
         return False
 
     def located(hosts: Hosts) -> None:
@@ -626,7 +629,7 @@ def _look_up_if_abandoned(connection: Connection, identity: Identity, hello: Hel
 
     name = device_session_name(identity.realm, identity.user, identity.device or hello.device)
     connection.peer.pause("cluster")
-    lookups.locate_session(name).addCallback(located)
+    peers.locate("-", Target(SESSION, name)).addCallback(located)
     return True
 
 

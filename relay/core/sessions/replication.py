@@ -22,6 +22,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.core.internode.outbound import is_replicated, may_be_copy
+from relay.core.internode.peers import Hosts
 from relay.core.sessions.gap_fill import GapFill
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
@@ -234,14 +235,11 @@ class ReplicatedSessions:
         def check() -> None:
             assert self._hub.remote_nodes is not None
             name = device_session_name(*device)
-            if self._hub.lookups is None:
-                claim(self._hub.remote_nodes.find_known("-", Target(SESSION, name)))
-            else:
-                self._hub.lookups.locate_session(name).addCallback(lambda hosts: claim(hosts.possible))
+            self._hub.remote_nodes.locate("-", Target(SESSION, name)).addCallback(claim)
 
-        def claim(hosts_mask: int) -> None:
+        def claim(hosts: Hosts) -> None:
             if number in self._released:
-                alive = may_be_copy(self._find_local(device)) or hosts_mask
+                alive = may_be_copy(self._find_local(device)) or hosts.possible
                 self._store.claim(device, checked, 0 if alive else number)
 
         def checked(result: OwnedSession | RelayError | None) -> None:

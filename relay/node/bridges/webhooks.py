@@ -109,8 +109,8 @@ class WebhookService(NodeService):
             core.hub.on_lifecycle_event = partial(_notify, observers)
 
     def _reporting_nodes(self) -> tuple[NodeId, ...]:
-        lookups = self._node[CoreService].hub.lookups
-        return () if lookups is None else lookups.reporting_nodes()
+        remote_nodes = self._node[CoreService].hub.remote_nodes
+        return () if remote_nodes is None else remote_nodes.reporting_nodes()
 
     def describe_webhooks(self) -> tuple[WebhookShown, ...]:
         """Describe all webhooks for the admin API."""

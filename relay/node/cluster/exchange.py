@@ -88,7 +88,6 @@ class NodeConnector:
             collaborators,
             directory=self.exchange.announcer,
             remote_nodes=self.exchange.remote_nodes,
-            lookups=self.exchange.remote_nodes if isinstance(self.exchange, LookupExchange) else None,
             migrations=self.migrations,
             shared_tables=self._shared_tables,
             peer_requests=self._requests,

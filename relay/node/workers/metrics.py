@@ -76,7 +76,7 @@ class MetricsAggregator:
                 if name not in FIRST:
                     _merge_samples(families.setdefault(name, Metric(name, help_text, kind)), samples)
 
-        if self._hub.lookups is None:  # Otherwise the workers do not know each other's names, and the sums remain.
+        if self._links.exchange.remote_nodes.knows_all_names:  # Otherwise the sums remain.
             for name, counts in (("relay_users", self._count_users()), ("relay_channels", self._count_channels())):
                 families[name].samples = [Sample(name, {"realm": realm}, count) for realm, count in sorted(counts)]
         workers = GaugeMetricFamily("relay_workers", "Processes that serve clients.", value=1 + len(replies))

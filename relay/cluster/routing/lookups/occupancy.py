@@ -102,6 +102,10 @@ class OccupancyReporter:
         if not any(flags & OCCUPIED for _, flags in ENTRY.iter_unpack(listings.entries[key] or b"")):
             self._notify(key, listings, is_occupied=True, to_webhooks=to_webhooks)
 
+    def is_pending(self, key: Key) -> bool:
+        """Return whether ``after_pending`` would have to wait."""
+        return key in self._pending_counts
+
     def after_pending(self, key: Key, function: Callable[[], object]) -> None:
         """Call ``function`` once the name's pending changes have been delivered."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 from twisted.internet.defer import Deferred, succeed
 
@@ -18,12 +18,12 @@ from relay.cluster.routing.lookups.calls import LookupCall
 from relay.cluster.routing.lookups.hosts import HostResolver, key_of_channel, key_of_session
 from relay.cluster.routing.lookups.occupancy import OccupancyReporter
 from relay.cluster.routing.lookups.rounds import LookupRounds
-from relay.cluster.routing.outbound import RemoteNodes, tally_of
+from relay.cluster.routing.outbound import RemoteNodes, report_counts
 from relay.cluster.routing.peers import PeerNodes
 from relay.cluster.routing.remote_presence import RemotePresence
-from relay.core.internode.lookups import Hosts, Listings, OnRunCounted, anonymous_user
+from relay.core.internode.lookups import Listings, anonymous_user
 from relay.core.internode.outbound import EMPTY_TALLY
-from relay.core.internode.peers import OnPresence
+from relay.core.internode.peers import ANY_HOST, Hosts, OnPresence, OnRouted, OnRunCounted
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import LinkRoute, OnReply
 from relay.util.node_ids import NodeId, NodeMask
@@ -32,15 +32,11 @@ from relay.wire import internode, kinds
 from relay.wire.internode import Done, Target
 from relay.wire.message import Message
 
-UNKNOWN_NODE_COUNT: Final = 1
-"""What is returned for the number of receiving nodes while they are being looked up."""
-
 
 class LookupRemoteNodes(RemoteNodes):
-    """Implements ``Peers`` and ``NameLookups`` with a shared table.
+    """Implements ``Peers`` with a shared table. Patterns and procedures are still announced, as in the base class."""
 
-    ``find_known`` knows a user's processes only during the callback of ``announce_login``.
-    """
+    knows_all_names = False
 
     def __init__(
         self,
@@ -57,6 +53,7 @@ class LookupRemoteNodes(RemoteNodes):
         occupancy: OccupancyReporter,
     ) -> None:
         super().__init__(node, local_node, peers, announcer, directory, presence, wheel, random)
+        self.when_findable = announcer.when_listed
         self._announcer = announcer
         self._rounds = rounds
         self._hosts = hosts
@@ -65,24 +62,19 @@ class LookupRemoteNodes(RemoteNodes):
         self._awaited_counts: list[tuple[tuple[int, ...], OnRunCounted]] = []
         """The numbers and callbacks of the records that the fast path is about to send."""
 
-    # --- NameLookups ------------------------------------------------------------------------------------------------
+    # --- finding and being found ------------------------------------------------------------------------------------
 
-    @property
-    def has_peers(self) -> bool:
-        """Whether any other process is reachable."""
-        return bool(self._peers.usable_mask)
+    def find_possible(self, realm: str, target: Target, excluded: NodeMask = 0) -> NodeMask:
+        """Return all reachable peers, because only a lookup can rule one out."""
+        return self._peers.usable_mask & ~excluded
 
-    def locate_user(self, realm: str, user: str) -> Deferred[Hosts]:
-        """Find the peers that have sessions of a user."""
-        return self._locate((USER, realm, user))
+    def may_be_logging_in(self, realm: str, user: str) -> bool:
+        """Return whether there is any peer, because only a lookup can tell more."""
+        return self.has_peers
 
-    def locate_channel(self, realm: str, channel: str) -> Deferred[Hosts]:
-        """Find the peers that have subscribers of a channel."""
-        return self._locate((CHANNEL, realm, channel))
-
-    def locate_session(self, name: str) -> Deferred[Hosts]:
-        """Find the peers that have a session."""
-        return self._locate(key_of_session(name))
+    def set_anonymous_device(self, realm: str, device: str, *, is_present: bool) -> None:
+        """List a device as if it were a user, because claims go only to the listed processes."""
+        self._announcer.user_interest(realm, anonymous_user(device), is_present)
 
     def announce_session(self, session_id: str, *, is_announced: bool) -> None:
         """Start or stop announcing a migrated session."""
@@ -92,9 +84,11 @@ class LookupRemoteNodes(RemoteNodes):
         """Return the reachable nodes that report lifecycle events, including this one."""
         return tuple(self._occupancy.find_reporters())
 
-    def _locate(self, key: Key) -> Deferred[Hosts]:
+    def locate(self, realm: str, target: Target) -> Deferred[Hosts]:
+        """Look up the peers that have a user, a session, or subscribers of a channel."""
         if not self.has_peers:
             return succeed(Hosts(known=0, possible=0))
+        key = _key_of_target(realm, target)
         located: Deferred[Hosts] = Deferred()
 
         def looked_up(listings: Listings) -> None:
@@ -104,27 +98,39 @@ class LookupRemoteNodes(RemoteNodes):
         self._rounds.read(key, looked_up)
         return located
 
-    def when_listed(self, function: Callable[[], object]) -> None:
-        """Call ``function`` once all processes can find this one's current users and channels."""
-        self._announcer.when_listed(function)
+    def is_occupancy_pending(self, realm: str, channel: str) -> bool:
+        """Return whether a change of the channel's occupancy is waiting for the table."""
+        return self._occupancy.is_pending(key_of_channel(realm, channel))
 
     def after_occupancy(self, realm: str, channel: str, function: Callable[[], object]) -> None:
         """Call ``function`` once any pending change of the channel's occupancy has been delivered."""
         self._occupancy.after_pending(key_of_channel(realm, channel), function)
 
-    def user_route(self, realm: str, user: str, on_absent: Callable[[], object] | None) -> LinkRoute | None:
-        """Return the fast path's route to a user."""
-        return self._route_by_name(TARGETED, (USER, realm, user), encode(Target(internode.USER, user)), on_absent)
-
     # --- messages ---------------------------------------------------------------------------------------------------
 
-    def send_event(self, realm: str, event: Message, sender: Any, done: Done | None, trace_id: str = "") -> int:
+    def send_event(
+        self,
+        realm: str,
+        event: Message,
+        sender: Any,
+        done: Done | None,
+        on_routed: OnRouted | None = None,
+        trace_id: str = "",
+    ) -> bool:
         """Send ``event`` to the processes with subscribers of its channel."""
         return self._send_by_name(
-            EVENT, realm, (CHANNEL, realm, event.name), HERE, event, trace_id.encode(), sender, done
+            EVENT, realm, (CHANNEL, realm, event.name), HERE, event, trace_id.encode(), sender, done, on_routed
         )
 
-    def send_message(self, realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
+    def send_message(
+        self,
+        realm: str,
+        target: Target,
+        message: Message,
+        sender: Any,
+        done: Done | None,
+        on_routed: OnRouted | None = None,
+    ) -> bool:
         """Send ``message`` to the processes that host ``target``."""
         flag = HERE
         if target.what == internode.WATCHERS:
@@ -142,14 +148,23 @@ class LookupRemoteNodes(RemoteNodes):
             # Peers without the table do not announce anonymous devices, so with such peers a claim goes to all.
             key = USER, realm, target.name or anonymous_user(target.device or "")
         else:
-            return super().send_message(realm, target, message, sender, done)
-        return self._send_by_name(TARGETED, realm, key, flag, message, encode(target), sender, done)
+            return super().send_message(realm, target, message, sender, done, on_routed)
+        return self._send_by_name(TARGETED, realm, key, flag, message, encode(target), sender, done, on_routed)
 
     def _send_by_name(
-        self, op: int, realm: str, key: Key, flag: int, message: Message, target: bytes, sender: Any, done: Done | None
-    ) -> int:
+        self,
+        op: int,
+        realm: str,
+        key: Key,
+        flag: int,
+        message: Message,
+        target: bytes,
+        sender: Any,
+        done: Done | None,
+        on_routed: OnRouted | None,
+    ) -> bool:
         if not self._peers.usable_mask:
-            return 0
+            return False
         kind, _, name = key
         is_last_value = message.kind == kinds.PUBLISH  # Other publications are sent as events.
         number = 0 if done is None else self.queries.next_number()
@@ -164,6 +179,8 @@ class LookupRemoteNodes(RemoteNodes):
                 node_mask = node_mask | self._peers.find_session_issuer(name) or self._hosts.any_peer()
             elif is_last_value:
                 node_mask |= self._hosts.announcing_mask & self._peers.usable_mask  # These keep their own copies.
+            if on_routed is not None:
+                on_routed(node_mask.bit_count())
             if done is not None:
                 self._collect_counts(number, node_mask, done)
             self._send_record(self._batcher.send_now, node_mask, record, number, realm, message, target, sender)
@@ -174,7 +191,7 @@ class LookupRemoteNodes(RemoteNodes):
             self._rounds.read_after_stores(key, looked_up)
         else:
             self._rounds.read(key, looked_up)
-        return UNKNOWN_NODE_COUNT
+        return True
 
     def _collect_counts(self, number: int, node_mask: NodeMask, done: Done) -> None:
         if node_mask:
@@ -182,19 +199,33 @@ class LookupRemoteNodes(RemoteNodes):
         else:
             done(EMPTY_TALLY)
 
+    def when_routed(self, function: Callable[[], object]) -> None:
+        """Call ``function`` after the lookups so far."""
+        self._rounds.when_finished(function)
+
+    def choose_host(self, realm: str, target: Target) -> NodeMask | None:
+        """Leave the choice to ``send_call``, so that the call keeps its place among the sender's messages."""
+        return ANY_HOST if self.has_peers else None
+
     def send_call(
-        self, node_mask: NodeMask, realm: str, target: Target, message: Message, sender: Any, on_reply: OnReply
+        self,
+        node_mask: NodeMask,
+        realm: str,
+        target: Target,
+        message: Message,
+        sender: Any,
+        on_reply: OnReply,
+        on_routed: OnRouted | None = None,
     ) -> Callable[..., None]:
-        """Send a call. If ``node_mask`` is 0, ``target`` is a user or session that has to be looked up."""
+        """Send a call. If ``node_mask`` is ``ANY_HOST``, ``target`` is a user or session that has to be looked up."""
         send_call = super().send_call
-        if node_mask:
-            return send_call(node_mask, realm, target, message, sender, on_reply)
+        if node_mask != ANY_HOST:
+            return send_call(node_mask, realm, target, message, sender, on_reply, on_routed)
 
         def send(host: NodeMask, on_host_reply: OnReply) -> Callable[..., None]:
-            return send_call(host, realm, target, message, sender, on_host_reply)
+            return send_call(host, realm, target, message, sender, on_host_reply, on_routed)
 
-        key = key_of_session(target.name) if target.what == internode.SESSION else (USER, realm, target.name)
-        call = LookupCall(key, self._rounds, self._hosts, self._batcher, send, on_reply)
+        call = LookupCall(_key_of_target(realm, target), self._rounds, self._hosts, self._batcher, send, on_reply)
         call.start()
         return call.send_part
 
@@ -204,24 +235,19 @@ class LookupRemoteNodes(RemoteNodes):
         """Return the fast path's route to a channel's subscribers."""
         return self._route_by_name(EVENT, (CHANNEL, realm, channel), target=b"", on_absent=None)
 
-    def push_route(self, realm: str, user: str) -> LinkRoute | None:
+    def push_route(self, realm: str, user: str, on_absent: Callable[[], object] | None = None) -> LinkRoute | None:
         """Return the fast path's route to a user."""
-        return self.user_route(realm, user, on_absent=None)
+        return self._route_by_name(TARGETED, (USER, realm, user), encode(Target(internode.USER, user)), on_absent)
 
-    def await_counts(self, nodes: NodeMask, done: Done) -> int:
-        """Return the number for a record that the caller sends next, through a route of this object."""
-        (number,) = self.await_run(1, lambda part, tally: done(tally))
-        return number
-
-    def await_run(self, count: int, done: OnRunCounted) -> list[int]:
-        """Like ``await_counts``, for several records."""
+    def expect_counts(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
+        """Return the numbers for records that the caller sends next. Their lookup decides which peers must answer."""
         numbers = [self.queries.next_number() for _ in range(count)]
         self._awaited_counts.append((tuple(numbers), done))
         return numbers
 
     def _collect_run(self, numbers: tuple[int, ...], node_mask: NodeMask, done: OnRunCounted) -> None:
         if node_mask:
-            self.queries.begin_run(numbers, node_mask, lambda part, query: done(part, tally_of(query)))
+            self.queries.begin_run(numbers, node_mask, partial(report_counts, done))
         else:
             done(slice(None), EMPTY_TALLY)
 
@@ -258,10 +284,11 @@ class LookupRemoteNodes(RemoteNodes):
 
     # --- presence and logins ----------------------------------------------------------------------------------------
 
-    def query_presence(self, question: internode.PresenceQuery, done: OnPresence) -> int:
+    def query_presence(self, question: internode.PresenceQuery, done: OnPresence) -> None:
         """Send a presence query to the processes on which the channel has members, or the user is online."""
         if not self.has_peers:
-            return super().query_presence(question, done)
+            super().query_presence(question, done)
+            return
         is_about_user = question.what == internode.PRESENCE
         key = USER if is_about_user else CHANNEL, question.realm, question.name
 
@@ -269,16 +296,13 @@ class LookupRemoteNodes(RemoteNodes):
             node_mask = self._hosts.find_possible(listings, key, OCCUPIED)
             if is_about_user:  # A client is welcomed before its user is listed as online.
                 node_mask |= self._hosts.find_known(listings, key, HERE)
-            if not self._ask_nodes(node_mask, question, done):
-                done(tuple, 0)
+            self._ask_nodes(node_mask, question, done)
 
         self._rounds.read(key, looked_up)
-        return UNKNOWN_NODE_COUNT
 
-    def set_occupied(self, realm: str, name: str, occupied: bool) -> bool:
-        """Record a channel's first or last local member. Return False, because any event is delivered later."""
+    def set_occupied(self, realm: str, name: str, occupied: bool) -> None:
+        """Record a channel's first or last local member. Watchers are notified once the table has answered."""
         self._occupancy.set_occupied(key_of_channel(realm, name), occupied)
-        return False
 
     def find_known(self, realm: str, target: Target, excluded: NodeMask = 0) -> NodeMask:
         """Return the processes that are known to host ``target`` without a lookup, except for those in ``excluded``."""
@@ -319,3 +343,9 @@ class LookupRemoteNodes(RemoteNodes):
             self.claims.begin((realm, user, device), refuse, claimed)
         else:
             claimed(lambda: None)
+
+
+def _key_of_target(realm: str, target: Target) -> Key:
+    if target.what == internode.SESSION:
+        return key_of_session(target.name)
+    return USER if target.what == internode.USER else CHANNEL, realm, target.name

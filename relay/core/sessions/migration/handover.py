@@ -110,7 +110,7 @@ class ShutdownHandover:
                 self._idle_rounds += 1
 
         target = Target(OFFER, node=self._migrations.others_mask())
-        return self._migrations.remote_nodes.send_message("-", target, Message(0), None, on_tally) > 0
+        return self._migrations.remote_nodes.send_message("-", target, Message(0), None, on_tally)
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """Offer the next waiting sessions to the other nodes in turn."""

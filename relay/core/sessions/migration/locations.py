@@ -30,14 +30,14 @@ class LocationAnnouncements:
 
     def announce(self, session: Session, review_s: float = REVIEW_S) -> None:
         """Announce a session for at least ``review_s``, unless the other nodes can already tell where it is."""
-        lookups = self._hub.lookups
+        peers = self._migrations.remote_nodes
         is_local = self._hub.sessions.get(session.id) is session
-        if lookups is None or not is_local or self._migrations.is_own_id(session.id):
+        if peers.knows_all_names or not is_local or self._migrations.is_own_id(session.id):
             return
         if session in self._reviews:
             self._reviews[session].cancel()
         self._reviews[session] = self._hub.wheel.call_later(review_s, partial(self._review, session))
-        lookups.announce_session(session.id, is_announced=True)
+        peers.announce_session(session.id, is_announced=True)
 
     async def announce_and_wait(self, session: Session) -> None:
         """Like ``announce``, and wait until all nodes know."""
@@ -50,9 +50,8 @@ class LocationAnnouncements:
     def withdraw(self, session: Session) -> None:
         """Withdraw a session's announcement, if it has one."""
         if session in self._reviews:
-            assert self._hub.lookups is not None
             self._reviews.pop(session).cancel()
-            self._hub.lookups.announce_session(session.id, is_announced=False)
+            self._migrations.remote_nodes.announce_session(session.id, is_announced=False)
 
     def _review(self, session: Session) -> None:
         if session.migration is not None:

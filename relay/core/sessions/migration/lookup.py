@@ -27,7 +27,7 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.internode.lookups import Hosts
+from relay.core.internode.peers import Hosts
 from relay.core.overload import OverloadAction
 from relay.core.sessions.connection import AUTHENTICATING, Connection
 from relay.core.sessions.migration import messages
@@ -210,17 +210,16 @@ class SessionLookup:
     @property
     def needs_table(self) -> bool:
         """Whether the session has to be looked up in a shared table before ``locate`` can find it."""
-        lookups = self._migrations.hub.lookups
-        return lookups is not None and lookups.has_peers and self._migrations.find_local(self._request) is None
+        peers = self._migrations.remote_nodes
+        return not peers.knows_all_names and peers.has_peers and self._migrations.find_local(self._request) is None
 
     def _read_table(self, then: Callable[[], None]) -> None:
         def located(hosts: Hosts) -> None:
             self._hosts = hosts
             then()
 
-        lookups = self._migrations.hub.lookups
-        if lookups is not None and self.needs_table:
-            lookups.locate_session(self._request.name).addCallback(located)
+        if self.needs_table:
+            self._migrations.remote_nodes.locate("-", Target(SESSION, self._request.name)).addCallback(located)
         else:
             located(Hosts(known=0, possible=0))
 

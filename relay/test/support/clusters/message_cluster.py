@@ -111,7 +111,8 @@ class MessageCluster:
 
         transport = self.transport(node)
         local_node = LocalNode(core.hub, core.router, core.sessions, f"s{self.boots}")
-        messages = MessageExchange(
+        messages = self.create_exchange(
+            core,
             node,
             self.boots,
             f"s{self.boots}",
@@ -134,6 +135,10 @@ class MessageCluster:
         self.messages[node] = messages
         self.transports[node] = transport
         messages.start()
+
+    def create_exchange(self, core: Core, *arguments: Any) -> MessageExchange:
+        """Create the exchange for a new core, from the arguments of ``MessageExchange``."""
+        return MessageExchange(*arguments)
 
     def transport(self, node: int) -> MemoryTransport:
         """Create the transport for a new incarnation of ``node``."""

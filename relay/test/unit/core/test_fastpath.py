@@ -276,7 +276,7 @@ class ChangeTests(FastPathCase):
             "push_route": None,
             "event_route": None,
             "choose_provider": 0,
-            "find_known": 0,
+            "find_possible": 0,
             "send_event": 0,
         }
         remote_nodes = mock.Mock(

@@ -1,0 +1,36 @@
+"""Checks that relay reaches other processes only through ``Peers``."""
+
+import re
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.core.collaborators import HubCollaborators
+from relay.core.hub import Hub
+from relay.core.internode.peers import Peers
+from relay.interfaces import IRemoteNodes
+from relay.test.support.paths import ROOT
+
+
+def files_matching(pattern, package="."):
+    source = ROOT / "relay"
+    paths = [path for path in (source / package).rglob("*.py") if not path.is_relative_to(source / "test")]
+    return sorted(path.relative_to(source).as_posix() for path in paths if re.search(pattern, path.read_text("utf-8")))
+
+
+class PeersInterfaceTests(SynchronousTestCase):
+    def test_hub_has_no_second_interface_for_lookups(self):
+        self.assertNotIn("lookups", dir(Hub) + dir(HubCollaborators))
+        self.assertEqual(files_matching(r"hub\.lookups\b"), [])
+
+    def test_core_does_not_use_the_shared_table(self):
+        self.assertEqual(files_matching(r"internode\.lookups import", "core"), [])
+
+    def test_released_interface_is_imported_only_for_its_aliases(self):
+        self.assertEqual(
+            files_matching(r"import .*\bIRemoteNodes\b"),
+            ["cluster/routing/released_names.py", "interfaces/__init__.py"],
+        )
+
+    def test_aliases_are_not_used(self):
+        aliases = "|".join(name for name in IRemoteNodes if not hasattr(Peers, name))
+        self.assertEqual(files_matching(rf"remote_nodes\.({aliases})\b|startup\.(over|after)\b"), [])
