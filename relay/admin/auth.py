@@ -109,9 +109,10 @@ class KeyHolder(msgspec.Struct, frozen=True):
     source: bytes
     token: str
     expires_at: float | None
+    realm: str = "default"
 
 
-def reject_token(token: str) -> Identity:
+def reject_token(token: str, realm: str) -> Identity:
     """Reject every token. This is the token verifier of a node with no JWT issuers."""
     raise Unauthenticated(UNKNOWN_KEY)
 
@@ -122,7 +123,8 @@ class ApiKeyAuthenticator:
     Args:
         unconfigured: Whether the node was started without a configuration file.
         on_rejected: Called with the client's address and the reason whenever a key is rejected.
-        identify: Verifies a JSON Web Token and returns its identity, or raises ``RelayError``.
+        identify: Verifies a JSON Web Token and returns its identity, or raises ``RelayError``. Its second argument is
+            the realm for a token that names none.
         wall: Returns the Unix time in seconds.
         peer_requests: Reaches the other nodes, if there are any.
     """
@@ -133,7 +135,7 @@ class ApiKeyAuthenticator:
         wheel: TimerWheel,
         unconfigured: bool = False,
         on_rejected: Callable[[str, str], object] = lambda address, reason: None,
-        identify: Callable[[str], Identity | Awaitable[Identity]] = reject_token,
+        identify: Callable[[str, str], Identity | Awaitable[Identity]] = reject_token,
         wall: Callable[[], float] = time.time,
         peer_requests: PeerRequests | None = None,
     ) -> None:
@@ -256,7 +258,7 @@ class ApiKeyAuthenticator:
         # The start-up link has no credential from which the other node could derive its permissions.
         if caller is None or not (caller.source or caller.token):
             return None
-        return KeyHolder(caller.name, caller.source, caller.token, caller.expires_at)
+        return KeyHolder(caller.name, caller.source, caller.token, caller.expires_at, caller.realm)
 
     def _redeem(self, key_hash: bytes, tickets_only: bool) -> Caller | None:
         """Return the caller for whom this node issued a key, and delete the key if it is a ticket."""
@@ -271,7 +273,7 @@ class ApiKeyAuthenticator:
     def _refresh_caller(self, original: Caller, address: str, client: bool) -> Caller | Awaitable[Caller] | None:
         """Identify a caller again by its original credential."""
         if original.token:
-            return self._identify_by_token(original.token, address, client, original.expires_at)
+            return self._identify_by_token(original.token, original.realm, address, client, original.expires_at)
 
         current = self._callers_by_source.get(original.source) if original.source else original
         if current is None:
@@ -332,7 +334,7 @@ class ApiKeyAuthenticator:
     async def _revalidate(self, caller: Caller) -> None:
         """Raise ``RelayError`` unless the caller's credentials still give it the same access."""
         if caller.token:
-            result = self._verify_token(caller.token)
+            result = self._verify_token(caller.token, caller.realm)
             identity = result if isinstance(result, Identity) else await result
             if (
                 _permissions_of(identity) != caller.permissions
@@ -410,7 +412,7 @@ class ApiKeyAuthenticator:
         if scheme != b"bearer":
             return self._refuse(address)
         if key.count(b".") == TOKEN_DOTS:
-            return self._identify_by_token(key.decode("ascii", "replace"), address, client)
+            return self._identify_by_token(key.decode("ascii", "replace"), request.client.realm, address, client)
         return self._identify_by_temporary_key(key, address, client) or self._refuse(address)
 
     def identify_backend_caller(self, request: Request) -> Caller | Awaitable[Caller]:
@@ -432,13 +434,15 @@ class ApiKeyAuthenticator:
             return self._refuse(request.caller.address)
         return attrs.evolve(key_holder, address=request.caller.address)
 
-    async def _identify_by_token(self, token: str, address: str, client: bool, until: float | None = None) -> Caller:
+    async def _identify_by_token(
+        self, token: str, realm: str, address: str, client: bool, until: float | None = None
+    ) -> Caller:
         """Identify a caller by a client token that carries an API role.
 
         If ``until`` is given, the caller's access expires at that time instead of at the token's expiry time.
         """
         try:
-            result = self._verify_token(token)
+            result = self._verify_token(token, realm)
             identity = result if isinstance(result, Identity) else await result
             check_login(identity)
         except RelayError as error:
@@ -554,15 +558,19 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
         METHOD,
         expires_at=caller.expires_at,
         source=source_of(caller) if caller.source else "",
+        authrole=caller.authrole,
     )
 
 
 def source_of(caller: Caller) -> str:
     """Return an identifier for the caller's key or certificate.
 
-    The identifier changes whenever the caller's realm or permissions change.
+    The identifier changes whenever the caller's realm, permissions or ``authrole`` change.
     """
-    return source_name(SOURCE, caller.source, caller.realm, sorted(caller.permissions), caller.name_permissions.permit)
+    parts = [caller.source, caller.realm, sorted(caller.permissions), caller.name_permissions.permit]
+    if caller.authrole:  # Without one, the identifier must be the same as in earlier versions.
+        parts.append(caller.authrole)
+    return source_name(SOURCE, *parts)
 
 
 def _permissions_of(identity: Identity) -> frozenset[Permission]:
@@ -587,6 +595,7 @@ def caller_for(name: str, config: ApiKey | ApiCertificate, source: bytes) -> Cal
         name_permissions=name_permissions,
         may_log_out=isinstance(config, ApiKey) and config.may_log_out,
         source=source,
+        authrole=config.authrole,
     )
 
 

@@ -59,6 +59,7 @@ class Caller:
         trace: The request's trace context, as message fields.
         forwarded: Whether another node forwarded the request as part of a fan-out.
         only_rows: The names of the rows to return, if another node needs only certain rows of a list.
+        authrole: The role of the sessions that the caller opens. It has no meaning in the API.
     """
 
     name: str
@@ -73,6 +74,7 @@ class Caller:
     trace: Fields | None = None
     forwarded: bool = False
     only_rows: tuple[str, ...] = ()
+    authrole: str = ""
 
     @property
     def is_node_wide(self) -> bool:

@@ -1,6 +1,12 @@
-"""Lists the settings of the ``auth`` section that configure credentials."""
+"""Definitions that the settings for all kinds of credentials share."""
 
-from typing import Final
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+AuthRole = Annotated[
+    str, Meta(description="role of the sessions, for WAMP and the authorizer; empty: `user`, or else `anonymous`")
+]
 
 CREDENTIAL_KINDS: Final = {
     "keys": "secure-channel keys (auth.keys)",

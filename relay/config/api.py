@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._credentials import AuthRole
 from relay.config._markers import NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Section, Text
 
@@ -44,6 +45,7 @@ class ApiKey(Section, frozen=True, kw_only=True):
     may_log_out: Annotated[
         bool, Meta(description="whatever its role, the key may run `token.revoke` for the users in `names`")
     ] = False
+    authrole: AuthRole = ""
 
 
 class ApiCertificate(Section, frozen=True, kw_only=True):
@@ -55,6 +57,7 @@ class ApiCertificate(Section, frozen=True, kw_only=True):
     names: Annotated[
         tuple[Name, ...], Meta(description="names that the certificate may send messages to; see `api.keys`")
     ] = ("**",)
+    authrole: AuthRole = ""
 
 
 class Api(Section, frozen=True, kw_only=True):

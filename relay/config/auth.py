@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType, field
 
+from relay.config._credentials import AuthRole
 from relay.config._http_hooks import EndpointSettings
 from relay.config._markers import INPUT_PATH, NEEDS_RESTART
 from relay.config._permit_sections import DeniedChannels, SubscriberPermit
@@ -98,6 +99,7 @@ class Anonymous(Section, frozen=True, kw_only=True):
         ),
     ] = None
     permissions: Annotated[Permit, Meta(description="permissions of anonymous sessions")] = EVERYTHING
+    authrole: AuthRole = ""
 
 
 class ListenerAnonymous(Section, frozen=True, kw_only=True):
@@ -113,6 +115,7 @@ class ListenerAnonymous(Section, frozen=True, kw_only=True):
     permissions: Annotated[
         Permit | None, Meta(description="permissions of anonymous sessions; null: `auth.anonymous.permissions`")
     ] = None
+    authrole: Annotated[str, Meta(description="role of anonymous sessions; empty: `auth.anonymous.authrole`")] = ""
 
     def applied_to(self, node: Anonymous) -> Anonymous:
         """Return the listener's effective settings. Any setting that the listener omits is taken from ``node``."""
@@ -120,6 +123,7 @@ class ListenerAnonymous(Section, frozen=True, kw_only=True):
             enabled=self.access != "off",
             names=node.names if self.names is None else self.names,
             permissions=node.permissions if self.permissions is None else self.permissions,
+            authrole=self.authrole or node.authrole,
         )
 
 
@@ -139,6 +143,7 @@ class StaticUser(Section, frozen=True, kw_only=True):
     subscriptions: Annotated[
         tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
     ] = ()
+    authrole: AuthRole = ""
 
 
 class KeyUser(Section, frozen=True, kw_only=True):
@@ -153,6 +158,7 @@ class KeyUser(Section, frozen=True, kw_only=True):
     subscriptions: Annotated[
         tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
     ] = ()
+    authrole: AuthRole = ""
 
 
 class WampUser(Section, frozen=True, kw_only=True):
@@ -173,6 +179,7 @@ class WampUser(Section, frozen=True, kw_only=True):
     subscriptions: Annotated[
         tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
     ] = ()
+    authrole: AuthRole = ""
 
 
 class Jwt(Section, frozen=True, kw_only=True):
@@ -276,6 +283,10 @@ class Jwt(Section, frozen=True, kw_only=True):
     ] = ()
     meta_claim: Annotated[str, Meta(description="claim that HTTP hooks receive as `meta`; empty: none")] = ""
     token_bytes_max: Annotated[Positive, Meta(description="largest token")] = 8192
+    authrole: Annotated[
+        str, Meta(description="role of users whose token names none, for WAMP and the authorizer; empty: `user`")
+    ] = ""
+    authrole_claim: Annotated[str, Meta(description="claim that replaces `authrole`; empty: none")] = ""
 
 
 class CallOut(EndpointSettings, frozen=True, kw_only=True):
@@ -294,6 +305,7 @@ class CallOut(EndpointSettings, frozen=True, kw_only=True):
     subscriptions: Annotated[
         tuple[Name, ...], Meta(description="channels that each user's session joins; they may contain `{user}`")
     ] = ()
+    authrole: Annotated[str, Meta(description="role of users if the response has no `authrole`; empty: `user`")] = ""
 
 
 class JanusTokens(Section, frozen=True, kw_only=True):
@@ -304,6 +316,7 @@ class JanusTokens(Section, frozen=True, kw_only=True):
     subscriptions: Annotated[
         tuple[Text, ...], Meta(description="channels to which these sessions are subscribed automatically")
     ] = ()
+    authrole: AuthRole = ""
 
 
 class Role(Section, frozen=True, kw_only=True):
@@ -320,7 +333,7 @@ class Procedures(Section, frozen=True, kw_only=True):
         str,
         Meta(
             description="procedure called for each login that no other authenticator recognizes: `(realm, authid, "
-            "details)` → a role, or `{role, authid, realm, extra, secret, ticket, authorized_keys}`"
+            "details)` → a role, or `{role, authid, realm, extra, secret, ticket, authorized_keys, pubkey}`"
         ),
     ] = ""
     authorizer: Annotated[
@@ -333,8 +346,8 @@ class Procedures(Section, frozen=True, kw_only=True):
     authorized_roles: Annotated[
         tuple[Name, ...],
         Meta(
-            description="roles whose actions the authorizer checks: `anonymous`, `user`, or a role that the "
-            "authenticator assigns"
+            description="roles whose actions the authorizer checks: `anonymous`, `user`, the `authrole` of a "
+            "credential, or a role that the authenticator assigns"
         ),
     ] = ("anonymous",)
     realm: Annotated[Name, Meta(description="realm in which both procedures are registered")] = "default"

@@ -7,6 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay.config._client_tls import ClientTls
+from relay.config._credentials import AuthRole
 from relay.config._markers import OUTPUT_PATH
 from relay.config.auth import Permit
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
@@ -137,6 +138,7 @@ class Majula(Section, frozen=True, kw_only=True):
     seen_max: Annotated[
         Positive, Meta(description="messages and register messages remembered for duplicate detection")
     ] = 100_000
+    authrole: AuthRole = ""
 
 
 class MajulaSignaling(Section, frozen=True, kw_only=True):

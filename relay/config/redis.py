@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._credentials import AuthRole
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.cluster import ClusterKeys, ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
@@ -36,6 +37,7 @@ class RedisUsers(Section, frozen=True, kw_only=True):
     permissions: Annotated[
         Permit, Meta(description="permissions of users who log in with a password from `auth_prefix`")
     ] = EVERYTHING
+    authrole: AuthRole = ""
 
 
 class Redis(Section, frozen=True, kw_only=True):

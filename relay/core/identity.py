@@ -37,6 +37,9 @@ class Identity:
         granted_channels: Channels that the session may subscribe to, whatever its permissions and the HTTP hooks say.
         info: The presence info for subscriptions that have none of their own.
         meta: The application's data about the session. It is sent to HTTP hooks, and never to clients.
+        authenticated_at: The Unix time at which relay began to check the credential, or None if that is unknown. relay
+            sets it, so that a logout also applies to the logins that were in progress.
+        has_configured_authrole: Whether ``authrole`` came from the configuration, and so changes with it.
     """
 
     user: str
@@ -60,6 +63,8 @@ class Identity:
     granted_channels: tuple[str, ...] = ()
     info: Any = None
     meta: Any = None
+    authenticated_at: float | None = None
+    has_configured_authrole: bool = False
 
     @property
     def owner(self) -> str:

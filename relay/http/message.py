@@ -60,6 +60,11 @@ class HttpPeer(msgspec.Struct, frozen=True):
     listener: str = ""
     certificate: str = ""
 
+    @property
+    def realm(self) -> str:
+        """The realm for credentials that name none."""
+        return "default"
+
     def caller(self, headers: Headers) -> client_address.ClientAddress:
         """Identify the sender of a request with ``headers`` on this connection."""
         return client_address.ClientAddress(self.host, client_address.is_local_client(self.host, headers))

@@ -77,9 +77,9 @@ class AuthService(NodeService):
             return identity
         return self._redis_users.admit(identity)
 
-    async def identify_token(self, token: str) -> Identity:
+    async def identify_token(self, token: str, realm: str) -> Identity:
         """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.identify_token``."""
-        return await self._chain.identify_token(token)
+        return await self._chain.identify_token(token, realm)
 
     def startService(self) -> None:
         """Start the thread pool."""

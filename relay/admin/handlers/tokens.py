@@ -27,7 +27,7 @@ class TokenOperations:
         self,
         dispatcher: AdminDispatcher,
         issuers: Callable[[], tuple[Jwt, ...]],
-        identify: Callable[[str], Awaitable[Identity]],
+        identify: Callable[[str, str], Awaitable[Identity]],
         wall: Callable[[], float],
     ) -> None:
         self._issuers = issuers
@@ -48,7 +48,7 @@ class TokenOperations:
 
     async def _check(self, request: CheckToken, caller: Caller) -> TokenSeen:
         try:
-            identity = await self._identify(request.token)
+            identity = await self._identify(request.token, caller.realm or "default")
         except RelayError as error:
             return TokenSeen(valid=False, why=str(error))
 

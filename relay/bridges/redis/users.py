@@ -119,7 +119,7 @@ class RedisUserDirectory:
         if not hmac.compare_digest(stored or b"", password) or not stored:
             raise Unauthenticated(WRONG_CREDENTIALS)
         grant = Grant(hello.user, self._config.realm)
-        return identity_of(grant, method=self.name, permit=self._config.permissions)
+        return identity_of(grant, method=self.name, permit=self._config.permissions, authrole=self._config.authrole)
 
     # --- channels ---------------------------------------------------------------------------------------------------
 

@@ -41,7 +41,7 @@ class JanusAuthenticator(ConfiguredAuthenticator):
             raise ConfigError("auth.janus.key: expected 16, 24 or 32 characters") from None
 
         self.source = source_name(NAME, str(config.key))
-        self.entry = Entry(config.permissions, config.subscriptions)
+        self.entry = Entry(config.permissions, config.subscriptions, authrole=config.authrole)
         self._config = config
         self._unix_time = unix_time
 
@@ -73,4 +73,4 @@ class JanusAuthenticator(ConfiguredAuthenticator):
             raise Unauthenticated("the token names no account")
 
         grant = Grant(account, subscriptions=self._config.subscriptions)
-        return identity_of(grant, method=NAME, permit=self._config.permissions)
+        return identity_of(grant, method=NAME, permit=self._config.permissions, authrole=self._config.authrole)

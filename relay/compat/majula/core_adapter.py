@@ -74,7 +74,8 @@ class CoreAdapter:
     def serve(self, member: RemoteNodeProtocol) -> None:
         """Create a session in the core for a remote Majula node."""
         user = names.user_of(member.node)
-        identity = Identity(user, self._options.realm, permissions_for(self._options.permissions, user), MAJULA)
+        permissions = permissions_for(self._options.permissions, user)
+        identity = Identity(user, self._options.realm, permissions, MAJULA, authrole=self._options.authrole)
         transport = NullTransport(self._listener_context, member)
         member.connect(identity, transport.stream.apart)
         transport.start()

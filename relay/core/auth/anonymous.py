@@ -86,6 +86,8 @@ class AnonymousAuthenticator:
                 raise Declined("logging in as a user needs a token or password; omit the user to connect anonymously")
 
         try:
-            return identity_of(Grant(hello.user, hello.realm), method=NAME, permit=settings.permissions)
+            return identity_of(
+                Grant(hello.user, hello.realm), method=NAME, permit=settings.permissions, authrole=settings.authrole
+            )
         except BadName as error:
             raise Unauthenticated(str(error)) from None

@@ -26,6 +26,7 @@ from relay.core.auth.grant import (
     Grant,
     TokenCheck,
     check_issuer_patterns,
+    default_authrole,
     default_permit,
     identity_of,
 )
@@ -120,6 +121,7 @@ class CallOutAuthenticator:
             grant,
             method=self.name,
             permit=default_permit(self._config, grant.user),
+            authrole=default_authrole(self._config, grant.user),
             expires_at=None if grant.expires_in_s is None else self._unix_time() + grant.expires_in_s,
             user_subscriptions=self._config.subscriptions,
         )

@@ -95,10 +95,50 @@ def credential_settings(config: Auth) -> tuple[str, ...]:
     return tuple(configured)
 
 
+def reachable_credential_settings(config: Auth) -> tuple[str, ...]:
+    """Return those of the ``credential_settings`` that ``auth.order`` does not leave out entirely."""
+    names_in_order = {
+        "keys": {"key"},
+        "static": {"static"},
+        "jwt": {"jwt", *(issuer.name for issuer in config.jwt)},
+        "http": {"http", *(webhook.name for webhook in config.http)},
+        "procedures": {PROCEDURE},
+    }
+    left_out = [setting for setting, names in names_in_order.items() if names.isdisjoint(config.order)]
+    return tuple(setting for setting in credential_settings(config) if setting not in left_out)
+
+
 def external_credential_setting(config: Config) -> str:
     """Return the name of the setting outside ``auth`` that configures credentials, or "" if there is none."""
     users = None if config.redis is None else config.redis.users
     return "redis.users.auth_prefix" if users is not None and users.auth_prefix else ""
+
+
+@attrs.define
+class _Attempt:
+    """One client's way through the chain.
+
+    Attributes:
+        realm: The listener's realm, which applies if the credentials name none.
+        began_at: The Unix time before any authenticator was asked.
+        declined: The error to report if no authenticator accepts the client.
+    """
+
+    hello: Hello
+    realm: str
+    began_at: float
+    declined: Declined | KeysUnavailable | None = None
+
+    def record_decline(self, error: Declined | KeysUnavailable) -> None:
+        """Keep the first error, unless this one is an outage, which is worth a retry."""
+        if self.declined is None or isinstance(error, KeysUnavailable):
+            self.declined = error
+
+    def rejection(self, default_message: str) -> RelayError:
+        """Return the error for a client that no authenticator has accepted."""
+        if isinstance(self.declined, KeysUnavailable):
+            return AuthUnavailable(str(self.declined))
+        return Unauthenticated(default_message if self.declined is None else str(self.declined))
 
 
 class AuthenticatorChain:
@@ -139,6 +179,7 @@ class AuthenticatorChain:
         hook_format: Callable[[str], HookFormat] | None = None,
     ) -> None:
         self._pending_max = config.pending_max
+        self._unix_time = unix_time
         self._check_not_revoked = check
         self._log_throttle = LogThrottle(reactor)
         self.pending = 0
@@ -173,7 +214,7 @@ class AuthenticatorChain:
             self._chain.append(anonymous)
 
         self._sources = CredentialSources(config, self._chain)
-        self._no_credentials_message = _describe_required_credentials(config)
+        self._accepted_credentials = _describe_accepted_credentials(config)
 
     def _append_in_order(self, order: Iterable[str], by_name: dict[str, list[IAuthenticator]]) -> None:
         """Append the authenticators that ``auth.order`` names to the chain, once each."""
@@ -202,25 +243,22 @@ class AuthenticatorChain:
         Raises:
             Unauthenticated, Expired, AuthUnavailable: Either directly or from the awaitable.
         """
-        return self._try_from(hello, peer, realm, first=0, declined=None)
+        return self._try_from(0, _Attempt(hello, realm, self._unix_time()), peer)
 
-    async def identify_token(self, token: str) -> Identity:
-        """Authenticate a bare token using only the JWT authenticators. Raises the same errors as ``identify``."""
-        hello = Hello(token=token)
-        declined: Declined | KeysUnavailable | None = None
+    async def identify_token(self, token: str, realm: str = "default") -> Identity:
+        """Authenticate a bare token using only the JWT authenticators. See ``identify`` for ``realm`` and errors."""
+        attempt = _Attempt(Hello(token=token), realm, self._unix_time())
         for authenticator in self._chain:
             if isinstance(authenticator, JwtAuthenticator):
                 try:
-                    result = authenticator.identify(hello)
+                    result = authenticator.identify(attempt.hello)
                     identity = result if result is None or isinstance(result, Identity) else await result
                 except (Declined, KeysUnavailable) as error:
-                    declined = _choose_error(declined, error)
+                    attempt.record_decline(error)
                     continue
                 if identity is not None:
-                    return self._finalize(authenticator, identity, hello, None, "default")
-        if isinstance(declined, KeysUnavailable):
-            raise AuthUnavailable(str(declined))
-        raise Unauthenticated("no token issuer is configured (auth.jwt)" if declined is None else str(declined))
+                    return self._finalize(authenticator, identity, attempt, None)
+        raise attempt.rejection("no token issuer is configured (auth.jwt)")
 
     def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
         """Renew ``identity`` with a token for the same user and realm. Raises the same errors as ``identify``."""
@@ -228,7 +266,7 @@ class AuthenticatorChain:
             raise Unauthenticated("a new token is needed")
 
         hello = Hello(token=token, realm=identity.realm, device=identity.device)
-        result = self._try_from(hello, peer, identity.realm, first=0, declined=None)
+        result = self.identify(hello, peer, identity.realm)
         if isinstance(result, Identity):
             return _check_same_user(result, identity)
         return self._finish_refresh(result, identity)
@@ -257,21 +295,19 @@ class AuthenticatorChain:
     async def _finish_refresh(self, pending_identity: Awaitable[Identity], identity: Identity) -> Identity:
         return _check_same_user(await pending_identity, identity)
 
-    def _try_from(
-        self, hello: Hello, peer: IPeer, realm: str, first: int, declined: Declined | KeysUnavailable | None
-    ) -> Identity | Awaitable[Identity]:
+    def _try_from(self, first: int, attempt: _Attempt, peer: IPeer) -> Identity | Awaitable[Identity]:
         """Try the authenticators from index ``first`` onwards.
 
-        ``declined`` is the error to report if no authenticator accepts the client. Once an issuer's keys have been
-        unavailable, only other issuers are tried, so that an outage does not turn its users into anonymous clients.
+        Once an issuer's keys have been unavailable, only other issuers are tried, so that an outage does not turn its
+        users into anonymous clients.
         """
         for index in range(first, len(self._chain)):
-            if isinstance(declined, KeysUnavailable) and not isinstance(self._chain[index], JwtAuthenticator):
+            if isinstance(attempt.declined, KeysUnavailable) and not isinstance(self._chain[index], JwtAuthenticator):
                 continue
             try:
-                result = self._chain[index].authenticate(hello, peer)
+                result = self._chain[index].authenticate(attempt.hello, peer)
             except (Declined, KeysUnavailable) as error:
-                declined = _choose_error(declined, error)
+                attempt.record_decline(error)
                 continue
             except RelayError:
                 raise
@@ -279,21 +315,15 @@ class AuthenticatorChain:
                 raise self._record_failure(index) from error
 
             if isinstance(result, Identity):
-                return self._finalize(self._chain[index], result, hello, peer, realm)
+                return self._finalize(self._chain[index], result, attempt, peer)
             if result is not None:
-                return self._start_waiting(result, hello, peer, realm, index, declined)
-        if isinstance(declined, KeysUnavailable):
-            raise AuthUnavailable(str(declined))
-        raise Unauthenticated(str(declined) if declined is not None else self._no_credentials_message)
+                return self._start_waiting(result, index, attempt, peer)
+        if attempt.hello.password or attempt.hello.token:
+            raise attempt.rejection(f"this kind of login is not accepted (auth.order){self._accepted_credentials}")
+        raise attempt.rejection(f"a token or password is needed{self._accepted_credentials}")
 
     def _start_waiting(
-        self,
-        pending_identity: Awaitable[Identity | None],
-        hello: Hello,
-        peer: IPeer,
-        realm: str,
-        index: int,
-        declined: Declined | KeysUnavailable | None,
+        self, pending_identity: Awaitable[Identity | None], index: int, attempt: _Attempt, peer: IPeer
     ) -> Awaitable[Identity]:
         if self.pending >= self._pending_max:
             for method in ("close", "cancel"):  # a coroutine has close(), a Deferred has cancel()
@@ -301,23 +331,17 @@ class AuthenticatorChain:
                     getattr(pending_identity, method)()
                     break
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
-        return self._wait(pending_identity, hello, peer, realm, index, declined)
+        return self._wait(pending_identity, index, attempt, peer)
 
     async def _wait(
-        self,
-        pending_identity: Awaitable[Identity | None],
-        hello: Hello,
-        peer: IPeer,
-        realm: str,
-        index: int,
-        declined: Declined | KeysUnavailable | None,
+        self, pending_identity: Awaitable[Identity | None], index: int, attempt: _Attempt, peer: IPeer
     ) -> Identity:
         identity: Identity | None = None
         self.pending += 1
         try:
             identity = await pending_identity
         except (Declined, KeysUnavailable) as error:
-            declined = _choose_error(declined, error)
+            attempt.record_decline(error)
         except (RelayError, CancelledError):
             raise
         except APPLICATION_EXCEPTIONS as error:
@@ -326,24 +350,23 @@ class AuthenticatorChain:
             self.pending -= 1
 
         if identity is not None:
-            return self._finalize(self._chain[index], identity, hello, peer, realm)
-        result = self._try_from(hello, peer, realm, index + 1, declined)
+            return self._finalize(self._chain[index], identity, attempt, peer)
+        result = self._try_from(index + 1, attempt, peer)
         return result if isinstance(result, Identity) else await result
 
     def _finalize(
-        self, authenticator: IAuthenticator, identity: Identity, hello: Hello, peer: IPeer | None, realm: str
+        self, authenticator: IAuthenticator, identity: Identity, attempt: _Attempt, peer: IPeer | None
     ) -> Identity:
-        """Fill in the identity's realm and source.
+        """Fill in the identity's realm, source and time of login.
 
-        Raises ``Unauthenticated`` if the identity has been revoked, or if ``hello`` asks for a different realm.
+        Raises ``Unauthenticated`` if the identity has been revoked, or if the hello asks for a different realm.
         """
-        granted_realm = identity.realm or realm
-        if hello.realm and hello.realm != granted_realm:
+        granted_realm = identity.realm or attempt.realm
+        if attempt.hello.realm not in ("", granted_realm):
             raise Unauthenticated("the credentials are not valid for this realm")
 
-        completed = attrs.evolve(
-            identity, realm=granted_realm, source=self._sources.source_of(authenticator, identity, peer)
-        )
+        source = self._sources.source_of(authenticator, identity, peer)
+        completed = attrs.evolve(identity, realm=granted_realm, source=source, authenticated_at=attempt.began_at)
         self._check_not_revoked(completed)
         return completed
 
@@ -357,26 +380,14 @@ class AuthenticatorChain:
         return AuthUnavailable()
 
 
-def _choose_error(
-    earlier: Declined | KeysUnavailable | None, error: Declined | KeysUnavailable
-) -> Declined | KeysUnavailable:
-    """Return the error to report: an outage, which is worth a retry, or else the first one."""
-    if earlier is None or isinstance(error, KeysUnavailable):
-        return error
-    return earlier
-
-
 def _enables_anonymous(listener: Listener) -> bool:
     return listener.anonymous is not None and listener.anonymous.access != "off"
 
 
-def _describe_required_credentials(config: Auth) -> str:
-    """Return the error message for a client that presents no credentials."""
-    message = "a token or password is needed"
-    accepted = [CREDENTIAL_KINDS[setting] for setting in credential_settings(config)]
-    if accepted:
-        message += f"; this server checks {' or '.join(accepted)}"
-    return message
+def _describe_accepted_credentials(config: Auth) -> str:
+    """Return the end of the error message for a client that no authenticator recognizes."""
+    accepted = [CREDENTIAL_KINDS[setting] for setting in reachable_credential_settings(config)]
+    return f"; this server checks {' or '.join(accepted)}" if accepted else ""
 
 
 def _build_authenticators(

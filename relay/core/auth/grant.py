@@ -65,6 +65,7 @@ class Grant(msgspec.Struct, frozen=True):
     expires_in_s: Annotated[float, Meta(gt=0)] | None = None
     token_id: str = ""
     meta: Any = None
+    authrole: str = ""
 
 
 def check_user(text: str, label: str = "user") -> None:
@@ -93,6 +94,7 @@ def identity_of(
     valid_until: float | None = None,
     channel: str = "",
     user_subscriptions: tuple[str, ...] = (),
+    authrole: str = "",
 ) -> Identity:
     """Validate ``grant`` and convert it to an identity.
 
@@ -104,12 +106,13 @@ def identity_of(
             differ from ``expires_at``, which applies only to this session.
         channel: The channel of a subscription token.
         user_subscriptions: Further channels to join if the grant has a user. They may contain ``{user}``.
+        authrole: The role to use if the grant specifies none.
 
     Raises:
         BadName, BadBody: If the grant is invalid.
     """
     user = str(grant.user)
-    for text, label in ((user, "user"), (grant.realm, "realm"), (grant.device, "device")):
+    for text, label in ((user, "user"), (grant.realm, "realm"), (grant.device, "device"), (grant.authrole, "role")):
         if text:
             check_user(text, label)
     if grant.permissions is not None:
@@ -133,6 +136,8 @@ def identity_of(
         valid_until=valid_until,
         channel=channel,
         meta=grant.meta,
+        authrole=grant.authrole or authrole,
+        has_configured_authrole=bool(authrole) and not grant.authrole,
     )
 
 
@@ -212,6 +217,11 @@ def default_permit(issuer: Jwt | CallOut, user: str | int) -> Permit:
     if user == "" and issuer.guest_permissions is not None:
         return issuer.guest_permissions
     return issuer.permissions
+
+
+def default_authrole(issuer: Jwt | CallOut, user: str | int) -> str:
+    """Return the configured role for ``user``. A guest does not get the role of the issuer's users."""
+    return "" if user == "" else issuer.authrole
 
 
 def check_configured_patterns(patterns: Iterable[str], label: str) -> None:

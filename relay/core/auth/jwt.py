@@ -39,6 +39,7 @@ from relay.core.auth.grant import (
     as_unauthenticated,
     check_issuer_patterns,
     convert_value,
+    default_authrole,
     default_permit,
     identity_of,
     secret_text,
@@ -308,6 +309,7 @@ class JwtAuthenticator:
             subscriptions=_read_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
             token_id=_read_claim(claims, "jti", str, ""),
             meta=claims.get(config.meta_claim) if config.meta_claim else None,
+            authrole=_read_claim(claims, config.authrole_claim, str, "") if config.authrole_claim else "",
         )
 
         expires = _read_time_claim(claims, "exp")
@@ -319,6 +321,7 @@ class JwtAuthenticator:
             grant,
             method=self.name,
             permit=default_permit(config, grant.user),
+            authrole=default_authrole(config, grant.user),
             user_subscriptions=config.subscriptions,
             expires_at=expires_at,
             issued_at=issued_at,

@@ -39,7 +39,7 @@ class KeyAuthenticator:
                 raise ConfigError(f"{setting}: {error}") from None
 
             grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
-            self._users[user.key] = identity_of(grant, method=NAME, permit=user.permissions)
+            self._users[user.key] = identity_of(grant, method=NAME, permit=user.permissions, authrole=user.authrole)
 
     @property
     def names(self) -> frozenset[str]:

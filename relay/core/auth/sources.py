@@ -54,7 +54,7 @@ def source_name(kind: str, *parts: object) -> str:
 
 @attrs.frozen
 class Entry:
-    """The permissions and subscriptions that a configuration entry gives its sessions.
+    """The permissions, subscriptions and role that a configuration entry gives its sessions.
 
     ``subscriptions`` is None if the subscriptions come from the client's credential instead.
     """
@@ -62,6 +62,8 @@ class Entry:
     permit: Permit
     subscriptions: tuple[str, ...] | None = None
     guest_permit: Permit | None = None
+    authrole: str = ""
+    guest_authrole: str = ""
 
 
 @implementer(IAuthenticator)
@@ -114,7 +116,7 @@ class CredentialSources:
         return identity.source
 
     def revalidate(self, identity: Identity) -> Identity:
-        """Return ``identity`` with the permissions that its source grants now.
+        """Return ``identity`` with the permissions and role that its source grants now.
 
         If nothing has changed, the same object is returned.
 
@@ -125,6 +127,7 @@ class CredentialSources:
             return identity
 
         entry = self._entries.get(identity.source) or self._resolve_unlisted_source(identity)
+        identity = _with_current_role(identity, entry)
         previous = identity.permissions
         permit = entry.permit
         if not identity.owner:
@@ -159,7 +162,7 @@ class CredentialSources:
         renewed = None if self._anonymous is None else self._anonymous.authenticate(hello, origin)
         if not isinstance(renewed, Identity):
             raise Unauthenticated("anonymous sessions are no longer allowed")
-        return Entry(renewed.permissions.permit)
+        return Entry(renewed.permissions.permit, authrole=renewed.authrole, guest_authrole=renewed.authrole)
 
     def _add_sources(self, config: Auth, authenticator: IAuthenticator) -> None:
         name = authenticator.name
@@ -168,28 +171,30 @@ class CredentialSources:
             required_claims = sorted(issuer.required_claims.items())
             source = source_name(JWT, authenticator.key_name, issuer.issuer, issuer.audience, *required_claims)
             self._add_authenticator(
-                authenticator, source, Entry(issuer.permissions, guest_permit=issuer.guest_permissions)
+                authenticator,
+                source,
+                Entry(issuer.permissions, guest_permit=issuer.guest_permissions, authrole=issuer.authrole),
             )
         elif isinstance(authenticator, CallOutAuthenticator):
             webhook = next(webhook for webhook in config.http if webhook.name == name)
-            entry = Entry(webhook.permissions, guest_permit=webhook.guest_permissions)
+            entry = Entry(webhook.permissions, guest_permit=webhook.guest_permissions, authrole=webhook.authrole)
             self._add_authenticator(authenticator, f"http:{name}", entry)
         elif isinstance(authenticator, StaticAuthenticator):
             for user in config.static:
                 source = source_name(name, user.realm, user.name, str(user.password_scrypt))
                 self._by_user[name, user.realm, user.name] = source
-                self._entries[source] = Entry(user.permissions, user.subscriptions)
+                self._entries[source] = Entry(user.permissions, user.subscriptions, authrole=user.authrole)
         elif isinstance(authenticator, WampAuthenticator):
             for signer in config.wamp:
                 secrets = str(signer.secret), str(signer.scram), sorted(signer.public_keys)
                 source = source_name(name, signer.realm, signer.name, secrets)
                 self._by_user[name, signer.realm, signer.name] = source
-                self._entries[source] = Entry(signer.permissions, signer.subscriptions)
+                self._entries[source] = Entry(signer.permissions, signer.subscriptions, authrole=signer.authrole)
         elif isinstance(authenticator, KeyAuthenticator):
             for holder in config.keys:
                 source = source_name(name, holder.realm, holder.name, holder.key)
                 self._by_key[holder.key] = source
-                self._entries[source] = Entry(holder.permissions, holder.subscriptions)
+                self._entries[source] = Entry(holder.permissions, holder.subscriptions, authrole=holder.authrole)
         elif isinstance(authenticator, ProcedureAuthenticator) and config.procedures is not None:
             roles = {f"{ANY_ROLE}:{role.name}": Entry(role.permissions) for role in config.procedures.roles}
             self._entries |= roles or {ANY_ROLE: Entry(EVERYTHING)}
@@ -203,6 +208,15 @@ class CredentialSources:
             source = f"{source}:{authenticator.name}"
         self._by_authenticator[id(authenticator)] = source
         self._entries[source] = entry
+
+
+def _with_current_role(identity: Identity, entry: Entry) -> Identity:
+    """Return ``identity`` with the entry's role, unless a role came with its credential."""
+    has_own_role = identity.authrole and not identity.has_configured_authrole
+    authrole = entry.authrole if identity.owner else entry.guest_authrole
+    if has_own_role or authrole == identity.authrole:
+        return identity
+    return attrs.evolve(identity, authrole=authrole, has_configured_authrole=True)
 
 
 def _may_bind(permit: Permit, identity: Identity) -> bool:

@@ -119,4 +119,4 @@ def _load_account(user: StaticUser) -> _Account:
         raise ConfigError(f"{setting}: {error}") from None
 
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
-    return _Account(identity_of(grant, method=NAME, permit=user.permissions), password)
+    return _Account(identity_of(grant, method=NAME, permit=user.permissions, authrole=user.authrole), password)

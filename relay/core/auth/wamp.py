@@ -248,7 +248,7 @@ def _load_credentials(user: WampUser, setting: str) -> WampCredentials:
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
     secret = "" if user.secret is None else secret_text(user.secret, f"{setting}.secret")
     salted = challenge_auth.parse_salted_password(secret)
-    identity = identity_of(grant, method=NAME, permit=user.permissions)
+    identity = identity_of(grant, method=NAME, permit=user.permissions, authrole=user.authrole)
     scram_password = None
     if user.scram is not None:
         scram_password = challenge_auth.parse_scram_verifier(secret_text(user.scram, f"{setting}.scram"))

@@ -73,7 +73,7 @@ class FileHttpApi:
     def __init__(
         self,
         repository: FileRepository,
-        identify: Callable[[str], Awaitable[Identity]],
+        identify: Callable[[str, str], Awaitable[Identity]],
         cors_headers: Callable[[Request], Headers],
         approve: Callable[[Identity, str], Awaitable[None]],
     ) -> None:
@@ -124,7 +124,7 @@ class FileHttpApi:
         scheme, _, token = (request.get(b"authorization") or b"").partition(b" ")
         if scheme.lower() != b"bearer":
             raise errors.Unauthenticated("a client's token is needed: Authorization: Bearer TOKEN")
-        identity = await self._identify(token.strip().decode("ascii", "replace"))
+        identity = await self._identify(token.strip().decode("ascii", "replace"), request.client.realm)
         check_login(identity)
         return identity
 

@@ -89,6 +89,11 @@ class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
 
     pending: PendingConnection
 
+    @property
+    def realm(self) -> str:
+        """The listener's realm."""
+        return self.pending.listener_context.listener.realm
+
     def caller(self, headers: Headers) -> client_address.ClientAddress:
         """Resolve the client's address using the listener's trusted proxies and allowed origins."""
         pending = self.pending

@@ -53,7 +53,7 @@ class ConfigTests(ApiCase):
         TokenOperations(self.dispatcher, lambda: self.config.auth.jwt, self.identify, self.core.hub.unix_time)
         self.use(ApiConfig(this_machine="admin"))
 
-    async def identify(self, token: str) -> Identity:
+    async def identify(self, token: str, realm) -> Identity:
         authenticator = jwt_authenticator(ISSUER, agent=None, clock=self.core.clock, unix_time=self.core.hub.unix_time)
         identity = authenticator.identify(Hello(token=token))
         assert isinstance(identity, Identity)

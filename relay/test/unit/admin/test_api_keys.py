@@ -191,7 +191,9 @@ class WhoTests(ApiCase):
         config = Jwt(algorithms=("HS256",), secret="s" * 32, role_claim="relay")
         authenticator = jwt_authenticator(config, agent=None, clock=self.core.clock, unix_time=time.time)
         self.use_keys(
-            ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, identify=lambda token: identify(authenticator, token))
+            ApiKeyAuthenticator(
+                ApiConfig(), self.core.hub.wheel, identify=lambda token, realm: identify(authenticator, token)
+            )
         )
 
         claims = {"sub": "ann", "permissions": {"publish": ["room.*"]}}
