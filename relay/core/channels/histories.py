@@ -33,6 +33,7 @@ from relay.core.channels.last_values import LastValueCache
 from relay.core.channels.plain_events import decode_plain_event
 from relay.core.channels.recent_channels import RecentChannels
 from relay.core.channels.shared_subscriptions import SharedSubscriptions
+from relay.core.channels.shortcuts import Shortcut, allowed_shortcuts
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
@@ -65,6 +66,7 @@ class HistoryPolicy:
     """The storage settings that the channels of one rule share, precomputed from that rule."""
 
     __slots__ = (
+        "decodes_plain",
         "durable",
         "fast_append",
         "is_in_redis",
@@ -83,6 +85,7 @@ class HistoryPolicy:
         self.is_in_redis = all_in_redis or options.kind == "redis"
         self.rule = rule
         self.options = options
+        self.decodes_plain = Shortcut.DECODE_PLAIN in allowed_shortcuts(rule)
         self.store: IHistory | None = None
         self.fast_append: Callable[[str, Message, int, Retention], None] | None = None
         """The store's fast append method, or None.
@@ -207,9 +210,7 @@ class HistoryManager:
             policy.is_shared = ISharedHistory.providedBy(store)
             policy.run_store = IRunHistory(store, None)
 
-            options = policy.options
-            retained = options.retained or policy.rule.retained
-            is_plain = policy.rule.echo and not (policy.durable or options.ttl_s or retained or policy.rule.timestamp)
+            is_plain = not policy.durable and Shortcut.APPEND_EVENT in allowed_shortcuts(policy.rule)
             if is_plain and IEventHistory.providedBy(policy.store):
                 policy.fast_append = policy.store.keep
         return policy.store
@@ -541,8 +542,11 @@ class HistoryManager:
             if not self.continuity.advance(realm_name, channel, local_channel, epoch, publication.offset):
                 return True
 
+        policy = self._policies.get(rule.pattern)
+        if policy is None or policy.rule is not rule:
+            policy = self.policy_for(channel)
         event = None
-        if not (is_retained or rule.timestamp):
+        if policy is not None and policy.decodes_plain and not is_retained:
             event = decode_plain_event(realm_name, publication, epoch)
         if event is None:
             event = event_of(publication, epoch, int(self._hub.unix_time() * 1000))

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from relay.core.channels.event_filters import subscribers_of
 from relay.core.channels.histories import DELIVERIES_PER_BATCH, HistoryManager, HistoryPolicy, PendingPublish
+from relay.core.channels.shortcuts import Shortcut, allowed_shortcuts
 from relay.core.frame_order import HISTORY
 from relay.interfaces.records import HistoryAppend
 from relay.wire import kinds
@@ -32,7 +33,7 @@ def is_batchable(rule: ChannelRule, store_kind: str) -> bool:
     history = rule.history
     if history is None or (history.kind == "memory" and store_kind != "redis"):
         return False
-    return rule.echo and not (rule.retained or rule.timestamp or history.retained)
+    return Shortcut.STORE_BATCH in allowed_shortcuts(rule)
 
 
 def publish(router: Router, session: Session, name: str, frames: list[bytes], seqs: list[int]) -> None:

@@ -26,6 +26,7 @@ from relay import errors
 from relay.core.authorization import allows_everything, is_allowed
 from relay.core.channels import publish_batch
 from relay.core.channels.event_filters import subscribers_of
+from relay.core.channels.shortcuts import Shortcut, allowed_shortcuts
 from relay.core.fastpath import extension, remote_routes
 from relay.core.hub import RULE_CACHE_MAX, Hub, buffer_in_outboxes
 from relay.core.identity import Identity
@@ -232,7 +233,7 @@ class FastPath:
         route = CachedRoute(name, ACTIONS[kind], self._router.procedures.may_be_registered)
         if kind == kinds.PUBLISH:
             route.echo = rule.echo
-            route.is_eligible = not (rule.slow or rule.retained or rule.timestamp)
+            route.is_eligible = Shortcut.DELIVER_IN_C in allowed_shortcuts(rule)
             if config.limits.realm_deliveries_per_s_max:
                 route.inspected = True  # Only ``Channels.publish`` applies the limit.
             if rule.history is not None:
