@@ -31,7 +31,7 @@ def start_redis_nodes(testbed: Testbed) -> list[Relay]:
     poll(lambda: is_open(f"tcp://{LOCAL}:{port}"), TIMEOUT_S)
 
     sections = {"redis": {"address": f"tcp:{LOCAL}:{port}"}}
-    if (testbed.source / "relay/node/redis_store").exists():
+    if (testbed.source / "docs/internals/redis-store.md").exists():
         sections |= {"store": {"kind": "redis"}, "channels": DURABLE_ROOMS}
     else:
         # Before 0.4, Redis holds only histories.

@@ -5,7 +5,6 @@ Modules:
     webhooks      HTTP notifications of lifecycle events
     lifecycle     pairs those events with their counterparts, across restarts and crashes
     outbox/       the durable outbox used by webhooks and sinks
-    redis/        history, presence, users and inter-node messaging through a shared Redis
     registries/   service discovery with etcd, Consul, ZooKeeper and Kubernetes
     services/     forwarding of calls to external HTTP and gRPC services
     otel/         OpenTelemetry tracing

@@ -255,8 +255,8 @@ def move_to_redis(directories: tuple[str, ...], file: str) -> int:
         raise ConfigError(f"{file}: {problem}")
 
     # Imported only now, because they need the `redis` extra.
-    from relay.node.redis_store.local_data import LocalData
-    from relay.node.redis_store.move import run_move
+    from relay.node.redis.local_data import LocalData
+    from relay.node.redis.move import run_move
 
     with closing(LocalData()) as data:
         for directory in directories or (config.data,):

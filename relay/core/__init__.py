@@ -27,6 +27,7 @@ Modules:
     node_api                      the API for handlers and plugins
     observers, lifecycle_events   hooks for tracing and webhooks
     lifecycle_subjects            whether what a webhook has announced is still present
+    outbox_store                  where undelivered events of webhooks and sinks are kept
     metrics, system_topics        counters, and MQTT's ``$SYS`` topics
     publication_counter           publication rates by channel, for operators
     idempotency, timestamps       validation helpers

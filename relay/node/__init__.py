@@ -9,10 +9,11 @@ Modules:
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
 
 Packages:
-    bridges: Brokers, Redis, registries, webhooks and OpenTelemetry.
+    bridges: Brokers, registries, webhooks and OpenTelemetry.
     checks: Configuration and preflight checks.
     cluster: Cluster and mesh membership.
     nat: Peer-to-peer connections, tunnels, the reverse proxy and file transfer.
     process: The reactor, logging, signals and resource limits.
+    redis: Messages and state in Redis.
     workers: Running one node as several processes.
 """

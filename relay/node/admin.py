@@ -212,7 +212,7 @@ def _cluster_backend(node: NodeServices) -> ClusterBackend | None:
 
         return node[BusService]
     if node.config.redis is not None:
-        from relay.node.bridges.redis import RedisService
+        from relay.node.redis.messaging import RedisService
 
         return node[RedisService]
     if node.config.mesh is not None:

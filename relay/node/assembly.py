@@ -45,17 +45,17 @@ def service_classes(config: Config, worker: WorkerIdentity | None = None) -> Ite
         yield LogExportService
     yield StorageService
     if config.redis is not None:
-        from relay.node.bridges.redis_stores import RedisStorageService
+        from relay.node.redis.storage import RedisStorageService
 
         yield RedisStorageService
     yield CoreService
     if config.redis is not None:
-        from relay.node.bridges.redis import RedisService
+        from relay.node.redis.messaging import RedisService
 
         yield RedisService
     yield AuthService
     if config.store.kind == "redis":
-        from relay.node.redis_store.service import RedisStateService
+        from relay.node.redis.state import RedisStateService
 
         yield RedisStateService
     yield WebhookService

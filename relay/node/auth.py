@@ -28,7 +28,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.wire.handshake import Hello
 
 if TYPE_CHECKING:
-    from relay.bridges.redis.users import RedisUserDirectory
+    from relay.redis.users import RedisUserDirectory
 
 log = Logger()
 
@@ -158,7 +158,7 @@ def redis_user_directory(node: NodeServices) -> RedisUserDirectory | None:
     """Return the directory for ``redis.users``, or None if that section is absent."""
     if node.config.redis is None:
         return None
-    from relay.node.bridges.redis import RedisService
+    from relay.node.redis.messaging import RedisService
 
     return node[RedisService].users
 

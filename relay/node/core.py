@@ -283,7 +283,7 @@ def _durable_history_getter(node: NodeServices) -> Callable[[], IHistory]:
 def _queue_store_getter(node: NodeServices) -> Callable[[], IQueueStore]:
     """Return a getter for the queue store: this node's, the cluster's or the one in Redis."""
     if node.config.store.kind == "redis":
-        from relay.node.redis_store.service import RedisStateService
+        from relay.node.redis.state import RedisStateService
 
         return lambda: node[RedisStateService].queues
     if not _runs_raft(node):
@@ -311,14 +311,14 @@ def _redis_history_getter(node: NodeServices) -> Callable[[], IHistory | None]:
     """Return a getter for the store of histories with ``kind: redis``."""
     if node.config.redis is None:
         return lambda: None
-    from relay.node.bridges.redis_stores import RedisStorageService
+    from relay.node.redis.storage import RedisStorageService
 
     return lambda: node[RedisStorageService].history
 
 
 def _redis_state_history_getter(node: NodeServices) -> Callable[[], IHistory]:
     """Return a getter for the store of all histories on a node with ``store.kind: redis``."""
-    from relay.node.redis_store.service import RedisStateService
+    from relay.node.redis.state import RedisStateService
 
     return lambda: node[RedisStateService].history
 
@@ -327,7 +327,7 @@ def _last_seen_store(node: NodeServices) -> IPresence | None:
     """Return the store that records when users were last seen."""
     if node.config.redis is None:
         return node[StorageService].presence
-    from relay.node.bridges.redis_stores import RedisStorageService
+    from relay.node.redis.storage import RedisStorageService
 
     return node[RedisStorageService].presence
 

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from twisted.internet.defer import Deferred
 
-from relay.bridges.outbox.store import OutboxStore
+from relay.core.outbox_store import OutboxStore
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.data_layout import check_data_directory
@@ -113,7 +113,7 @@ def outbox_store(node: NodeServices) -> OutboxStore:
     """Return the store for the undelivered events of webhooks and broker sinks."""
     if node.config.store.kind != "redis":
         return node[StorageService].queues
-    from relay.node.redis_store.service import RedisStateService
+    from relay.node.redis.state import RedisStateService
 
     return node[RedisStateService].outboxes
 

@@ -1,7 +1,7 @@
 """A bus, which carries messages between nodes, on the Redis pub/sub channels ``GROUP-bus:NUMBER``.
 
 GROUP is the broker's ``group`` setting, and NUMBER identifies the recipient. For shared history, see
-``relay.bridges.redis``.
+``relay.redis``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from zope.interface import implementer
 
 from relay.bridges.brokers.endpoints import endpoint_of
 from relay.bridges.brokers.interfaces import ALL, BrokerError, ConnectionParams, IBus, PacketHandler
-from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
+from relay.redis.connection import OutageLog, RedisConnection, RedisCredentials
 
 
 class _FirstFailure(OutageLog):

@@ -10,9 +10,9 @@ import msgspec
 from twisted.logger import Logger
 
 from relay.bridges.outbox.outbox import LOAD_MAX, RELOAD_S, event_of
-from relay.bridges.outbox.store import ISharedOutboxStore, OutboxStore
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import Subject, subject_of
+from relay.core.outbox_store import ISharedOutboxStore, OutboxStore
 from relay.core.queues.registry import WEBHOOKS
 from relay.errors import RelayError
 from relay.interfaces.records import ACKED, QueueItem, QueuePut, QueueSettlement, is_end

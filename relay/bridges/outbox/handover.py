@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 
 from relay.bridges.outbox.outbox import DurableOutbox, event_of
 from relay.bridges.outbox.partitions import OutboxEntry
-from relay.bridges.outbox.store import OutboxStore
+from relay.core.outbox_store import OutboxStore
 from relay.errors import RelayError
 from relay.interfaces.records import ACKED, QueueItem, QueueSettlement
 

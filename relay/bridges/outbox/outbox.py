@@ -27,8 +27,8 @@ from twisted.logger import Logger
 
 from relay.bridges.outbox.fair_share import FairShare
 from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry, OutboxPartitions
-from relay.bridges.outbox.store import ISharedOutboxStore, OutboxStore
 from relay.core.metrics import DeliveryCounts
+from relay.core.outbox_store import ISharedOutboxStore, OutboxStore
 from relay.core.queues.registry import WEBHOOKS
 from relay.errors import Full, NotFound, RelayError, RemoteProtocolError
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueuePut, QueueSettlement, is_end

@@ -38,7 +38,7 @@ from relay.node.service import NodeServices
 from relay.wire import kinds, names
 
 if TYPE_CHECKING:
-    from relay.bridges.redis.users import RedisUserDirectory
+    from relay.redis.users import RedisUserDirectory
 
 ReplyT = TypeVar("ReplyT", bound=Reply)
 DeliveryCounts = tuple[int, int]

@@ -18,11 +18,11 @@ import msgspec
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IReactorTime
 
-from relay.bridges.redis.client import RedisClient
-from relay.bridges.redis.cluster import EndpointFactory
-from relay.bridges.redis.connection import RedisCredentials
 from relay.config.addresses import host_and_port
 from relay.config.due import DueLocator
+from relay.redis.client import RedisClient
+from relay.redis.cluster import EndpointFactory
+from relay.redis.connection import RedisCredentials
 
 BIND_GATE, BIND_NODE, UNBIND_GATE, UNBIND_NODE = range(1, 5)
 BIND_SCRIPT: Final = "redis.call('SET', KEYS[1], ARGV[1]) redis.call('PUBLISH', ARGV[2], ARGV[3])"

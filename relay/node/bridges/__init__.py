@@ -1,1 +1,1 @@
-"""Services that connect the node to brokers, Redis, registries, webhooks and OpenTelemetry."""
+"""Services that connect the node to brokers, registries, webhooks and OpenTelemetry."""

@@ -10,7 +10,6 @@ Modules:
     control_channel: Carries configuration, sockets and commands to a secondary worker.
     sockets: The listening sockets of all workers.
     links: Message links between the workers, using ``relay.cluster.routing``.
-    redis_transport: Combines those links with the links through Redis.
     http_handoff, datagram_handoff: Pass connections and datagrams to the worker that must handle them.
     shared_state, remote_stores: Access to the primary worker's histories, queues and last values.
     shared_tables: Memberships and revoked tokens, replicated to all workers.

@@ -113,7 +113,7 @@ class WorkerLinkService(NodeService):
 
     def _join_redis(self, node: NodeServices) -> None:
         """Add the links to the exchange through which this worker reaches the other nodes."""
-        from relay.node.bridges.redis import RedisService
+        from relay.node.redis.messaging import RedisService
 
         redis = node[RedisService]
         assert redis.connector is not None and redis.worker_transport is not None

@@ -28,11 +28,11 @@ from zlib import crc32
 
 from paho.mqtt import client as mqtt
 
-from relay.bridges.redis.cluster import SLOTS, slot_of
-from relay.bridges.redis.history import PARTITIONS
-from relay.bridges.redis.transport import cluster_prefix
 from relay.client.aio import connect
 from relay.errors import RelayError
+from relay.redis.cluster import SLOTS, slot_of
+from relay.redis.history import PARTITIONS
+from relay.redis.transport import cluster_prefix
 from relay.test.support.polling import until
 from relay.test.support.servers.node_process import NodeProcess, report
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses

@@ -25,11 +25,11 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
-from relay.bridges.redis.cluster import slot_of
-from relay.bridges.redis.state.keyspace import partition_of
-from relay.bridges.redis.state.queues import PARTITIONS
 from relay.client.aio import connect
 from relay.errors import RelayError
+from relay.redis.cluster import slot_of
+from relay.redis.state.keyspace import partition_of
+from relay.redis.state.queues import PARTITIONS
 from relay.test.campaigns.redis_cluster import slot_of_channel, stored_payloads
 from relay.test.support.polling import TIMEOUT_S, holds_within, until
 from relay.test.support.servers.node_process import NodeProcess, report

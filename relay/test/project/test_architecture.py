@@ -56,6 +56,7 @@ LAYERS = {
     "relay.protocols": 4,
     "relay.store": 4,
     "relay.cluster": 4,
+    "relay.redis": 4,
     "relay.nat": 4,
     "relay.bridges": 4,
     "relay.admin": 4,
@@ -135,6 +136,7 @@ PACKAGES_WITH_CODE = (
 """Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
 
 EXCEPTIONS = {
+    "relay.bridges.brokers.redis imports relay.redis.connection": "a bus reuses the connection, but no store",
     "relay.dialects.registry imports relay.compat.registry": "for the specs; declaration_violations keeps it pure",
     "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
     "relay.cluster.coordination.kv_client assigns machine.on_change": "the state machine is built before its group",

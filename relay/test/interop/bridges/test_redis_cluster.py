@@ -11,16 +11,16 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.endpoints import HostnameEndpoint
 
 from relay.bench.ports import free_port
-from relay.bridges.redis.cluster import slot_of
-from relay.bridges.redis.presence import RedisPresence
-from relay.bridges.redis.transport import RedisTransport, cluster_prefix
-from relay.bridges.redis.users import RedisUserDirectory
 from relay.compat.due.locator import Locator
 from relay.config.auth import EVERYTHING
 from relay.config.due import DueLocator
 from relay.config.redis import RedisUsers
 from relay.core.auth.grant import Grant, identity_of
 from relay.errors import Unavailable
+from relay.redis.cluster import slot_of
+from relay.redis.presence import RedisPresence
+from relay.redis.transport import RedisTransport, cluster_prefix
+from relay.redis.users import RedisUserDirectory
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.paths import DOCS
 from relay.test.support.scenarios.redis_links import RecordingReceiver

@@ -7,8 +7,8 @@ import tempfile
 from pathlib import Path
 
 from relay.bench.ports import free_port
-from relay.bridges.redis.durability import describe_risks
 from relay.errors import Unavailable
+from relay.redis.durability import describe_risks
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.fixtures.tls import Authority
 

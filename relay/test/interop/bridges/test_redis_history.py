@@ -9,12 +9,12 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
-from relay.bridges.redis import history_catalog
-from relay.bridges.redis.connection import NotSent
-from relay.bridges.redis.history import RedisHistory
-from relay.bridges.redis.presence import RedisPresence
 from relay.config.store import Store
 from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
+from relay.redis import history_catalog
+from relay.redis.connection import NotSent
+from relay.redis.history import RedisHistory
+from relay.redis.presence import RedisPresence
 from relay.store.memory.store import MemoryStore
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.models.store_contract import LogContract

@@ -5,11 +5,11 @@ from itertools import product
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 
-from relay.bridges.redis.history_feed import HistoryFeed
-from relay.bridges.redis.history_subscriber import RedisHistorySubscriber
-from relay.bridges.redis.state import journal_feed
 from relay.core.journal.entries import JOURNAL_REALM, decode_entry, journal_channel
 from relay.interfaces.records import HistoryAppend, Retention
+from relay.redis.history_feed import HistoryFeed
+from relay.redis.history_subscriber import RedisHistorySubscriber
+from relay.redis.state import journal_feed
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.wire import kinds
 from relay.wire.binary import encode_frame

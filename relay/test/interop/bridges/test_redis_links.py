@@ -7,8 +7,8 @@ import signal
 from twisted.internet.defer import inlineCallbacks
 from zope.interface.verify import verifyObject
 
-from relay.bridges.redis.connection import RedisCredentials
 from relay.interfaces import INodeTransport
+from relay.redis.connection import RedisCredentials
 from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.scenarios.redis_links import QUEUE_BYTES_MAX, LinksTestCase
 

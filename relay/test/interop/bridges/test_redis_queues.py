@@ -4,14 +4,14 @@ from types import SimpleNamespace
 
 from twisted.internet import reactor
 
-from relay.bridges.redis.history_catalog import RedisHistoryCatalog
-from relay.bridges.redis.state.queues import RedisQueues
-from relay.bridges.redis.state.realm_quota import RealmQuota
-from relay.bridges.redis.state.roster import Roster
 from relay.config.store import Store
 from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Full, NotFound, Unavailable
 from relay.interfaces.records import ACKED, HistoryAppend, Retention
+from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.state.queues import RedisQueues
+from relay.redis.state.realm_quota import RealmQuota
+from relay.redis.state.roster import Roster
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.models.store_contract_queues import QueueContract
 

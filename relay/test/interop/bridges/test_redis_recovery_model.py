@@ -9,11 +9,11 @@ from twisted.internet.defer import Deferred
 from twisted.internet.threads import blockingCallFromThread, deferToThread
 from zope.interface import implementer
 
-from relay.bridges.redis.history import RedisHistory
-from relay.bridges.redis.state.last_values import RedisLastValues
-from relay.bridges.redis.state.retaining_history import RetainingHistory
 from relay.config import LastValues
 from relay.interfaces import ISharedHistory
+from relay.redis.history import RedisHistory
+from relay.redis.state.last_values import RedisLastValues
+from relay.redis.state.retaining_history import RetainingHistory
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.models.recovery_model import SETTINGS, RecoveryMachine
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses

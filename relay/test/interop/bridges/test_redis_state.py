@@ -4,10 +4,6 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
-from relay.bridges.redis.state import command_log, last_values
-from relay.bridges.redis.state.outboxes import RedisOutboxes
-from relay.bridges.redis.state.roster import Roster
-from relay.bridges.redis.state.session_partition import SessionPartition
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Campaign, Compare, Grant, Put, Txn
 from relay.cluster.kv.elections import leader_of
@@ -16,6 +12,10 @@ from relay.config import LastValues
 from relay.core.channels.last_value_pages import RestrictedLastValue
 from relay.errors import Full, Gone, Unsupported
 from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement, SessionChange, StoredSession
+from relay.redis.state import command_log, last_values
+from relay.redis.state.outboxes import RedisOutboxes
+from relay.redis.state.roster import Roster
+from relay.redis.state.session_partition import SessionPartition
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.wire.audience import USER, Audience, AudienceList
 from relay.wire.names import matches

@@ -13,11 +13,11 @@ from twisted.internet.defer import inlineCallbacks
 from twisted.internet.endpoints import clientFromString
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bridges.redis.connection import RedisCredentials
-from relay.bridges.redis.sentinel import SentinelEndpoint
 from relay.client.aio import connect
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import Unauthenticated
+from relay.redis.connection import RedisCredentials
+from relay.redis.sentinel import SentinelEndpoint
 from relay.test.support.polling import until_response
 from relay.test.support.scenarios.redis_links import LinksTestCase
 from relay.test.support.servers.node_process import NodeProcess

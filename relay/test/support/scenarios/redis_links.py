@@ -13,9 +13,9 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
 from zope.interface import implementer
 
-from relay.bridges.redis.connection import OutageLog, RedisConnection, RedisCredentials
-from relay.bridges.redis.transport import RedisTransport
 from relay.interfaces import IRaftReceiver
+from relay.redis.connection import OutageLog, RedisConnection, RedisCredentials
+from relay.redis.transport import RedisTransport
 from relay.test.support.polling import until_twisted
 from relay.test.support.servers.redis_process import RedisProcess
 

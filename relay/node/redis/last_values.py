@@ -1,0 +1,76 @@
+"""Connects a node's last values to Redis, so that a new subscriber misses none that is being published.
+
+A subscriber is listed before it reads, and a publisher writes before it looks the subscribers up. At least one of them
+therefore finds the other. The last value of a history is copied only after its publication has been sent, so the reader
+of a pattern first waits for the copies that any process has yet to make.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted.internet.defer import Deferred
+
+from relay.cluster.routing.lookups.rounds import LookupRounds
+from relay.config.types import WHOLE_MAX
+from relay.core.channels.last_value_pages import LastValuePage
+from relay.node.core import CoreService
+from relay.node.redis.history_interest import HistoryInterest
+from relay.redis.state.last_values import RedisLastValues
+from relay.redis.state.poller import Poller
+from relay.redis.state.retaining_history import RetainingHistory
+from relay.wire.names import is_pattern
+
+FINISH_COPIES: Final = "last_values.finish_copies"
+SWEEP_INTERVAL_S: Final = 5.0
+
+
+class SharedLastValues:
+    """Implements ``LastValueSource``. ``sweeper`` deletes expired values and updates the metrics."""
+
+    def __init__(
+        self,
+        core: CoreService,
+        store: RedisLastValues,
+        history: RetainingHistory,
+        history_interest: HistoryInterest,
+        rounds: LookupRounds,
+    ) -> None:
+        self.sweeper = Poller(self._sweep, core.hub.clock, SWEEP_INTERVAL_S)
+        self._hub = core.hub
+        self._table = core.router.last_values
+        self._store = store
+        self._history = history
+        self._history_interest = history_interest
+        self._table.load(store, WHOLE_MAX, source=self)
+        rounds.store_flushers.append(self.flush)
+
+    def serve_peers(self) -> None:
+        """Answer the requests of other processes."""
+        assert self._hub.peer_requests is not None
+        self._hub.peer_requests.register(FINISH_COPIES, None, lambda _: self._finish_copies())
+
+    async def read_page(self, realm: str, pattern: str, after: str) -> LastValuePage:
+        """Read a page of values. Raises ``RelayError``."""
+        if not after and is_pattern(pattern) and self._history_interest.can_match_history(pattern):
+            requests = self._hub.peer_requests
+            assert requests is not None
+            await requests.call_each(requests.peers(), FINISH_COPIES, content=None, result_type=None)
+            await self._finish_copies()
+        self._table.submit()
+        return await self._store.read_page(realm, pattern, after)
+
+    def flush(self) -> Deferred[object]:
+        """Write the pending values, and wait until all writes so far have succeeded or failed."""
+        self._table.submit()
+        finished: Deferred[object] = Deferred()
+        self._store.keep([], finished.callback)
+        return finished
+
+    def _finish_copies(self) -> Deferred[None]:
+        finished: Deferred[None] = Deferred()
+        self._history.append([], lambda batch: finished.callback(None))  # Batches finish in order.
+        return finished
+
+    async def _sweep(self) -> None:
+        self._table.count, self._table.bytes = await self._store.sweep()

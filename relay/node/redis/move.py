@@ -1,0 +1,277 @@
+"""Writes the data of stopped nodes to Redis, through the same stores that nodes use.
+
+An interrupted move can be repeated. Publications that Redis already has are skipped, queue messages carry idempotency
+keys, and a session replaces the earlier one of its device. Only pending webhook and sink events may be copied twice.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final, cast
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.shared_tables import row_key
+from relay.cluster.kv.commands import Put, SetLimits, Txn
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.config import Config
+from relay.core.auth.revocations import TABLE as REVOKED
+from relay.core.auth.revocations import Revocation
+from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
+from relay.core.queues.schedules import LATE_S
+from relay.errors import ConfigError, NotFound, RelayError, Unavailable
+from relay.interfaces.backup_records import QueueRecord
+from relay.interfaces.records import (
+    DEAD,
+    RETRY,
+    HistoryQuery,
+    Publication,
+    QueuePut,
+    QueueSettlement,
+    StoredSession,
+)
+from relay.node.redis.local_data import LocalData, Name, identify
+from relay.node.redis.storage import client_for, key_prefix, now_ms
+from relay.redis.history import RedisHistory
+from relay.redis.state.command_log import RedisCommandLog
+from relay.redis.state.last_values import RedisLastValues
+from relay.redis.state.outboxes import RedisOutboxes
+from relay.redis.state.queues import RedisQueues
+from relay.redis.state.retaining_history import RetainingHistory
+from relay.redis.state.roster import Roster
+from relay.redis.state.sessions import RedisSessions
+from relay.util.reactor_interface import IReactor
+
+BATCH: Final = 100
+POLL_S: Final = 0.05
+REPEAT_MS: Final = 86_400_000
+"""How long an interrupted move can be repeated without duplicating queue messages."""
+NO_NODE: Final = -1
+
+
+class DataMove:
+    """Copies ``data`` to the Redis that ``config`` names."""
+
+    def __init__(self, config: Config, data: LocalData, reactor: IReactor) -> None:
+        assert config.redis is not None
+        self._config = config
+        self._limits = config.redis.keys.limits()
+        self._data = data
+        self._reactor = reactor
+        self._counts: Counter[str] = Counter()
+
+        client = self._client = client_for(config.redis, reactor)
+        names = self._names = key_prefix(config.redis)
+        self._roster = Roster(client, names, f"move-{secrets.token_hex(6)}", NO_NODE, reactor)
+        self._queues = RedisQueues(client, names, config.store, now_ms)
+        self._outboxes = RedisOutboxes(client, names, self._roster, reactor, now_ms)
+        self._values = RedisLastValues(client, names, lambda: config.last_values, now_ms)
+        history = RedisHistory(client, names, int(config.store.channel_idle_s * 1000), now_ms, os.urandom)
+        self._history = RetainingHistory(history, self._values)
+
+    async def run(self) -> Counter[str]:
+        """Copy everything, and return the number of items of each kind. Raises ``RelayError``."""
+        self._client.start()
+        self._roster.poller.start()
+        try:
+            await self._wait_until_alone()
+            await self._move_keys_and_revocations()
+            await self._move_last_values()
+            for name in self._data.histories:
+                await self._move_history(name)
+            await self._move_queues()
+            await self._move_sessions()
+            await self._roster.leave()  # The first node that starts then adopts the sessions and outboxes.
+        finally:
+            self._roster.poller.stop()
+            await self._client.stop()
+        return self._counts
+
+    async def _wait_until_alone(self) -> None:
+        """Connect, and wait long enough for the roster entries of killed nodes to expire."""
+        deadline = self._reactor.seconds() + 2 * self._client.timeout_s
+        while self._roster.holders != {self._roster.holder}:
+            if self._reactor.seconds() < deadline:
+                await deferLater(self._reactor, POLL_S)
+            elif self._roster.poller.error:
+                raise Unavailable(self._roster.poller.error)
+            else:
+                raise ConfigError("nodes with `store.kind: redis` are using this Redis; stop them first")
+
+    async def _move_keys_and_revocations(self) -> None:
+        machine = KeyValueMachine()
+        log = RedisCommandLog(self._client, self._names, machine, self._roster, self._reactor)
+        keys = KeyValueClient(machine, log, self._reactor)
+        log.poller.start()
+        try:
+            await keys.read_barrier()
+            await keys.execute(SetLimits(self._limits))
+            for record in self._data.keys:
+                if keys.state.keys.get(record.key) is None:
+                    await keys.execute(Txn((Put(record.key, record.value),)))
+                    self._counts["keys"] += 1
+            for revocation in self._data.revocations:
+                key = row_key(REVOKED, revocation.row_name)
+                stored = keys.state.keys.get(key)
+                if stored is None or _extent(msgspec.json.decode(stored.value, type=Revocation)) < _extent(revocation):
+                    await keys.execute(Txn((Put(key, msgspec.json.encode(revocation)),)))
+                    self._counts["revocations"] += 1
+        finally:
+            log.poller.stop()
+
+    async def _move_last_values(self) -> None:
+        stored_ms: dict[Name, int] = {}
+        for realm in {realm for realm, _ in self._data.last_values}:
+            after = ""
+            while True:
+                values, after = await self._values.read_page(realm, "**", after)
+                stored_ms.update({(realm, value.channel): value.at_ms for value in values})
+                if not after:
+                    break
+
+        newer = [value for name, value in self._data.last_values.items() if value.at_ms > stored_ms.get(name, 0)]
+        for start in range(0, len(newer), BATCH):
+            await self._values.write(newer[start : start + BATCH])
+        self._counts["last values"] += len(newer)
+
+    async def _move_history(self, name: Name) -> None:
+        merged = self._data.merge_history(name)
+        stored = await self._read_history(name)
+        for identity in identify(publication.frame for publication in stored):
+            merged.pop(identity, None)
+        appends = list(merged.values())
+        if stored and stored[0].offset > 1:  # Do not bring back what the channel's limits have removed.
+            appends = [append for append in appends if append.at_ms >= stored[0].at_ms]
+
+        used_keys = set()
+        for append in appends:
+            if append.key in used_keys:  # Two nodes accepted different publications under one key.
+                append.key = ""
+            used_keys.add(append.key)
+            append.key_until_ms = append.at_ms + int(self._config.history.idempotency_window_s * 1000)
+        for start in range(0, len(appends), BATCH):
+            _raise_first_error(await _call(self._history.append, appends[start : start + BATCH]))
+        self._counts["publications"] += len(appends)
+
+    async def _read_history(self, name: Name) -> list[Publication]:
+        publications: list[Publication] = []
+        while True:
+            after = publications[-1].offset if publications else 0
+            page = await _call(self._history.read, HistoryQuery(*name, after=after, limit=BATCH))
+            _raise_first_error([page])
+            if not page.publications:
+                return publications
+            publications += page.publications
+
+    async def _move_queues(self) -> None:
+        for partition in self._queues.partitions:
+            await partition.acquire()
+        for node, record in self._data.queues:
+            await self._move_messages(node, record)
+        await self._outboxes.flush()
+
+        schedules_s = [schedule.missed_s + LATE_S for schedule in self._config.schedules]
+        for keys in self._data.queue_keys:
+            keep_s = max([rule_of(self._config.queues, keys.name).idempotency_s, *schedules_s])
+            await self._queues.import_keys(keys.realm, keys.name, keys.rows, now_ms() + int(keep_s * 1000))
+
+    async def _move_messages(self, node: str, record: QueueRecord) -> None:
+        name = record.realm, record.name
+        if not record.rows:
+            if record.paused:
+                await _call(self._queues.pause, *name, True)
+            return
+
+        puts = []
+        for row in record.rows:
+            put = QueuePut(*name, row.frame, row.at_ms, row.due_ms, row.expires_ms, row.priority, row.ordering_key)
+            put.key = f"$move\n{node}\n{row.number}\n{row.at_ms}"
+            put.key_until_ms = now_ms() + REPEAT_MS
+            puts.append(put)
+        if record.name.startswith((WEBHOOKS, SINKS)):
+            await _call(self._outboxes.put, puts)
+            self._counts["webhook and sink events"] += len(puts)
+            return
+        _raise_first_error(await _call(self._queues.put, puts))
+        self._counts["queue messages"] += sum(not put.repeated for put in puts)
+
+        settlements = []
+        for row, put in zip(record.rows, puts, strict=True):
+            if row.reason is not None:
+                settlements.append(QueueSettlement(*name, put.number, DEAD, row.deliveries, reason=row.reason))
+            elif row.deliveries:
+                settlements.append(QueueSettlement(*name, put.number, RETRY, row.deliveries, row.due_ms))
+        if settlements:
+            _raise_first_error(await _call(self._queues.settle, settlements))
+
+    async def _move_sessions(self) -> None:
+        store = RedisSessions(self._client, self._names, self._roster, self, lambda holder: False, self._reactor)
+        # If a device has a session on several nodes, the one that was connected last must replace the others.
+        sessions = sorted(self._data.sessions, key=lambda session: (not session.ends_ms, session.ends_ms))
+        for number, session in enumerate(sessions, store.first + 1):
+            session.number = number
+            await store.write([session])
+        self._counts["sessions"] += len(sessions)
+
+    # --- SessionObserver ----------------------------------------------------------------------------------------------
+
+    def session_adopted(self, session: StoredSession) -> None:
+        """Fail, because a move only writes sessions."""
+        raise AssertionError("a move adopts no sessions")
+
+    def session_lost(self, number: int) -> None:
+        """Abort the move, because a node has started."""
+        raise Unavailable("a node took over a session during the move; stop all nodes")
+
+    def session_outdated(self, number: int) -> None:
+        """Abort the move, because Redis has lost some of it."""
+        raise Unavailable("Redis lost writes during the move")
+
+
+def run_move(config: Config, data: LocalData) -> Counter[str]:
+    """Run the global reactor until ``data`` is in Redis. See ``DataMove.run``."""
+    from twisted.internet import reactor as global_reactor
+
+    reactor = cast(IReactor, global_reactor)
+    outcome: Counter[str] | Failure = Failure(Unavailable("it was interrupted"))
+
+    def finished(result: Counter[str] | Failure) -> None:
+        nonlocal outcome
+        outcome = result
+        reactor.stop()
+
+    move = DataMove(config, data, reactor)
+    reactor.callWhenRunning(lambda: Deferred.fromCoroutine(move.run()).addBoth(finished))
+    reactor.run()
+    if isinstance(outcome, Failure):
+        outcome.raiseException()
+    return outcome
+
+
+async def _call(method: Callable[..., None], *arguments: object) -> Any:
+    """Call a store's method, and return the result that it passes to ``done``, or raise it if it is an error."""
+    done: Deferred[Any] = Deferred()
+    method(*arguments, done.callback)
+    result = await done
+    if isinstance(result, RelayError):
+        raise result
+    return result
+
+
+def _raise_first_error(records: Sequence[Any]) -> None:
+    for record in records:
+        # A dead letter that an earlier attempt has moved is not found among the waiting messages.
+        if record.error is not None and not isinstance(record.error, NotFound):
+            raise record.error
+
+
+def _extent(revocation: Revocation) -> tuple[float, bool, int]:
+    """Return a value that is greater for the stricter of two revocations of the same token or user."""
+    return revocation.cutoff, not revocation.until, revocation.until

@@ -1,0 +1,84 @@
+"""Runs the queues of the Redis partitions that the roster assigns to this process, and locates the other queues."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from zope.interface import implementer
+
+from relay.cluster.routing.exchange import MessageExchange
+from relay.cluster.routing.queue_transport import QueueTransport
+from relay.core.queues.cluster.failover import QueueFailover
+from relay.core.queues.cluster.leader import QueueLeader
+from relay.core.queues.cluster.proxy import QueueProxy
+from relay.interfaces import IQueueRouting
+from relay.node.core import CoreService
+from relay.redis.state.poller import Poller
+from relay.redis.state.queue_partition import QueuePartition
+from relay.redis.state.queues import RedisQueues
+from relay.redis.state.roster import Roster
+from relay.util.node_ids import NodeId
+
+
+@implementer(IQueueRouting)
+class RedisQueueRouting(QueueTransport):
+    """Makes every queue in ``store`` available to all clients. A partition's owner leads its queues."""
+
+    def __init__(self, store: RedisQueues, roster: Roster, core: CoreService, exchange: MessageExchange) -> None:
+        super().__init__(roster.node, exchange)
+        self._store = store
+        self._roster = roster
+
+        hub = core.hub
+        queues = core.router.queues
+        self._queue_proxy = QueueProxy(hub, self, queues.hosted, core.router.sequencer, core.prefix)
+        leader = QueueLeader(hub, self, queues, self._describe_outage)
+        self.attach(leader, self._queue_proxy, hub.wheel)
+        queues.join(self._queue_proxy)
+        self._failover = QueueFailover(queues, self._queue_proxy, leader)
+
+        self.pollers: dict[QueuePartition, Poller] = {}
+        for partition in store.partitions:
+            self.pollers[partition] = Poller(partial(self._maintain, partition), hub.clock)
+            partition.on_released.append(partial(self._partition_released, partition))
+        roster.observers.append(self._roster_changed)
+
+    def leader(self, realm: str, queue: str) -> NodeId:
+        """Return the process that should own a queue's partition, or 0 if there is none."""
+        owner = self._roster.assignee(self._store.partition(realm, queue).tag)
+        if self._roster.poller.error and self._usable_peer(owner) is None:
+            return self._roster.node  # This process then rejects the request with the real cause.
+        return owner
+
+    def leads(self, realm: str, queue: str) -> bool:
+        """Return whether this process runs the queue."""
+        return self._store.partition(realm, queue).is_owned
+
+    def _describe_outage(self, realm: str, queue: str) -> str:
+        partition = self._store.partition(realm, queue)
+        return self._roster.poller.error or self.pollers[partition].error or partition.error
+
+    def _roster_changed(self) -> None:
+        for partition, poller in self.pollers.items():
+            if not self._roster.is_assigned_here(partition.tag):
+                partition.release()
+            elif not partition.is_owned:
+                poller.wake()
+        self._queue_proxy.schedule_check()
+
+    async def _maintain(self, partition: QueuePartition) -> None:
+        if partition.is_owned:
+            if await self._store.trim(partition):
+                self.pollers[partition].wake()
+            return
+
+        # A process that cannot renew its entry may have been replaced, and must not take partitions back.
+        if self._roster.is_current and self._roster.is_assigned_here(partition.tag):
+            states = await partition.acquire(should_exist=self._roster.was_erased)
+            self._failover.take_over(states)
+            if not self._roster.is_assigned_here(partition.tag):
+                partition.release()
+            self._queue_proxy.schedule_check()
+
+    def _partition_released(self, partition: QueuePartition) -> None:
+        self._failover.hand_over(lambda realm, queue: self._store.partition(realm, queue) is partition)

@@ -1,0 +1,249 @@
+"""The service that keeps all of a node's state in Redis.
+
+Every process, including each worker, uses Redis directly. Only primary workers accept work from the roster, because
+they run the webhooks and the broker sinks that consume queues.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import TimeoutError as DeferredTimeout
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.cluster.routing.lookups.exchange import LookupExchange
+from relay.config import Config
+from relay.core.collaborators import HubCollaborators
+from relay.core.sessions.replication import ReplicatedSessions
+from relay.errors import RelayError
+from relay.interfaces.problems import Problem
+from relay.interfaces.records import SessionChange, StoredSession
+from relay.node.core import CoreService
+from relay.node.redis.history_interest import HistoryInterest
+from relay.node.redis.keys import RedisKeyValueStore
+from relay.node.redis.last_values import SharedLastValues
+from relay.node.redis.messaging import RedisService
+from relay.node.redis.names import NameTableMaintainer
+from relay.node.redis.queues import RedisQueueRouting
+from relay.node.redis.storage import RedisStorageService, now_ms
+from relay.node.service import NodeService, NodeServices
+from relay.redis.durability import describe_risks
+from relay.redis.state import command_log, last_values, realm_quota, roster
+from relay.redis.state.journal_feed import RedisJournalFeed
+from relay.redis.state.outboxes import RedisOutboxes
+from relay.redis.state.queues import RedisQueues
+from relay.redis.state.retaining_history import RetainingHistory
+from relay.redis.state.sessions import RedisSessions
+from relay.redis.state.subscribed_history import SubscribedHistory
+from relay.util.node_ids import NodeId
+
+log = Logger(namespace="relay.node.redis")
+
+STARTUP_POLL_S: Final = 0.02
+LEAVE_S: Final = 5.0
+"""The timeout for the final writes at shutdown."""
+
+
+class RedisStateService(NodeService):
+    """Connects the core to the stores in Redis. Runs when ``store.kind`` is ``redis``."""
+
+    def __init__(self, node: NodeServices) -> None:
+        storage = node[RedisStorageService]
+        links = node[RedisService]
+        assert node.config.redis is not None and storage.history is not None and links.connector is not None
+        client = self._client = storage.client
+        core = self._core = node[CoreService]
+        reactor = self._reactor = node.reactor
+        names = storage.names
+        assert isinstance(links.connector.exchange, LookupExchange) and links.name_table is not None
+        self._exchange = links.connector.exchange
+        self._is_primary_worker = node.owns_data
+        self._startup_wait_s = node.config.redis.messages.meeting_s
+        self._starting: Deferred[None] | None = None
+        self._is_loaded = False
+        self._logged_risks: set[str] = set()
+
+        self._roster = roster.Roster(client, names, core.prefix, self._exchange.remote_nodes.node_id, reactor)
+        self.keys = RedisKeyValueStore(node, self._roster)
+        self.outboxes = RedisOutboxes(client, names, self._roster, reactor, now_ms)
+        self.queues = RedisQueues(client, names, node.config.store, now_ms)
+        routing = RedisQueueRouting(self.queues, self._roster, core, self._exchange)
+
+        assert links.feed is not None
+        self._history_interest = HistoryInterest(core.hub, self._exchange, links.feed)
+        core.router.channels.journal.open_feed = partial(RedisJournalFeed, storage.history, links.feed)
+        subscribed_history = SubscribedHistory(
+            storage.history, links.feed.shards, links.history_subscriber, self._exchange.send_postponed
+        )
+        values = last_values.RedisLastValues(client, names, lambda: core.hub.config.last_values, now_ms)
+        self.history = RetainingHistory(subscribed_history, values)
+        self._last_values = SharedLastValues(core, values, self.history, self._history_interest, self._exchange.rounds)
+
+        self._session_store = RedisSessions(client, names, self._roster, self, self._is_linked, reactor)
+        self._sessions = ReplicatedSessions(core.hub, core.sessions, self._session_store)
+
+        name_maintainer = NameTableMaintainer(links.name_table, self._exchange, self._roster, reactor)
+        self._followers = {
+            roster.TAG: self._roster.poller,
+            command_log.TAG: self.keys.log.poller,
+            "names": name_maintainer.verifier,
+        }
+        """The pollers of the state that every process has a copy of, by hash tag."""
+        self._maintainers = [*self._session_store.pollers, self._last_values.sweeper]
+        """The pollers of the state that is divided among the processes."""
+        if self._is_primary_worker:
+            self._maintainers += [*routing.pollers.values(), *self.outboxes.pollers, name_maintainer.sweeper]
+        links.on_store_changed.append(self._store_changed)
+        if node.config.store.realm_bytes_max:
+            self._limit_realms(storage, node.config.store.realm_bytes_max)
+
+    def _limit_realms(self, storage: RedisStorageService, bytes_max: int) -> None:
+        assert storage.catalog is not None and storage.history is not None
+        quota = realm_quota.RealmQuota(
+            self._client,
+            storage.names,
+            self._roster,
+            storage.catalog,
+            storage.history,
+            self.queues,
+            bytes_max,
+            self._reactor,
+        )
+        self._followers[realm_quota.TAG] = quota.reader
+        self._maintainers.append(quota.measurer)
+
+    def collaborators(self, found: HubCollaborators) -> HubCollaborators:
+        return attrs.evolve(found, shared_tables=self.keys.tables)
+
+    def _store_changed(self, tag: str) -> None:
+        if tag in self._followers:
+            self._followers[tag].wake()
+
+    def _is_linked(self, holder: str) -> bool:
+        return bool(self._exchange.peers.find_session_issuer(f"{holder}-"))
+
+    # --- SessionObserver ----------------------------------------------------------------------------------------------
+
+    def session_adopted(self, session: StoredSession) -> None:
+        """Restore the session of a lost process."""
+        try:
+            self._sessions.adopt(session)
+        except Exception:  # noqa: BLE001 - one unreadable session must not affect the others
+            log.failure("taking over the session of {device!r} of {user!r}", device=session.device, user=session.user)
+            self._session_store.change([SessionChange(session.number, ended=True)], lambda error: None)
+
+    def session_lost(self, number: int) -> None:
+        """End a session that another process has taken."""
+        self._sessions.lost(number)
+
+    def session_outdated(self, number: int) -> None:
+        """Store a session again."""
+        self._sessions.rewrite(number)
+
+    # --- lifecycle ----------------------------------------------------------------------------------------------------
+
+    def startService(self) -> None:
+        """Start loading the state. Clients wait until that has finished, because their tokens may be revoked."""
+        super().startService()
+        self._history_interest.review()
+        self._sessions.start()
+        self._last_values.serve_peers()
+        self._exchange.remote_nodes.startup.begin(self._awaited_nodes, math.inf)
+        self._starting = Deferred.fromCoroutine(self._start())
+        self._starting.addErrback(Failure.trap, CancelledError)
+        self._starting.addErrback(lambda failure: log.failure("loading the state from Redis failed", failure))
+
+    def _awaited_nodes(self) -> list[NodeId]:
+        return [] if self._is_loaded else [self._roster.node]
+
+    async def _start(self) -> None:
+        await self._wait_until(lambda: self._client.has_connected)
+        self._roster.poller.start()
+        await self._wait_until(lambda: self._roster.poller.has_succeeded)  # This verifies the format of the data.
+        for poller in self._followers.values():
+            if not poller.is_started:
+                poller.start()
+        await self._wait_until(lambda: all(poller.has_succeeded for poller in self._followers.values()))
+        self.keys.load_tables()
+        await self._wait_until(self._has_met_peers, self._startup_wait_s)
+
+        if self._is_primary_worker:
+            self._roster.accepts_work = True
+            self._roster.poller.wake()
+            await self._wait_until(lambda: self._roster.node in self._roster.nodes)
+        for poller in self._maintainers:
+            poller.start()
+        await self._wait_until(lambda: all(poller.has_succeeded for poller in self._maintainers), self._startup_wait_s)
+        self._is_loaded = True
+
+    def _has_met_peers(self) -> bool:
+        peers = self._exchange.peers.all
+        ready = {peer.info.prefix for peer in peers if peer.info is not None and not peer.was_unusable}
+        return self._roster.holders - {self._roster.holder} <= ready
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float = math.inf) -> None:
+        deadline = self._reactor.seconds() + timeout_s
+        while not condition() and self._reactor.seconds() < deadline:
+            await deferLater(self._reactor, STARTUP_POLL_S)
+
+    def reconfigure(self, config: Config) -> None:
+        """Subscribe to the channels that now have a history."""
+        self._history_interest.review()
+
+    def tick(self, now_s: float) -> None:
+        """Review the subscriptions, restore lost revocations, and warn once about each unsafe setting of Redis."""
+        self._history_interest.review()
+        if self._is_loaded:
+            self.keys.restore_revocations()
+        if self._is_primary_worker:
+            risks = {risk for primary in self._client.primaries for risk in describe_risks(primary.info)}
+            for risk in sorted(risks - self._logged_risks):
+                log.warn("{risk}", risk=risk)
+            self._logged_risks |= risks
+
+    def problems(self) -> Iterator[Problem]:
+        """Report that Redis is reachable but the store does not work, for example because of an ACL."""
+        if not self._client.up:
+            return
+        for poller in (*self._followers.values(), *self._maintainers):
+            if poller.error:
+                yield Problem("redis", f"cannot use the store in Redis: {poller.error}", unready=not self._is_loaded)
+                return
+
+    def stopService(self) -> Deferred[None]:
+        """Make the final writes and leave the roster, so that the other nodes take over at once."""
+        super().stopService()
+        return Deferred.fromCoroutine(self._stop())
+
+    async def _stop(self) -> None:
+        if self._starting is not None:
+            self._starting.cancel()
+        for poller in self._maintainers:
+            poller.stop()
+        try:
+            if self._roster.poller.has_succeeded:
+                await Deferred.fromCoroutine(self._leave()).addTimeout(LEAVE_S, self._reactor)
+        except (RelayError, DeferredTimeout) as error:
+            log.warn("the final writes to Redis failed: {error}", error=str(error))
+        finally:
+            self.keys.stop()
+            for poller in self._followers.values():
+                poller.stop()
+
+    async def _leave(self) -> None:
+        router = self._core.router
+        router.histories.submit()
+        router.queues.registry.flush()
+        await self._last_values.flush()
+        await self._exchange.finish_rounds()
+        await self._sessions.when_stored()
+        await self.outboxes.flush()
+        await self.keys.client.read_barrier()
+        await self._roster.leave()

@@ -1,0 +1,186 @@
+"""The Redis connection and the stores that nodes share through it: histories and users' last-seen times."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.endpoints import clientFromString, quoteStringArgument
+from twisted.internet.interfaces import IStreamClientEndpoint
+from twisted.logger import Logger
+
+from relay.config.addresses import host_and_port
+from relay.config.redis import Redis
+from relay.interfaces import IPresence
+from relay.interfaces.problems import Problem
+from relay.interfaces.storage import IHistoryCatalog
+from relay.node.service import NodeService, NodeServices
+from relay.node.storage import StorageService
+from relay.protocols.listener import endpoint_words
+from relay.redis.client import RedisClient
+from relay.redis.connection import RedisCredentials
+from relay.redis.durability import Durability
+from relay.redis.history import RedisHistory
+from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.presence import RedisPresence
+from relay.redis.sentinel import SentinelEndpoint
+from relay.redis.tls import FallbackTlsEndpoint
+from relay.util.reactor_interface import IReactor
+
+log = Logger(namespace="relay.node.redis")
+
+TLS_KINDS: Final = ("tls", "ssl")
+
+
+class RedisStorageService(NodeService):
+    """Provides the Redis-backed stores. Runs when the ``redis`` section is configured.
+
+    Attributes:
+        client: The client for the Redis server or cluster.
+        routing_client: With ``store.kind: redis``, a second client for lookups and links, because waiting for a durable
+            write blocks the connections of the first.
+        names: The prefix of all Redis keys.
+        history: The history store. It is None if the node is part of a relay cluster or mesh, because publications
+            stored in Redis would not reach the other nodes of that cluster or mesh.
+        catalog: Lists the channels of ``history``, if there is one.
+        presence: The store of last-seen times, which also writes to the node's own store.
+    """
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        config = node.config
+        local_presence = node[StorageService].presence
+        assert config.redis is not None
+        shared = config.cluster is None and config.mesh is None
+        self.client = client_for(config.redis, node.reactor, writes=shared)
+        self.routing_client = client_for(config.redis, node.reactor) if config.store.kind == "redis" else None
+        self.names = key_prefix(config.redis)
+        self.history: RedisHistory | None = None
+        self.catalog: RedisHistoryCatalog | None = None
+        self.presence: IPresence | None = local_presence
+        if shared:
+            self.presence = RedisPresence(self.client, self.names, config.store.users_max, local_presence)
+            idle_ms = int(config.store.channel_idle_s * 1000)
+            self.history = RedisHistory(
+                self.client, self.names, idle_ms, now_ms, os.urandom, has_channel_topics=config.store.kind == "redis"
+            )
+            self.catalog = RedisHistoryCatalog(
+                self.client, self.names, self.history, config.store.channels_max, node.reactor
+            )
+
+    def history_catalogs(self) -> Iterator[IHistoryCatalog]:
+        """Yield the catalog in one worker, if any history is in Redis. An outage is reported by ``problems``."""
+        config = self._node.config
+        history_kinds = {rule.history.kind for rule in config.channels if rule.history is not None}
+        has_histories = config.store.kind == "redis" or "redis" in history_kinds
+        if self.catalog is not None and has_histories and self._node.owns_data and self.client.up:
+            yield self.catalog
+
+    def problems(self) -> Iterator[Problem]:
+        """Report that Redis is unreachable or rejects writes.
+
+        The node is unready until its first successful connection, so that a rolling deployment stops if the Redis
+        settings are wrong. A later outage does not make the node unready. Such an outage affects all nodes equally, and
+        each node can still serve its own clients.
+        """
+        unready = self.history is not None and not self.client.has_connected
+        error = self.client.error
+        if error:
+            yield Problem("redis", f"cannot use Redis: {error}; check the server and the redis settings", unready)
+        elif unready:
+            yield Problem("redis", "connecting to Redis", unready)
+        elif self.history is not None and self.history.rejection:
+            error = self.history.rejection
+            yield Problem("redis", f"Redis rejects publications: {error}; check the server's memory, state and ACL")
+
+    def startService(self) -> None:
+        """Start connecting. The node starts even if Redis is down."""
+        super().startService()
+        self.client.start()
+        if self.routing_client is not None:
+            self.routing_client.start()
+
+    def stopService(self) -> None:
+        """Close the connections after flushing the commands already written."""
+        super().stopService()
+        self.client.stop()
+        if self.routing_client is not None:
+            self.routing_client.stop()
+
+
+def key_prefix(config: Redis) -> str:
+    """Return the prefix of all Redis keys and pub/sub channels."""
+    return f"{config.prefix}:{config.database}"
+
+
+def now_ms() -> int:
+    """Return the Unix time in milliseconds."""
+    return int(time.time() * 1000)
+
+
+def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisClient:
+    """Create the client for the ``redis`` section. If ``writes`` is false, the server may be a read-only replica."""
+    kind, *arguments = endpoint_words(config.address)
+    if kind == "unix":
+        kind, arguments = "tcp", []
+    options = [argument for argument in arguments if "=" in argument and not argument.startswith(("host=", "port="))]
+
+    def endpoint(kind: str, options: list[str], host: str, port: int) -> IStreamClientEndpoint:
+        description = ":".join([kind, host.replace(":", "\\:"), str(port), *options])
+        client_endpoint: IStreamClientEndpoint = clientFromString(reactor, description)
+        return client_endpoint
+
+    def server(host: str, port: int) -> IStreamClientEndpoint:
+        by_address = endpoint(kind, options, host, port)
+        if kind != "tls" or config.sentinels or not (isIPAddress(host) or isIPv6Address(host)):
+            return by_address
+        name = _host_argument(arguments)
+        if name == host:
+            return by_address
+        route = quoteStringArgument(f"tcp:{quoteStringArgument(host)}:{port}")
+        by_name = endpoint(kind, [*options, f"endpoint={route}"], name, port)
+        return FallbackTlsEndpoint(by_name, by_address, reactor, config.silent_s)
+
+    if kind == "ssl" and not any(option.startswith("hostname=") for option in options):
+        log.warn("redis.address: `ssl:` does not verify whose certificate the server presents; use `tls:` instead")
+
+    entries: list[IStreamClientEndpoint]
+    if config.sentinels:
+        sentinel = partial(endpoint, kind, options)
+        if config.sentinel_tls != (kind in TLS_KINDS):
+            sentinel = partial(endpoint, "tls" if config.sentinel_tls else "tcp", [])
+        sentinels = {address: sentinel(*host_and_port(address)) for address in config.sentinels}
+        sentinel_login = RedisCredentials(
+            username=config.sentinel_username, password=str(config.sentinel_password), timeout_s=config.silent_s
+        )
+        entries = [SentinelEndpoint(sentinels, config.service, server, sentinel_login, reactor)]
+    else:
+        entries = [
+            clientFromString(reactor, config.address),
+            *(server(*host_and_port(address)) for address in config.seeds),
+        ]
+
+    login = RedisCredentials(
+        username=config.username,
+        password=str(config.password),
+        database=config.database,
+        timeout_s=config.silent_s,
+        primary=writes or bool(config.sentinels),
+        durability=Durability(replicas=config.wait_replicas, aof=config.wait_aof),
+    )
+    return RedisClient(entries, server, login, _describe_server(config), reactor)
+
+
+def _host_argument(arguments: list[str]) -> str:
+    """Return the host among the arguments of an endpoint description."""
+    hosts = (argument for argument in arguments if argument.startswith("host=") or "=" not in argument)
+    return next(hosts).removeprefix("host=").replace("\\:", ":")
+
+
+def _describe_server(config: Redis) -> str:
+    """Describe the Redis server for log messages."""
+    return f"{config.service} of {', '.join(config.sentinels)}" if config.sentinels else config.address

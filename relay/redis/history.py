@@ -1,0 +1,367 @@
+"""Channel history stored in a shared Redis, so that all nodes see the same publications in the same order.
+
+::
+
+    append ─▶ one script per batch ─▶ stored and published to all nodes atomically ─▶ ``done``
+                                                     │
+    each node ◀── publications in offset order ──────┘
+
+Unless the client waits for replicas or the append-only file, an acknowledged publication may be lost if Redis
+restarts or a replica is promoted, and clients must be able to detect that. A client's position in a history includes
+the epoch, which is the ID of the channel's log. The last part of the epoch changes whenever the channel gets a new
+primary. A client that resumes after such a change receives ``recovered: false``.
+
+In a Redis Cluster, channels are divided into partitions by a hash of their names. A batch is split by partition, and
+each part is sent to the shard that holds that partition.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from struct import Struct
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+import msgspec
+from twisted.internet.defer import Deferred, FirstError, gatherResults
+from twisted.python.failure import Failure
+from txredisapi import RedisError, ResponseError
+from zope.interface import implementer
+
+from relay.errors import Conflict, Full, RelayError, Unavailable
+from relay.interfaces import IRunHistory, ISharedHistory
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
+from relay.redis import scripts
+from relay.redis.client import ID_LETTERS, RedisClient
+from relay.redis.connection import NotSent, Word, log
+from relay.redis.durability import NotConfirmed
+
+EPOCH_BYTES: Final = 6
+READ_BYTES_MAX: Final = 8_388_608
+"""Approximate size limit for a page when the query sets none."""
+EXPIRY_PERIOD_SHIFT: Final = 24
+PARTITIONS: Final = 4096
+"""The number of partitions in a Redis Cluster. It determines the keys of stored channels, so it must not change.
+
+A node subscribes to each partition separately, and a partition is unavailable while its slot migrates. More partitions
+would mean more subscriptions, and fewer partitions would make each migration affect more channels. This number is a
+compromise.
+"""
+REJECTION_MS: Final = 10_000
+"""How long ``RedisHistory.rejection`` keeps returning the error after Redis has rejected a write."""
+MEASURED_CHANNELS_MAX: Final = 200
+"""The most channels that are measured at once. Redis serves no other client while a script runs."""
+REALM_LIMIT_REACHED: Final = "the realm's limit is reached (store.realm_bytes_max); delete data, or raise the limit"
+_BROADCAST: Final = Struct(">IdddHHH")
+_LENGTH_BYTES: Final = 4
+_pack: Final = msgspec.msgpack.Encoder().encode
+
+
+class HistorySize(NamedTuple):
+    """The size of one channel's history."""
+
+    publications: int
+    frame_bytes: int
+
+
+class _PendingBatch:
+    """A batch that is being stored, and the number of its script calls that have not finished."""
+
+    __slots__ = ("batch", "calls", "done")
+
+    def __init__(
+        self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None], calls: int
+    ) -> None:
+        self.batch = batch
+        self.done = done
+        self.calls = calls
+
+
+@implementer(ISharedHistory, IRunHistory)
+class RedisHistory:
+    """The Redis implementation of ``ISharedHistory``.
+
+    Args:
+        names: The prefix of all Redis keys and pub/sub channels.
+        idle_ms: How long an empty channel is kept before it is deleted.
+        has_channel_topics: Whether to publish on the narrower topics of ``history_feed`` too.
+
+    Attributes:
+        broadcast_channel: The pub/sub channel on which a single Redis sends all publications.
+        full_realms: The realms whose histories may not grow.
+    """
+
+    def __init__(
+        self,
+        client: RedisClient,
+        names: str,
+        idle_ms: int,
+        now_ms: Callable[[], int],
+        random_bytes: Callable[[int], bytes],
+        has_channel_topics: bool = False,
+    ) -> None:
+        self.has_channel_topics = has_channel_topics
+        self.broadcast_channel = f"{names}:history"
+        self.full_realms: frozenset[str] = frozenset()
+        self._client = client
+        self._names = names
+        self._idle_ms = idle_ms
+        self._now_ms = now_ms
+        self._random_bytes = random_bytes
+        self._pending: deque[_PendingBatch] = deque()
+        self._rejection = ""
+        self._rejected_at_ms = 0
+
+    @property
+    def rejection(self) -> str:
+        """The error with which Redis has recently rejected a write, or "" if there is none."""
+        return self._rejection if self._now_ms() - self._rejected_at_ms < REJECTION_MS else ""
+
+    def partition(self, realm: str, channel: str) -> int:
+        """Return the partition of a channel. A single Redis has only partition 0."""
+        return 0 if self._client.cluster is None else _checksum(realm, channel) % PARTITIONS
+
+    def topic(self, partition: int) -> str:
+        """Return the pub/sub channel on which Redis sends all publications of a partition."""
+        return f"{self._prefix(partition)}:history"
+
+    def channel_topic(self, realm: str, channel: str) -> bytes:
+        """Return the pub/sub channel on which Redis sends the publications of one channel."""
+        return f"{self.topic(self.partition(realm, channel))}:{realm}\0{channel}".encode()
+
+    def run_script(self, script: str, realm: str, channel: str, *arguments: Word) -> Deferred[Any]:
+        """Run a script with a channel's key, the run ID, the channel's topic and ``arguments``.
+
+        The Deferred fails with ``RelayError``.
+        """
+        prefix = self._prefix(self.partition(realm, channel))
+        key = f"{prefix}:h:{realm}\0{channel}"
+        reply = self._evaluate(script, prefix, key, self._run_id(), self.channel_topic(realm, channel), *arguments)
+        return reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
+
+    def _prefix(self, partition: int) -> str:
+        return self._names if self._client.cluster is None else f"{self._names}:{{{partition}}}"
+
+    def _run_id(self) -> str:
+        """Return the first characters of the server's ``run_id``, or "" if Redis is a cluster."""
+        return "" if self._client.cluster is not None else self._client.entry.info.get("run_id", "0")[:ID_LETTERS]
+
+    def _evaluate(self, script: str, prefix: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
+        key = f"{prefix}:lineage"
+        words = ("EVAL", script, 2, key, f"{prefix}:forgotten", *arguments, self._client.replication_id(key))
+        return self._client.execute(key, *words, durable=durable)
+
+    # --- IHistory ---------------------------------------------------------------------------------------------------
+
+    def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
+        """Store and publish a batch with one script call for each partition."""
+        parts: dict[int, list[HistoryAppend]] = {}
+        for append in batch:
+            parts.setdefault(self.partition(append.realm, append.channel), []).append(append)
+
+        pending = _PendingBatch(batch, done, len(parts) + 1)
+        self._pending.append(pending)
+        new_epoch = self._random_bytes(EPOCH_BYTES).hex()
+        topics_flag = int(self.has_channel_topics)
+        for partition, part in parts.items():
+            rows, frames = self._encode_appends(part)
+            prefix = self._prefix(partition)
+            arguments = (rows, f"{prefix}:h:", self._run_id(), self._idle_ms, self.topic(partition), new_epoch)
+            reply = self._evaluate(scripts.APPEND, prefix, *arguments, topics_flag, *frames, durable=True)
+            reply.addBoth(partial(self._appended, pending, part))
+        self._finish(pending)
+
+    def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
+        """Accept runs of any size."""
+        return True
+
+    def _encode_appends(self, appends: list[HistoryAppend]) -> tuple[bytes, list[bytes]]:
+        """Return the rows and the frames for the ``APPEND`` script."""
+        rows = []
+        frames: list[bytes] = []
+        for append in appends:
+            first_position = scripts.FIRST_FRAME_POSITION + len(frames)
+            frames.append(append.frame)
+            frames += append.more
+
+            retention = append.retention
+            row: tuple[object, ...] = (
+                append.realm,
+                append.channel,
+                first_position,
+                first_position + len(append.more),
+                append.at_ms,
+                append.expires_ms,
+                retention.messages_max,
+                retention.bytes_max,
+                retention.age_ms_max,
+                _deletion_counter(append.realm, append.channel),
+                append.realm in self.full_realms,
+                append.retained,
+            )
+            if append.key:
+                row += (append.key, append.key_until_ms, str(append.digest))
+            rows.append(row)
+        return _pack(rows), frames
+
+    def _appended(self, pending: _PendingBatch, part: list[HistoryAppend], result: Any) -> None:
+        try:
+            if isinstance(result, Failure):
+                if result.check(ResponseError, NotConfirmed):
+                    self._record_rejection(result.getErrorMessage())
+                error = to_relay_error(result)
+                for append in part:
+                    append.error = error
+                return
+            for append, (offset, epoch, status) in zip(part, msgspec.msgpack.decode(result), strict=True):
+                append.offset = offset
+                append.epoch = epoch
+                append.repeated = status == scripts.DUPLICATE
+                if status == scripts.CONFLICT:
+                    append.error = Conflict("another message was stored under that idempotency key")
+                elif status == scripts.REALM_FULL:
+                    append.error = Full(REALM_LIMIT_REACHED)
+                elif status == scripts.FAILED:
+                    self._record_rejection(epoch)
+                    append.error = Unavailable(f"redis: {epoch}", outcome="unknown")
+        finally:
+            self._finish(pending)
+
+    def _record_rejection(self, message: str) -> None:
+        self._rejection = message.partition(" script: ")[0].rstrip(".")
+        self._rejected_at_ms = self._now_ms()
+
+    def _finish(self, pending: _PendingBatch) -> None:
+        """Record that one script call has finished, and report any batches that are now complete.
+
+        Shards reply in any order, but batches must be reported in the order in which they were submitted.
+        """
+        pending.calls -= 1
+        while self._pending and not self._pending[0].calls:
+            oldest = self._pending.popleft()
+            oldest.done(oldest.batch)
+
+    def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
+        """Read a page of history with one script call."""
+        now_ms = self._now_ms()
+        # Redis also expires channels without counting them, but never within one such period.
+        period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
+
+        def page_received(answer: Sequence[Any]) -> None:
+            epoch, first, last, publications, retained, evicted = answer
+            done(
+                HistoryResult(
+                    epoch.decode(),
+                    first,
+                    last,
+                    tuple(Publication(*row) for row in publications),
+                    Publication(*retained) if retained else None,
+                    None,
+                    period + evicted,
+                )
+            )
+
+        def failed(failure: Failure) -> None:
+            done(HistoryResult(epoch="", first=1, last=0, error=to_relay_error(failure)))
+
+        prefix = self._prefix(self.partition(query.realm, query.channel))
+        self._evaluate(
+            scripts.READ,
+            prefix,
+            f"{prefix}:h:{query.realm}\0{query.channel}",
+            now_ms,
+            self._idle_ms,
+            self._run_id(),
+            f"({query.after}-0" if query.after else "-",
+            f"({query.before}-0" if query.before else "+",
+            query.since_ms,
+            query.limit,
+            query.bytes_max or READ_BYTES_MAX,
+            int(query.backwards),
+            _deletion_counter(query.realm, query.channel),
+        ).addCallbacks(page_received, failed)
+
+    def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
+        """Delete a channel's history and its epoch. The next publication starts a new epoch."""
+        prefix = self._prefix(self.partition(realm, channel))
+        key = f"{prefix}:h:{realm}\0{channel}"
+        reply = self._evaluate(scripts.PURGE, prefix, key, _deletion_counter(realm, channel), durable=True)
+        reply.addCallbacks(lambda _: done(None), lambda failure: done(to_relay_error(failure)))
+
+    async def measure(self, realm: str, channels: Iterable[str]) -> dict[str, HistorySize]:
+        """Return the sizes of those of ``channels`` that have publications. Raises ``RelayError``."""
+        names = list(channels)
+        sizes = {}
+
+        async def measure_part(partition: int, part: list[str]) -> None:
+            prefix = self._prefix(partition)
+            rows = [(f"{prefix}:h:{realm}\0{name}", _deletion_counter(realm, name)) for name in part]
+            reply = await self._evaluate(scripts.MEASURE, prefix, _pack(rows), self._now_ms(), self._idle_ms)
+            for name, (publications, frame_bytes) in zip(part, reply, strict=True):
+                if publications:
+                    sizes[name] = HistorySize(publications, frame_bytes)
+
+        for start in range(0, len(names), MEASURED_CHANNELS_MAX):
+            parts: dict[int, list[str]] = {}
+            for name in names[start : start + MEASURED_CHANNELS_MAX]:
+                parts.setdefault(self.partition(realm, name), []).append(name)
+            calls = [Deferred.fromCoroutine(measure_part(partition, part)) for partition, part in parts.items()]
+            try:
+                await gatherResults(calls, consumeErrors=True)
+            except FirstError as error:
+                raise to_relay_error(error.subFailure) from None
+        return sizes
+
+
+def decode_broadcast(content: bytes) -> list[tuple[str, str, str, Publication]]:
+    """Decode the pub/sub message that the ``APPEND`` script publishes. Raises ``ValueError``.
+
+    Return a (realm, channel, epoch, publication) tuple for each publication in it.
+    """
+    publications = []
+    position = 0
+    while position < len(content):
+        header = _BROADCAST.unpack_from(content, position)
+        length, offset, at_ms, expires_ms, realm_size, channel_size, epoch_size = header
+        realm_start = position + _BROADCAST.size
+        channel_start = realm_start + realm_size
+        epoch_start = channel_start + channel_size
+        frame_start = epoch_start + epoch_size
+        position += _LENGTH_BYTES + length
+
+        realm = content[realm_start:channel_start].decode()
+        channel = content[channel_start:epoch_start].decode()
+        epoch = content[epoch_start:frame_start].decode()
+        is_retained = at_ms % 1 != 0
+        publication = Publication(int(offset), int(at_ms), int(expires_ms), content[frame_start:position], is_retained)
+        publications.append((realm, channel, epoch, publication))
+    return publications
+
+
+def _checksum(realm: str, channel: str) -> int:
+    return crc32(f"{realm}\0{channel}".encode())
+
+
+def _deletion_counter(realm: str, channel: str) -> int:
+    """Return the index of the counter that is incremented when this channel is deleted.
+
+    Channels share 256 such counters, which are the fields of the Redis hash named ``forgotten``.
+    """
+    return _checksum(realm, channel) & 0xFF
+
+
+def to_relay_error(failure: Failure) -> RelayError:
+    """Convert a failed command into a ``RelayError``. The outcome is unknown unless Redis rejected the command."""
+    text = failure.getErrorMessage()
+    if failure.check(ResponseError, NotSent):
+        full = "OOM " in text and bool(failure.check(ResponseError))
+        error: RelayError = Full(f"redis: {text}") if full else Unavailable(f"redis: {text}")
+        error.outcome = "not_done"
+        return error
+    if not failure.check(RedisError):
+        log.failure("unexpected error in a redis command", failure=failure)
+    error = Unavailable(f"redis: {text}")
+    error.outcome = "unknown"
+    return error

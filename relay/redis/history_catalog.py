@@ -1,0 +1,99 @@
+"""Lists the channels that have a history in Redis.
+
+There is no index of the channels, because Redis expires them by itself. They are found by scanning all keys instead.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.interfaces import IReactorTime
+from txredisapi import RedisError
+from zope.interface import implementer
+
+from relay.errors import Denied, RelayError, Unavailable
+from relay.interfaces.storage import IHistoryCatalog
+from relay.redis.client import RedisClient
+from relay.redis.connection import log
+from relay.redis.history import RedisHistory
+from relay.redis.state.keyspace import report_to
+
+KEYS_PER_STEP: Final = 1000
+REUSE_S_PER_STEP: Final = 0.05
+"""How long the result of a scan is reused, for each step after a server's first. This limits the load on Redis."""
+
+
+@implementer(IHistoryCatalog)
+class RedisHistoryCatalog:
+    """The catalog of ``history``, whose keys start with ``names``. A scan stops once it has ``channels_max`` names."""
+
+    def __init__(
+        self, client: RedisClient, names: str, history: RedisHistory, channels_max: int, clock: IReactorTime
+    ) -> None:
+        self._client = client
+        self._history = history
+        self._channels_max = channels_max
+        self._clock = clock
+        self._key_glob = f"{re.escape(names)}:*\0s"
+        self._key_pattern = re.compile(re.escape(names) + r":(?:\{\d+\}:)?h:(?P<realm>.*)\0(?P<channel>.*)\0s")
+        self._scanning = DeferredLock()
+        self._channels: dict[str, set[str]] = {}
+        self._reuse_until = 0.0
+        self._has_logged_denial = False
+
+    def names(self, realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
+        """List all of a realm's channels as one page."""
+
+        async def list_names() -> tuple[Sequence[str], str]:
+            try:
+                channels = await self.find_channels()
+            except Denied as error:
+                # Earlier versions did not need this permission, so the other channels must still be listed.
+                if not self._has_logged_denial:
+                    self._has_logged_denial = True
+                    log.warn("{error}", error=str(error))
+                channels = {}
+            return list(channels.get(realm, ())), ""
+
+        report_to(done, Deferred.fromCoroutine(list_names()))
+
+    def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
+        """Count the stored publications of some channels."""
+        sizes = Deferred.fromCoroutine(self._history.measure(realm, names))
+        report_to(done, sizes.addCallback(lambda sizes: {name: size.publications for name, size in sizes.items()}))
+
+    async def find_channels(self) -> dict[str, set[str]]:
+        """Return the names of the channels of each realm. Raises ``RelayError``."""
+        async with self._scanning:
+            if self._clock.seconds() >= self._reuse_until:
+                try:
+                    await self._scan()
+                except RedisError as error:
+                    if str(error).startswith("NOPERM"):
+                        raise Denied("cannot list the histories in Redis; add +scan to relay's ACL user") from None
+                    raise Unavailable(f"cannot list the histories in Redis: {error}") from None
+        return self._channels
+
+    async def _scan(self) -> None:
+        channels: dict[str, set[str]] = {}
+        count = 0
+        reuse_s = 0.0
+        options = ("MATCH", self._key_glob, "COUNT", KEYS_PER_STEP)
+        for primary in self._client.primaries:
+            cursor = b"0"
+            while count < self._channels_max:
+                cursor, keys = await primary.execute("SCAN", cursor, *options, "TYPE", "stream")
+                for key in keys:
+                    match = self._key_pattern.fullmatch(key.decode(errors="replace"))
+                    if match is not None:
+                        channels.setdefault(match["realm"], set()).add(match["channel"])
+                        count += 1
+                if cursor == b"0":
+                    break
+                reuse_s += REUSE_S_PER_STEP
+
+        self._channels = channels
+        self._reuse_until = self._clock.seconds() + reuse_s

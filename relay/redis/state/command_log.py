@@ -1,0 +1,294 @@
+"""Replicates the key-value state machine through a Redis stream, which takes the place of a Raft log.
+
+Any process appends commands, and every process applies all of them in order. One process, the leader, drives the
+expiry of leases and replaces old entries with a snapshot.
+
+Unlike Raft, Redis can lose the end of the log in a failover. Three rules limit the damage:
+
+- An entry's index is at least the time in microseconds, so the indexes of lost entries are not used again. Fencing
+  tokens, lease IDs and session IDs are indexes.
+- Each entry names its predecessor. A process whose latest entry is gone notices that, and rebuilds its state.
+- An empty entry marks each change of primary. It makes the store's revision jump ahead, and ends all watches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from zope.interface import implementer
+
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.cluster.kv.watch_history import WatchHistory
+from relay.cluster.raft.types import Entry
+from relay.errors import Full, RelayError, Unavailable, Unsupported
+from relay.interfaces import IRaftGroup
+from relay.redis.client import RedisClient
+from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace
+from relay.redis.state.poller import Poller
+from relay.redis.state.roster import Roster
+
+TAG: Final = "keys"
+TERM: Final = 1
+"""The term of every entry. Redis orders the entries, so a change of leader needs no new term."""
+REQUESTS_MAX: Final = 10_000
+SNAPSHOT_LOG_BYTES: Final = 1_048_576
+"""A snapshot is taken once the entries after the previous one are larger than both this and the stored keys."""
+ENTRY_OVERHEAD_BYTES: Final = 64
+
+Done = Callable[[Any, RelayError | None], object]
+
+_COMMON: Final = (
+    PRELUDE
+    + """
+local log = prefix .. 'log'
+local head = get_number('head')
+local function append(data, floor)
+  local previous = head
+  head = math.max(head + 1, floor + 1, microseconds())
+  redis.call('XADD', log, text(head) .. '-0', 'previous', text(previous), 'data', data)
+  redis.call('HSET', state, 'head', text(head))
+  return head
+end
+local function mark_failover(applied)
+  if has_new_primary() or applied > head then
+    begin_writing()
+    append('', applied)
+    announce_change()
+  end
+end
+"""
+)
+
+_APPEND: Final = (
+    _COMMON
+    + """
+if begin_writing() then return false end
+local applied, indexes = tonumber(ARGV[1]), {}
+mark_failover(applied)
+for position = 2, #ARGV - 1 do indexes[position - 1] = append(ARGV[position], applied) end
+announce_change()
+return indexes
+"""
+)
+
+_READ: Final = (
+    _COMMON
+    + """
+mark_failover(tonumber(ARGV[1]))
+return {head, get_number('snapshot'), redis.call('XRANGE', log, ARGV[1] .. '-1', '+', 'COUNT', 128)}
+"""
+)
+
+_READ_SNAPSHOT: Final = PRELUDE + "return {get_number('snapshot'), redis.call('GET', prefix .. 'snapshot')}"
+
+_WRITE_SNAPSHOT: Final = (
+    _COMMON
+    + """
+local index, previous = ARGV[1], get_number('snapshot')
+if tonumber(index) <= previous or #redis.call('XRANGE', log, index, index) == 0 then return end
+begin_writing()
+redis.call('SET', prefix .. 'snapshot', ARGV[2])
+redis.call('HSET', state, 'snapshot', index)
+-- Keep the entries since the previous snapshot, so that a process that lags a little needs no snapshot.
+redis.call('XTRIM', log, 'MINID', text(previous))
+"""
+)
+
+
+@implementer(IRaftGroup)
+class RedisCommandLog:
+    """Keeps ``machine`` up to date with the log in Redis, and appends this process's commands.
+
+    Attributes:
+        on_rebuilt: Functions to call after the machine's state was replaced, which may have undone some commands.
+    """
+
+    number = 1
+    term = TERM
+
+    def __init__(
+        self, client: RedisClient, names: str, machine: KeyValueMachine, roster: Roster, clock: IReactorTime
+    ) -> None:
+        self.node = roster.node
+        self.leader = 0
+        self.leading = False
+        self.applied = 0
+        self.on_rebuilt: list[Callable[[], object]] = []
+        self.poller = Poller(self._synchronize, clock)
+        self._keyspace = Keyspace(client, names, TAG)
+        self._machine = machine
+        self._roster = roster
+        self._clock = clock
+        self._proposals: list[tuple[bytes, Done]] = []
+        self._reads: list[Done] = []
+        self._snapshot_index = 0
+        self._bytes_since_snapshot = 0
+        roster.observers.append(self.poller.wake)
+
+    # --- IRaftGroup -------------------------------------------------------------------------------------------------
+
+    def propose(self, data: bytes, done: Done) -> None:
+        """Append a command, and pass its result to ``done`` once it has been applied here."""
+        if self._admit(done):
+            self._proposals.append((data, done))
+
+    def read_index(self, done: Done) -> None:
+        """Call ``done`` once every command that is in the log now has been applied here."""
+        if self._admit(done):
+            self._reads.append(done)
+
+    def status(self) -> dict[str, object]:
+        """Describe this process's view of the log."""
+        return {
+            "node": self.node,
+            "role": "leader" if self.leading else "follower",
+            "leader": self.leader,
+            "leading": self.leading,
+            "term": TERM,
+            "applied": self.applied,
+        }
+
+    def transfer(self, node: int, done: Done) -> None:
+        """Fail with ``Unsupported``, as do the operations that change the membership."""
+        done(None, Unsupported("nodes that share a Redis join, leave and choose their leader automatically"))
+
+    add_learner = promote = remove = transfer
+
+    def take_snapshot(self, done: Done) -> None:
+        """Fail with ``Unsupported``."""
+        done(None, Unsupported("nodes that share a Redis take snapshots automatically"))
+
+    def _admit(self, done: Done) -> bool:
+        if len(self._proposals) + len(self._reads) >= REQUESTS_MAX:
+            done(None, Full("too many key-value requests are waiting for Redis; try again later"))
+            return False
+        self.poller.wake()
+        return True
+
+    # --- following the log ------------------------------------------------------------------------------------------
+
+    async def _synchronize(self) -> None:
+        reads = self._reads
+        self._reads = []
+        appended = await self._append_proposals()
+
+        error = None
+        try:
+            await self._catch_up(appended)
+        except RelayError as caught:
+            error = caught
+        for done in appended.values():
+            done(None, Unavailable(str(error or "Redis may have lost the write in a failover"), outcome="unknown"))
+        for done in reads:
+            done(None, error)
+        if error is not None:
+            self._set_leader(0)
+            raise error
+
+        self._set_leader(self._roster.assignee(TAG))
+        if self.leading and self._bytes_since_snapshot > max(SNAPSHOT_LOG_BYTES, self._machine.state.keys.bytes):
+            await self._write_snapshot()
+
+    async def _append_proposals(self) -> dict[int, Done]:
+        """Append the waiting commands, and return their callbacks by index. On an error, fail them instead."""
+        if not self._proposals:
+            return {}
+        commands, callbacks = zip(*self._proposals, strict=True)
+        self._proposals = []
+
+        try:
+            indexes = await self._keyspace.run(_APPEND, self.applied, *commands, durable=True)
+            if indexes is None:
+                raise Full(OUT_OF_MEMORY)
+        except RelayError as error:
+            self._set_leader(0)
+            for done in callbacks:
+                done(None, error)
+            return {}
+        return dict(zip(indexes, callbacks, strict=True))
+
+    async def _catch_up(self, callbacks: dict[int, Done]) -> None:
+        """Apply the log up to its present end. Call and remove the callbacks of the entries that are applied."""
+        head, entries = await self._read_after(self.applied)
+        while entries is not None:
+            for entry in entries:
+                result = _apply(self._machine, entry)
+                self.applied = entry.index
+                if entry.index in callbacks:
+                    callbacks.pop(entry.index)(result, None)
+            if self.applied >= head or not entries:
+                return
+            _, entries = await self._read_after(self.applied)
+        await self._rebuild(head)
+
+    async def _read_after(self, index: int) -> tuple[int, list[Entry] | None]:
+        """Return the log's last index, and the next entries or None if the log does not continue from ``index``."""
+        head, snapshot_index, rows = await self._keyspace.run(_READ, index)
+        if snapshot_index != self._snapshot_index:
+            self._snapshot_index = snapshot_index
+            self._bytes_since_snapshot = 0
+        if not rows and head != index:
+            return head, None
+
+        entries = []
+        for stream_id, (_, previous, _, data) in rows:
+            if int(previous) != index:
+                return head, None
+            index = int(stream_id.removesuffix(b"-0"))
+            entries.append(Entry(term=TERM, index=index, data=data))
+            self._bytes_since_snapshot += len(data) + ENTRY_OVERHEAD_BYTES
+        return head, entries
+
+    async def _rebuild(self, head: int) -> None:
+        """Replace the state. It is built in a separate machine, so that observers do not see old changes again."""
+        machine = KeyValueMachine()
+        index, snapshot = await self._keyspace.run(_READ_SNAPSHOT)
+        if snapshot is not None:
+            machine.restore([snapshot])
+        while index < head:
+            _, entries = await self._read_after(index)
+            if not entries:
+                raise Unavailable("part of the key-value log is missing; check that Redis does not evict keys")
+            for entry in entries:
+                _apply(machine, entry)
+                index = entry.index
+
+        self._set_leader(0)
+        self.applied = index
+        self._machine.state = machine.state
+        _report_new_state(self._machine)
+        for callback in self.on_rebuilt:
+            callback()
+
+    async def _write_snapshot(self) -> None:
+        chunks = []
+        for chunk in self._machine.snapshot():
+            chunks.append(chunk)
+            await deferLater(self._clock, 0)
+        await self._keyspace.run(_WRITE_SNAPSHOT, self.applied, b"".join(chunks))
+
+    def _set_leader(self, leader: int) -> None:
+        """Record the leader. There is none during an outage, which therefore does not count against leases."""
+        if leader != self.leader:
+            self.leader = leader
+            self.leading = leader == self.node
+            self._machine.leader_changed(leader, TERM, self.leading)
+
+
+def _apply(machine: KeyValueMachine, entry: Entry) -> object:
+    if entry.data:
+        return machine.apply([entry])[0]
+
+    keys = machine.state.keys
+    keys.revision = max(keys.revision, entry.index)
+    keys.history = WatchHistory(keys.revision)
+    _report_new_state(machine)
+    return None
+
+
+def _report_new_state(machine: KeyValueMachine) -> None:
+    if machine.on_change is not None:
+        machine.on_change(None)

@@ -1,0 +1,127 @@
+"""Runs Lua scripts on a group of keys that share a hash tag, and therefore a slot of a Redis Cluster."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.errors import RelayError
+from relay.redis.client import RedisClient
+from relay.redis.connection import Word
+from relay.redis.history import to_relay_error
+from relay.redis.scripts import REPLICATION_ID
+
+log = Logger(namespace="relay.bridges.redis_store")
+
+T = TypeVar("T")
+
+OUT_OF_MEMORY: Final = "Redis is out of memory; raise its maxmemory, or delete data"
+
+PRELUDE: Final = (
+    REPLICATION_ID
+    + """
+local state = KEYS[1]
+local prefix = string.sub(state, 1, -#'state' - 1)
+-- Lua would write large numbers with an exponent.
+local function text(number) return string.format('%.0f', number) end
+local function get_number(field) return tonumber(redis.call('HGET', state, field)) or 0 end
+local function microseconds()
+  local time = redis.call('TIME')
+  return time[1] * 1000000 + time[2]
+end
+-- Let the script write even if Redis is full, so that it can still delete data. Return whether Redis is full.
+-- Redis checks maxmemory only until a script's first write. The counter also gives WAIT a write to wait for.
+local function begin_writing()
+  local reply = redis.pcall('HINCRBY', state, 'writes', 1)
+  if type(reply) == 'number' then return false end
+  if not string.find(reply.err, 'OOM', 1, true) then error(reply) end
+  redis.call('HDEL', state, 'writes')
+  redis.call('HINCRBY', state, 'writes', 1)
+  return true
+end
+-- Return whether the keys have a new primary since the last call, in which case writes may have been lost.
+local function has_new_primary()
+  local current, previous = replication_id(), redis.call('HGET', state, 'primary')
+  if not current or current == previous then return false end
+  begin_writing()
+  redis.call('HSET', state, 'primary', current)
+  return previous ~= false
+end
+-- Tell all processes to read these keys now. They also poll, so the notice may be lost.
+local function announce_change()
+  local names, tag = string.match(prefix, '^(.*):{(.-)}:$')
+  redis.call('PUBLISH', names .. ':changes', tag)
+end
+"""
+)
+"""The start of every script that ``Keyspace.run`` runs."""
+
+
+class Keyspace:
+    """The keys that start with ``NAMES:{TAG}:``."""
+
+    def __init__(self, client: RedisClient, names: str, tag: str) -> None:
+        self._client = client
+        self._state_key = f"{names}:{{{tag}}}:state"
+        # This key never exists. Declaring it makes Redis reject scripts while the slot is partly migrated.
+        self._guard_key = f"{names}:{{{tag}}}:absent"
+        self._replies = OrderedResults()
+
+    def run(self, script: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
+        """Run a script. Scripts run and finish in the order of the calls, and fail with ``RelayError``.
+
+        If ``durable`` is true, also wait for the replicas or the append-only file, as configured.
+        """
+        key = self._state_key
+        words = ("EVAL", script, 2, key, self._guard_key, *arguments, self._client.replication_id(key))
+        reply = self._client.execute(key, *words, durable=durable)
+        reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
+        return self._replies.add(reply)
+
+
+class OrderedResults:
+    """Passes on the results of Deferreds in the order in which they were added."""
+
+    def __init__(self) -> None:
+        self._outputs: deque[Deferred[Any]] = deque()
+        self._results: dict[Deferred[Any], object] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether all results have been passed on."""
+        return not self._outputs
+
+    def add(self, source: Deferred[T]) -> Deferred[T]:
+        """Return a Deferred that fires with the result of ``source``, after all those returned earlier."""
+        output: Deferred[T] = Deferred()
+        self._outputs.append(output)
+        source.addBoth(self._finished, output)
+        return output
+
+    def _finished(self, result: object, output: Deferred[Any]) -> None:
+        self._results[output] = result
+        while self._outputs and self._outputs[0] in self._results:
+            oldest = self._outputs.popleft()
+            oldest.callback(self._results.pop(oldest))
+
+
+def partition_of(name: str, count: int) -> int:
+    """Return which of ``count`` partitions stores ``name``. This is part of the stored format."""
+    return crc32(name.encode()) % count
+
+
+def report_to(done: Callable[[Any], object], operation: Deferred[Any]) -> None:
+    """Call ``done`` with the result of ``operation`` or with its ``RelayError``, as the store interfaces require."""
+
+    def unwrap(failure: Failure) -> object:
+        failure.trap(RelayError)
+        return failure.value
+
+    operation.addErrback(unwrap).addCallback(done)
+    operation.addErrback(lambda failure: log.failure("handling a reply from Redis failed", failure))

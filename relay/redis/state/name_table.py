@@ -1,0 +1,260 @@
+"""Records in Redis which processes have each user and channel. See ``docs/internals/redis-routing.md``."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from itertools import count
+from typing import Any, Final
+from zlib import crc32
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+from txredisapi import RedisError
+
+from relay.core.internode.lookups import Listings, NameKey
+from relay.redis.client import RedisClient
+from relay.redis.cluster import SLOTS, slot_of
+from relay.redis.connection import Word
+from relay.redis.history import to_relay_error
+
+PARTITIONS: Final = 32
+"""The number of partitions in a Redis Cluster. With more, a batch of lookups would take more commands."""
+PAGE_NAMES: Final = 250
+
+_COMMON: Final = """
+local names, processes, process = KEYS[1], KEYS[1] .. ':processes', ARGV[1]
+local held, marker = names .. ':' .. process, '!' .. process
+-- After a deletion, a script may write even if Redis is full. Consumers must be able to log in and free memory.
+local function write(...)
+  if type(redis.pcall(...)) ~= 'number' then
+    redis.call('DEL', KEYS[2])
+    redis.call(...)
+  end
+end
+-- Replace the process's entry among the name's `previous` entries, and return the process's previous flags.
+-- Any further arguments are fields and values to set.
+local function put(name, previous, flags, ...)
+  local entries, old_flags = previous, 0
+  for at = 1, #previous, #process + 1 do
+    if previous:sub(at, at + #process - 1) == process then
+      old_flags = previous:byte(at + #process)
+      entries = previous:sub(1, at - 1) .. previous:sub(at + #process + 1)
+    end
+  end
+  if flags > 0 then entries = entries .. process .. string.char(flags) end
+  if flags == 0 then redis.call('SREM', held, name) elseif old_flags == 0 then write('SADD', held, name) end
+  if entries == '' then redis.call('HDEL', names, name) else write('HSET', names, name, entries, ...) end
+  if entries == '' and ... then write('HSET', names, ...) end
+  return old_flags
+end
+"""
+
+_WRITE: Final = (
+    _COMMON
+    + """
+-- ARGV[2] is the writer's time. ARGV[3] has a byte of flags for each name to write. Later names are only read.
+-- Most calls have only one name, so the other fields are read and written together with the first.
+local reply = redis.call('HMGET', names, marker, 'time', ARGV[4])
+if not reply[1] then write('SADD', processes, process) end
+local time = math.max(tonumber(ARGV[2]), tonumber(reply[2] or 0) + 1)
+reply[2] = time
+put(ARGV[4], reply[3] or '', ARGV[3]:byte(1), 'time', string.format('%.0f', time))
+for index = 2, #ARGV - 3 do
+  local name, flags = ARGV[index + 3], ARGV[3]:byte(index)
+  reply[index + 2] = redis.call('HGET', names, name)
+  if flags then put(name, reply[index + 2] or '', flags) end
+end
+return reply
+"""
+)
+
+_JOIN: Final = _COMMON + "write('SADD', processes, process); write('HSET', names, marker, 1)"
+
+_SCAN: Final = "return redis.call('SSCAN', KEYS[1] .. ':' .. ARGV[1], ARGV[2], 'COUNT', ARGV[3])"
+
+_LIST_PROCESSES: Final = "return redis.call('SMEMBERS', KEYS[1] .. ':processes')"
+
+_REMOVE: Final = (
+    _COMMON
+    + """
+redis.call('HDEL', names, marker)
+local removed = {}
+for index, name in ipairs(redis.call('SRANDMEMBER', held, ARGV[2])) do
+  local flags = put(name, redis.call('HGET', names, name) or '', 0)
+  removed[index] = {name, flags}
+end
+if #removed == 0 then redis.call('SREM', processes, process) end
+return removed
+"""
+)
+
+
+class RedisNameTable:
+    """Implements ``SharedNameTable`` for the process with the ID ``process``."""
+
+    def __init__(self, client: RedisClient, names: str, process: bytes, clock: IReactorTime) -> None:
+        self.process = process
+        self._client = client
+        self._partitions = [NamePartition(client, names, tag, process, clock) for tag in _evenly_spaced_tags()]
+
+    @property
+    def partitions(self) -> list[NamePartition]:
+        """The partitions in use. A single server needs only one."""
+        return self._partitions[:1] if self._client.cluster is None else self._partitions
+
+    @property
+    def has_all_names(self) -> bool:
+        """Whether no write of this process is known to have failed or been lost."""
+        return all(partition.has_all_names for partition in self.partitions)
+
+    def partition_of(self, key: NameKey) -> NamePartition:
+        """Return the partition that stores a name."""
+        if self._client.cluster is None:
+            return self._partitions[0]
+        return self._partitions[crc32(_encode_key(key)) % PARTITIONS]
+
+    def access(
+        self, writes: Mapping[NameKey, int], reads: Collection[NameKey], results: Listings
+    ) -> list[Deferred[Any]]:
+        """Write and read names, with one command for each partition involved."""
+        keys_by_partition: dict[NamePartition, list[NameKey]] = defaultdict(list)
+        flags_by_partition: dict[NamePartition, bytearray] = defaultdict(bytearray)
+        for key, flags in writes.items():
+            partition = self.partition_of(key)
+            keys_by_partition[partition].append(key)
+            flags_by_partition[partition].append(flags)
+        for key in reads:
+            if key not in writes:
+                keys_by_partition[self.partition_of(key)].append(key)
+
+        return [
+            partition.access(keys, bytes(flags_by_partition[partition]), results)
+            for partition, keys in keys_by_partition.items()
+        ]
+
+
+class NamePartition:
+    """The names that share the hash tag ``tag``. The coroutines raise ``RelayError``.
+
+    Attributes:
+        has_all_names: Whether this process's entries are believed to be correct. If not, call ``begin_rewrite``, write
+            them all, and call ``end_rewrite``.
+        was_removed: Whether the rewrite is needed because another process took this one for lost.
+    """
+
+    def __init__(self, client: RedisClient, names: str, tag: str, process: bytes, clock: IReactorTime) -> None:
+        self.tag = tag
+        self.has_all_names = False
+        self.was_removed = False
+        self._client = client
+        self._process = process
+        self._clock = clock
+        self._key = f"{names}:{{{tag}}}:names"
+        # This key never exists. Declaring it makes Redis reject scripts while the slot is partly migrated.
+        self._guard_key = f"{names}:{{{tag}}}:absent"
+        self._replication_id: str | None = None
+        self._has_failed_during_rewrite = False
+        self._doubtful_until_s = -math.inf
+
+    def access(self, keys: Sequence[NameKey], flags: bytes, results: Listings) -> Deferred[None]:
+        """Read ``keys``, and write the first of them, one for each byte of ``flags``."""
+
+        def received(reply: list[Any]) -> None:
+            marker, *entries = reply
+            if flags:
+                written_at_us = entries.pop(0)
+                results.written_at_us.update(dict.fromkeys(keys[: len(flags)], written_at_us))
+            results.entries.update(zip(keys, entries, strict=True))
+            self._check_for_loss(has_marker=marker is not None)
+            if self._clock.seconds() < self._doubtful_until_s:
+                results.doubtful.update(keys)
+
+        def failed(failure: Failure) -> None:
+            failure.trap(RedisError)  # The rewrite reports an error that lasts.
+            if flags:
+                self._require_rewrite()
+
+        fields = map(_encode_key, keys)
+        if flags:
+            now_us = int(self._clock.seconds() * 1e6)
+            reply = self._evaluate(_WRITE, self._process, now_us, flags, *fields)
+        else:
+            reply = self._client.execute(self._key, "HMGET", self._key, b"!" + self._process, *fields)
+        return reply.addCallbacks(received, failed)
+
+    def verify(self) -> Deferred[None]:
+        """Update ``has_all_names``, as every access does."""
+        return self.access(keys=(), flags=b"", results=Listings())
+
+    async def begin_rewrite(self) -> list[NameKey]:
+        """Write this process's marker, and return the names for which it has entries."""
+        await self._run(_JOIN, self._process)
+        self._replication_id = self._client.replication_id(self._key)
+        self._has_failed_during_rewrite = False
+
+        keys: list[NameKey] = []
+        cursor = b"0"
+        while True:
+            cursor, fields = await self._run(_SCAN, self._process, cursor, PAGE_NAMES)
+            keys += map(_decode_key, fields)
+            if cursor == b"0":
+                return keys
+
+    def end_rewrite(self) -> None:
+        """Record that all names have been written since ``begin_rewrite``."""
+        self.has_all_names = not self._has_failed_during_rewrite
+        if self.has_all_names:
+            self.was_removed = False
+
+    async def list_processes(self) -> set[bytes]:
+        """Return the IDs of the processes that may have entries."""
+        return set(await self._run(_LIST_PROCESSES))
+
+    async def remove_entries(self, process: bytes) -> dict[NameKey, int]:
+        """Delete some entries of a lost process, and return their flags. The result is empty once none are left."""
+        removed = await self._run(_REMOVE, process, PAGE_NAMES)
+        return {_decode_key(field): flags for field, flags in removed}
+
+    def _check_for_loss(self, *, has_marker: bool) -> None:
+        if self._replication_id is None:
+            return  # This process has not written its marker yet.
+        has_new_primary = self._replication_id != self._client.replication_id(self._key)
+        if not has_marker and not has_new_primary:
+            self.was_removed = True
+        if not has_marker or has_new_primary:
+            self._require_rewrite()
+            # The other processes need time to notice the loss too.
+            self._doubtful_until_s = self._clock.seconds() + self._client.timeout_s
+
+    def _require_rewrite(self) -> None:
+        self.has_all_names = False
+        self._has_failed_during_rewrite = True
+
+    def _evaluate(self, script: str, *arguments: Word) -> Deferred[Any]:
+        return self._client.execute(self._key, "EVAL", script, 2, self._key, self._guard_key, *arguments)
+
+    def _run(self, script: str, *arguments: Word) -> Deferred[Any]:
+        return self._evaluate(script, *arguments).addErrback(lambda failure: Failure(to_relay_error(failure)))
+
+
+def _evenly_spaced_tags() -> list[str]:
+    """Return a hash tag in each of ``PARTITIONS`` equal ranges of slots, so that equal shards get equal shares."""
+    tags: dict[int, str] = {}
+    numbers = count()
+    while len(tags) < PARTITIONS:
+        tag = f"n{next(numbers)}"
+        tags.setdefault(slot_of(tag) * PARTITIONS // SLOTS, tag)
+    return list(tags.values())
+
+
+def _encode_key(key: NameKey) -> bytes:
+    kind, realm, name = key
+    return f"{kind}{realm}\0{name}".encode("utf-8", "surrogatepass")
+
+
+def _decode_key(field: bytes) -> NameKey:
+    realm, _, name = field[1:].decode("utf-8", "surrogatepass").partition("\0")
+    return int(field[:1]), realm, name

@@ -1,0 +1,132 @@
+"""Lists the live processes that share a Redis store, and divides work among them by rendezvous hashing.
+
+Each process renews its entry with a heartbeat. Entries expire by a clock that only heartbeats advance, each by a
+limited amount. An outage of Redis, or a new primary whose clock is ahead, therefore expires no entry.
+
+Processes can briefly disagree about the roster, so it only decides who should do some work. The stores themselves
+reject writes from a process that has been replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import blake2b
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from relay.errors import Unsupported
+from relay.redis.client import RedisClient
+from relay.redis.state.keyspace import PRELUDE, Keyspace
+from relay.redis.state.poller import INTERVAL_S, Poller
+from relay.util.node_ids import NodeId
+
+TAG: Final = "roster"
+FORMAT: Final = 1
+"""The version of the layout of all the store's keys."""
+HEARTBEATS_PER_LEASE: Final = 5
+
+_HEARTBEAT: Final = (
+    PRELUDE
+    + """
+local format, holder, node, lease, step_max = tonumber(ARGV[1]), ARGV[2], ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
+local processes, deadlines = prefix .. 'processes', prefix .. 'deadlines'
+if get_number('format') > format then return {get_number('format'), 0, {}} end
+begin_writing()
+
+local now = math.floor(microseconds() / 1000)
+local clock = get_number('clock') + math.max(0, math.min(now - get_number('time'), step_max))
+redis.call('HSET', state, 'format', format, 'clock', text(clock), 'time', text(now))
+redis.call('HSETNX', state, 'created', text(now))
+
+local has_changed = redis.call('HGET', processes, holder) ~= node
+redis.call('HSET', processes, holder, node)
+redis.call('ZADD', deadlines, text(clock + lease), holder)
+for _, expired in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', text(clock))) do
+  redis.call('ZREM', deadlines, expired)
+  redis.call('HDEL', processes, expired)
+  has_changed = true
+end
+if has_changed then announce_change() end
+return {format, get_number('created'), redis.call('HGETALL', processes)}
+"""
+)
+
+
+class Roster:
+    """This process's entry in the roster, and its copy of the other entries.
+
+    Attributes:
+        holder: The ID of this run of this process, under which it holds sessions and outboxes.
+        node: This process's number on the links between nodes.
+        accepts_work: Whether work should be assigned to this process. A change takes effect at the next heartbeat.
+        holders: The IDs of all live processes.
+        nodes: The numbers of the processes that accept work.
+        was_erased: Whether Redis has lost all its data while this process was running.
+        observers: Functions to call after the roster has changed.
+    """
+
+    def __init__(self, client: RedisClient, names: str, holder: str, node: NodeId, clock: IReactorTime) -> None:
+        self.holder = holder
+        self.node = node
+        self.accepts_work = False
+        self.holders: set[str] = set()
+        self.was_erased = False
+        self.observers: list[Callable[[], object]] = []
+        self._keyspace = Keyspace(client, names, TAG)
+        self._lease_ms = int(client.timeout_s * 1000)
+        self._clock = clock
+        self._renewed_until = 0.0
+        self._created_ms = 0
+        self.nodes: set[NodeId] = set()
+        self._assignees: dict[str, NodeId] = {}
+        self.poller = Poller(self.refresh, clock, min(INTERVAL_S, client.timeout_s / HEARTBEATS_PER_LEASE))
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this process's entry cannot have expired since its latest heartbeat."""
+        return self._clock.seconds() < self._renewed_until
+
+    def assignee(self, tag: str) -> NodeId:
+        """Return the process that should look after the keys with this hash tag, or 0 if there is none."""
+        if tag not in self._assignees:
+            self._assignees[tag] = max(self.nodes, key=lambda node: _weight(tag, node), default=0)
+        return self._assignees[tag]
+
+    def is_assigned_here(self, tag: str) -> bool:
+        """Return whether this process should look after the keys with this hash tag."""
+        return self.assignee(tag) == self.node
+
+    async def refresh(self) -> None:
+        """Send a heartbeat and read the roster. Raises ``RelayError``."""
+        node = self.node if self.accepts_work else 0
+        step_ms_max = self._lease_ms // HEARTBEATS_PER_LEASE
+        sent_at = self._clock.seconds()
+        reply = await self._keyspace.run(_HEARTBEAT, FORMAT, self.holder, node, self._lease_ms, step_ms_max)
+        stored_format, created_ms, entries = reply
+        if stored_format != FORMAT:
+            raise Unsupported(f"the data in Redis has format {stored_format}, but this node reads {FORMAT}; upgrade it")
+
+        if self._created_ms not in (0, created_ms):
+            self.was_erased = True
+        self._created_ms = created_ms
+        self._renewed_until = sent_at + self._lease_ms / 1000
+
+        holders = {holder.decode() for holder in entries[::2]}
+        candidates = {int(number) for number in entries[1::2]} - {0}
+        if holders != self.holders or candidates != self.nodes:
+            self.holders = holders
+            self.nodes = candidates
+            self._assignees.clear()
+            for observer in self.observers:
+                observer()
+
+    async def leave(self) -> None:
+        """Remove this process's entry, so that others take over at once. Raises ``RelayError``."""
+        self.poller.stop()
+        self._lease_ms = 0
+        await self.refresh()
+
+
+def _weight(tag: str, node: NodeId) -> bytes:
+    return blake2b(f"{tag} {node}".encode(), digest_size=8).digest()
