@@ -33,6 +33,7 @@ from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, RelayError, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
 from relay.redis.client import RedisClient
+from relay.redis.lua_files import read_lua
 from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
 
@@ -41,9 +42,7 @@ log = Logger(namespace="relay.bridges.redis_users")
 POLL_INTERVAL_S: Final = 1.0
 STEP: Final = 200
 """The maximum number of users to read with one Redis command."""
-READ: Final = """local found = {}
-for at, key in ipairs(KEYS) do found[at] = redis.pcall('HGETALL', key) end
-return found"""
+READ: Final = read_lua("users/read")
 WRONG_CREDENTIALS: Final = "wrong user or password"
 
 

@@ -26,6 +26,7 @@ from relay.cluster.raft.types import Entry
 from relay.errors import Full, RelayError, Unavailable, Unsupported
 from relay.interfaces import IRaftGroup
 from relay.redis.client import RedisClient
+from relay.redis.lua_files import read_lua
 from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster
@@ -40,62 +41,15 @@ ENTRY_OVERHEAD_BYTES: Final = 64
 
 Done = Callable[[Any, RelayError | None], object]
 
-_COMMON: Final = (
-    PRELUDE
-    + """
-local log = prefix .. 'log'
-local head = get_number('head')
-local function append(data, floor)
-  local previous = head
-  head = math.max(head + 1, floor + 1, microseconds())
-  redis.call('XADD', log, text(head) .. '-0', 'previous', text(previous), 'data', data)
-  redis.call('HSET', state, 'head', text(head))
-  return head
-end
-local function mark_failover(applied)
-  if has_new_primary() or applied > head then
-    begin_writing()
-    append('', applied)
-    announce_change()
-  end
-end
-"""
-)
+_COMMON: Final = PRELUDE + read_lua("command_log/common")
 
-_APPEND: Final = (
-    _COMMON
-    + """
-if begin_writing() then return false end
-local applied, indexes = tonumber(ARGV[1]), {}
-mark_failover(applied)
-for position = 2, #ARGV - 1 do indexes[position - 1] = append(ARGV[position], applied) end
-announce_change()
-return indexes
-"""
-)
+_APPEND: Final = _COMMON + read_lua("command_log/append")
 
-_READ: Final = (
-    _COMMON
-    + """
-mark_failover(tonumber(ARGV[1]))
-return {head, get_number('snapshot'), redis.call('XRANGE', log, ARGV[1] .. '-1', '+', 'COUNT', 128)}
-"""
-)
+_READ: Final = _COMMON + read_lua("command_log/read")
 
-_READ_SNAPSHOT: Final = PRELUDE + "return {get_number('snapshot'), redis.call('GET', prefix .. 'snapshot')}"
+_READ_SNAPSHOT: Final = PRELUDE + read_lua("command_log/read_snapshot")
 
-_WRITE_SNAPSHOT: Final = (
-    _COMMON
-    + """
-local index, previous = ARGV[1], get_number('snapshot')
-if tonumber(index) <= previous or #redis.call('XRANGE', log, index, index) == 0 then return end
-begin_writing()
-redis.call('SET', prefix .. 'snapshot', ARGV[2])
-redis.call('HSET', state, 'snapshot', index)
--- Keep the entries since the previous snapshot, so that a process that lags a little needs no snapshot.
-redis.call('XTRIM', log, 'MINID', text(previous))
-"""
-)
+_WRITE_SNAPSHOT: Final = _COMMON + read_lua("command_log/write_snapshot")
 
 
 @implementer(IRaftGroup)

@@ -22,52 +22,15 @@ from relay.interfaces.records import Publication
 from relay.redis import scripts
 from relay.redis.history import RedisHistory, decode_broadcast
 from relay.redis.history_feed import HistoryFeed
+from relay.redis.lua_files import read_lua
 
 PROBE_NAME_BYTES: Final = 9
 PAGE_BYTES: Final = 262_144
 """How much one search examines. Redis serves no other client meanwhile."""
 
-_FIND_END: Final = (
-    scripts.COMMON
-    + scripts.JOURNAL_FUNCTIONS
-    + """
-local name, run, topic_prefix, probe_name, probe = ARGV[1], lineage(ARGV[2]), ARGV[3], ARGV[4], ARGV[5]
-local is_cluster, topic = ARGV[2] == '', topic_prefix .. probe_name
--- A subscriber on a replica would receive the probe, but no entries, because the primary does not count it.
-if has_subscribers(topic, is_cluster) then redis.call(is_cluster and 'SPUBLISH' or 'PUBLISH', topic, probe) end
-local state = load(name)
-if not state then return {'', 0, 0, 0} end
-local latest = redis.call('XREVRANGE', state.stream, '+', '-', 'COUNT', 1)[1]
-return {state.e .. '.' .. run, state.l, latest and number(latest[2][4]) or 0, number(redis.call('HGET', name, 'w'))}
-"""
-)
+_FIND_END: Final = scripts.COMMON + scripts.JOURNAL_FUNCTIONS + read_lua("journal_feed/find_end")
 
-_SEARCH: Final = (
-    scripts.COMMON
-    + scripts.JOURNAL_FUNCTIONS
-    + """
-local state, run = load(ARGV[1]), lineage(ARGV[2])
-local offset, last_offset, bytes_left = tonumber(ARGV[4]), tonumber(ARGV[5]), tonumber(ARGV[6])
-if not state or offset < state.l - state.count or last_offset > state.l then return {} end
-local wanted = {}
-for index = 7, #ARGV - 1 do wanted[ARGV[index]] = true end
-local function is_wanted(suffix) return wanted[suffix] end
-
-local rows, at = {}, 0
-while offset < last_offset and bytes_left > 0 do
-  local entries = redis.call('XRANGE', state.stream, text(offset + 1), text(last_offset), 'COUNT', 16)
-  if #entries == 0 then return {} end
-  for _, entry in ipairs(entries) do
-    local frame = entry[2][2]
-    offset, at = number(string.match(entry[1], '^%d+')), number(entry[2][4])
-    if #match_filters(frame, is_wanted) > 0 then rows[#rows + 1] = {offset, at, 0, frame} end
-    bytes_left = bytes_left - #frame
-    if bytes_left <= 0 then break end
-  end
-end
-return {state.e .. '.' .. run, offset, at, rows}
-"""
-)
+_SEARCH: Final = scripts.COMMON + scripts.JOURNAL_FUNCTIONS + read_lua("journal_feed/search")
 
 
 class RedisJournalFeed:

@@ -15,6 +15,7 @@ from relay.errors import RelayError
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.history import to_relay_error
+from relay.redis.lua_files import read_lua
 from relay.redis.scripts import REPLICATION_ID
 
 log = Logger(namespace="relay.bridges.redis_store")
@@ -23,43 +24,7 @@ T = TypeVar("T")
 
 OUT_OF_MEMORY: Final = "Redis is out of memory; raise its maxmemory, or delete data"
 
-PRELUDE: Final = (
-    REPLICATION_ID
-    + """
-local state = KEYS[1]
-local prefix = string.sub(state, 1, -#'state' - 1)
--- Lua would write large numbers with an exponent.
-local function text(number) return string.format('%.0f', number) end
-local function get_number(field) return tonumber(redis.call('HGET', state, field)) or 0 end
-local function microseconds()
-  local time = redis.call('TIME')
-  return time[1] * 1000000 + time[2]
-end
--- Let the script write even if Redis is full, so that it can still delete data. Return whether Redis is full.
--- Redis checks maxmemory only until a script's first write. The counter also gives WAIT a write to wait for.
-local function begin_writing()
-  local reply = redis.pcall('HINCRBY', state, 'writes', 1)
-  if type(reply) == 'number' then return false end
-  if not string.find(reply.err, 'OOM', 1, true) then error(reply) end
-  redis.call('HDEL', state, 'writes')
-  redis.call('HINCRBY', state, 'writes', 1)
-  return true
-end
--- Return whether the keys have a new primary since the last call, in which case writes may have been lost.
-local function has_new_primary()
-  local current, previous = replication_id(), redis.call('HGET', state, 'primary')
-  if not current or current == previous then return false end
-  begin_writing()
-  redis.call('HSET', state, 'primary', current)
-  return previous ~= false
-end
--- Tell all processes to read these keys now. They also poll, so the notice may be lost.
-local function announce_change()
-  local names, tag = string.match(prefix, '^(.*):{(.-)}:$')
-  redis.call('PUBLISH', names .. ':changes', tag)
-end
-"""
-)
+PRELUDE: Final = REPLICATION_ID + read_lua("prelude")
 """The start of every script that ``Keyspace.run`` runs."""
 
 

@@ -22,6 +22,7 @@ from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
+from relay.redis.lua_files import read_lua
 from relay.redis.state.damage import decode_or_skip
 from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace, OrderedResults, partition_of, report_to
 from relay.wire.audience import Audience
@@ -34,92 +35,15 @@ MATCHES_MAX: Final = 32
 """The most values that one partition adds to a page."""
 MATCH_BYTES_MAX: Final = 16_384
 
-_COMMON: Final = (
-    PRELUDE
-    + """
-local values, index, expiries = prefix .. 'values', prefix .. 'index', prefix .. 'expiries'
-local function size_of(name)
-  local length = redis.call('HSTRLEN', values, name)
-  return length > 0 and #name + length or 0
-end
-local function delete(name)
-  redis.call('HINCRBY', state, 'bytes', text(0 - size_of(name)))
-  redis.call('HDEL', values, name)
-  redis.call('ZREM', index, name)
-  redis.call('ZREM', expiries, name)
-end
-"""
-)
+_COMMON: Final = PRELUDE + read_lua("last_values/common")
 
-_WRITE: Final = (
-    _COMMON
-    + """
-local is_full, count_max, bytes_max = begin_writing(), tonumber(ARGV[1]), tonumber(ARGV[2])
--- Copies of a history's last value can arrive out of order from different nodes.
-local function is_outdated(name, epoch, offset)
-  local stored = epoch ~= '' and redis.call('HGET', values, name)
-  if not stored then return false end
-  local _, stored_epoch, stored_offset = cmsgpack.unpack_limit(stored, 2)
-  return stored_epoch == epoch and stored_offset > offset
-end
--- Return the name of the limit that the value would exceed, or nil.
-local function put(name, value)
-  local _, epoch, offset, expires = cmsgpack.unpack_limit(value, 3)
-  if is_outdated(name, epoch, offset) then return end
-  if is_full then return 'maxmemory' end
-  local old_size = size_of(name)
-  local growth = #name + #value - old_size
-  local limit = old_size == 0 and redis.call('HLEN', values) >= count_max and 'values_max'
-    or growth > 0 and get_number('bytes') + growth > bytes_max and 'bytes_max'
-  if limit then
-    delete(name) -- Subscribers have received a newer one.
-    return epoch == '' and limit -- A history has its own copy, so its publication succeeds.
-  end
-  redis.call('HSET', values, name, value)
-  if growth ~= 0 then redis.call('HINCRBY', state, 'bytes', text(growth)) end
-  if old_size == 0 then redis.call('ZADD', index, 0, name) end
-  if expires > 0 then redis.call('ZADD', expiries, text(expires), name) else redis.call('ZREM', expiries, name) end
-end
+_WRITE: Final = _COMMON + read_lua("last_values/write")
 
-local exceeded = false
-for position = 3, #ARGV - 1, 2 do
-  local name, value = ARGV[position], ARGV[position + 1]
-  if value == '' then delete(name) else exceeded = put(name, value) or exceeded end
-end
-return exceeded
-"""
-)
+_READ: Final = _COMMON + read_lua("last_values/read")
 
-_READ: Final = _COMMON + "return redis.call('HGET', values, ARGV[1])"
+_SCAN: Final = _COMMON + read_lua("last_values/scan")
 
-_SCAN: Final = (
-    _COMMON
-    + """
--- Return the matching names and values, and the last name examined unless the range is exhausted.
-local low, high, pattern, channel_start = ARGV[1], ARGV[2], ARGV[3], tonumber(ARGV[4])
-local scanned_max, matches_max, bytes_left = tonumber(ARGV[5]), tonumber(ARGV[6]), tonumber(ARGV[7])
-local rows = {}
-for count, name in ipairs(redis.call('ZRANGEBYLEX', index, low, high, 'LIMIT', 0, scanned_max)) do
-  local value = string.find(name, pattern, channel_start) and redis.call('HGET', values, name)
-  if value then
-    rows[#rows + 1] = {name, value}
-    bytes_left = bytes_left - #value
-  end
-  if count == scanned_max or #rows == matches_max or bytes_left <= 0 then return {rows, name} end
-end
-return {rows, false}
-"""
-)
-
-_SWEEP: Final = (
-    _COMMON
-    + """
-local expired = redis.call('ZRANGEBYSCORE', expiries, '-inf', ARGV[1], 'LIMIT', 0, ARGV[2])
-if #expired > 0 then begin_writing() end
-for _, name in ipairs(expired) do delete(name) end
-return {#expired, redis.call('HLEN', values), get_number('bytes')}
-"""
-)
+_SWEEP: Final = _COMMON + read_lua("last_values/sweep")
 
 _ARRAY_OF_SIX: Final = b"\x96"
 """A value is stored as a MessagePack array without this header, so that scripts can decode only its first fields."""

@@ -19,77 +19,23 @@ from relay.redis.client import RedisClient
 from relay.redis.cluster import SLOTS, slot_of
 from relay.redis.connection import Word
 from relay.redis.history import to_relay_error
+from relay.redis.lua_files import read_lua
 
 PARTITIONS: Final = 32
 """The number of partitions in a Redis Cluster. With more, a batch of lookups would take more commands."""
 PAGE_NAMES: Final = 250
 
-_COMMON: Final = """
-local names, processes, process = KEYS[1], KEYS[1] .. ':processes', ARGV[1]
-local held, marker = names .. ':' .. process, '!' .. process
--- After a deletion, a script may write even if Redis is full. Consumers must be able to log in and free memory.
-local function write(...)
-  if type(redis.pcall(...)) ~= 'number' then
-    redis.call('DEL', KEYS[2])
-    redis.call(...)
-  end
-end
--- Replace the process's entry among the name's `previous` entries, and return the process's previous flags.
--- Any further arguments are fields and values to set.
-local function put(name, previous, flags, ...)
-  local entries, old_flags = previous, 0
-  for at = 1, #previous, #process + 1 do
-    if previous:sub(at, at + #process - 1) == process then
-      old_flags = previous:byte(at + #process)
-      entries = previous:sub(1, at - 1) .. previous:sub(at + #process + 1)
-    end
-  end
-  if flags > 0 then entries = entries .. process .. string.char(flags) end
-  if flags == 0 then redis.call('SREM', held, name) elseif old_flags == 0 then write('SADD', held, name) end
-  if entries == '' then redis.call('HDEL', names, name) else write('HSET', names, name, entries, ...) end
-  if entries == '' and ... then write('HSET', names, ...) end
-  return old_flags
-end
-"""
+_COMMON: Final = read_lua("name_table/common")
 
-_WRITE: Final = (
-    _COMMON
-    + """
--- ARGV[2] is the writer's time. ARGV[3] has a byte of flags for each name to write. Later names are only read.
--- Most calls have only one name, so the other fields are read and written together with the first.
-local reply = redis.call('HMGET', names, marker, 'time', ARGV[4])
-if not reply[1] then write('SADD', processes, process) end
-local time = math.max(tonumber(ARGV[2]), tonumber(reply[2] or 0) + 1)
-reply[2] = time
-put(ARGV[4], reply[3] or '', ARGV[3]:byte(1), 'time', string.format('%.0f', time))
-for index = 2, #ARGV - 3 do
-  local name, flags = ARGV[index + 3], ARGV[3]:byte(index)
-  reply[index + 2] = redis.call('HGET', names, name)
-  if flags then put(name, reply[index + 2] or '', flags) end
-end
-return reply
-"""
-)
+_WRITE: Final = _COMMON + read_lua("name_table/write")
 
-_JOIN: Final = _COMMON + "write('SADD', processes, process); write('HSET', names, marker, 1)"
+_JOIN: Final = _COMMON + read_lua("name_table/join")
 
-_SCAN: Final = "return redis.call('SSCAN', KEYS[1] .. ':' .. ARGV[1], ARGV[2], 'COUNT', ARGV[3])"
+_SCAN: Final = read_lua("name_table/scan")
 
-_LIST_PROCESSES: Final = "return redis.call('SMEMBERS', KEYS[1] .. ':processes')"
+_LIST_PROCESSES: Final = read_lua("name_table/list_processes")
 
-_REMOVE: Final = (
-    _COMMON
-    + """
-redis.call('HDEL', names, marker)
-local removed = {}
-for index, name in ipairs(redis.call('SRANDMEMBER', held, ARGV[2])) do
-  local flags = put(name, redis.call('HGET', names, name) or '', 0)
-  removed[index] = {name, flags}
-end
-if #removed == 0 then redis.call('SREM', processes, process) end
-return removed
-"""
-)
+_REMOVE: Final = _COMMON + read_lua("name_table/remove")
 
 
 class RedisNameTable:

@@ -21,6 +21,7 @@ from relay.errors import Full, RelayError
 from relay.interfaces.records import RETRY, QueueItem, QueuePut, QueueSettlement
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
+from relay.redis.lua_files import read_lua
 from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster
@@ -28,50 +29,13 @@ from relay.redis.state.roster import Roster
 TAG: Final = "outbox"
 ROWS_MAX: Final = 200
 
-_COMMON: Final = (
-    PRELUDE
-    + """
-local index = prefix .. 'outboxes'
-local function events_key(name) return prefix .. 'events:' .. name end
-"""
-)
+_COMMON: Final = PRELUDE + read_lua("outboxes/common")
 
-_WRITE: Final = (
-    _COMMON
-    + """
-local is_full, rejected = begin_writing(), 0
-local name, expires = ARGV[1], ARGV[2]
-for position = 3, #ARGV - 1, 2 do
-  local number, event = ARGV[position], ARGV[position + 1]
-  if is_full and event ~= '' then rejected = rejected + 1
-  else
-    redis.call('ZREMRANGEBYSCORE', events_key(name), number, number)
-    if event ~= '' then redis.call('ZADD', events_key(name), number, event) end
-  end
-end
-if redis.call('ZCARD', events_key(name)) == 0 then redis.call('ZREM', index, name)
-else redis.call('ZADD', index, 'GT', expires, name) end
-return rejected
-"""
-)
+_WRITE: Final = _COMMON + read_lua("outboxes/write")
 
-_LIST: Final = (
-    _COMMON
-    + """
-if has_new_primary() or get_number('generation') == 0 then
-  begin_writing()
-  redis.call('HSET', state, 'generation', text(microseconds()))
-end
--- No node adopts the outbox of a webhook that is no longer configured, so delete it when all its events have expired.
-for _, name in ipairs(redis.call('ZRANGEBYSCORE', index, '(0', ARGV[1])) do
-  redis.call('UNLINK', events_key(name))
-  redis.call('ZREM', index, name)
-end
-return {get_number('generation'), redis.call('ZRANGE', index, 0, -1)}
-"""
-)
+_LIST: Final = _COMMON + read_lua("outboxes/list")
 
-_READ: Final = _COMMON + "return redis.call('ZRANGE', events_key(ARGV[1]), 0, ARGV[2] - 1)"
+_READ: Final = _COMMON + read_lua("outboxes/read")
 
 
 class _Outbox:

@@ -17,6 +17,7 @@ from relay.core.queues.window import OVERHEAD_BYTES
 from relay.redis.client import RedisClient
 from relay.redis.history import RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.lua_files import read_lua
 from relay.redis.state.keyspace import PRELUDE, Keyspace
 from relay.redis.state.poller import Poller
 from relay.redis.state.queues import RedisQueues
@@ -26,17 +27,9 @@ TAG: Final = "quota"
 CHANNELS_PER_S: Final = 5000
 """The highest average rate at which channels are measured. This limits the load on Redis."""
 
-_WRITE: Final = (
-    PRELUDE
-    + """
-if redis.call('HGET', state, 'full') == ARGV[1] then return end
-begin_writing()
-redis.call('HSET', state, 'full', ARGV[1])
-announce_change()
-"""
-)
+_WRITE: Final = PRELUDE + read_lua("realm_quota/write")
 
-_READ: Final = PRELUDE + "return redis.call('HGET', state, 'full')"
+_READ: Final = PRELUDE + read_lua("realm_quota/read")
 
 
 class RealmQuota:

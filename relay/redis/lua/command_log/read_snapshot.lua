@@ -1,0 +1,1 @@
+return {get_number('snapshot'), redis.call('GET', prefix .. 'snapshot')}

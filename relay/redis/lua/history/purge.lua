@@ -1,0 +1,1 @@
+delete_channel(ARGV[1], ARGV[2])

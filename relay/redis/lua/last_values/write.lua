@@ -1,0 +1,33 @@
+local is_full, count_max, bytes_max = begin_writing(), tonumber(ARGV[1]), tonumber(ARGV[2])
+-- Copies of a history's last value can arrive out of order from different nodes.
+local function is_outdated(name, epoch, offset)
+  local stored = epoch ~= '' and redis.call('HGET', values, name)
+  if not stored then return false end
+  local _, stored_epoch, stored_offset = cmsgpack.unpack_limit(stored, 2)
+  return stored_epoch == epoch and stored_offset > offset
+end
+-- Return the name of the limit that the value would exceed, or nil.
+local function put(name, value)
+  local _, epoch, offset, expires = cmsgpack.unpack_limit(value, 3)
+  if is_outdated(name, epoch, offset) then return end
+  if is_full then return 'maxmemory' end
+  local old_size = size_of(name)
+  local growth = #name + #value - old_size
+  local limit = old_size == 0 and redis.call('HLEN', values) >= count_max and 'values_max'
+    or growth > 0 and get_number('bytes') + growth > bytes_max and 'bytes_max'
+  if limit then
+    delete(name) -- Subscribers have received a newer one.
+    return epoch == '' and limit -- A history has its own copy, so its publication succeeds.
+  end
+  redis.call('HSET', values, name, value)
+  if growth ~= 0 then redis.call('HINCRBY', state, 'bytes', text(growth)) end
+  if old_size == 0 then redis.call('ZADD', index, 0, name) end
+  if expires > 0 then redis.call('ZADD', expiries, text(expires), name) else redis.call('ZREM', expiries, name) end
+end
+
+local exceeded = false
+for position = 3, #ARGV - 1, 2 do
+  local name, value = ARGV[position], ARGV[position + 1]
+  if value == '' then delete(name) else exceeded = put(name, value) or exceeded end
+end
+return exceeded

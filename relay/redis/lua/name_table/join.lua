@@ -1,0 +1,1 @@
+write('SADD', processes, process); write('HSET', names, marker, 1)

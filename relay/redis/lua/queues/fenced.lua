@@ -1,0 +1,8 @@
+local fence = redis.call('HMGET', state, 'owner', 'sequence')
+if fence[1] ~= ARGV[1] or fence[2] ~= ARGV[2] then
+  return redis.error_reply('FENCED the queue has a new owner, or an earlier write was lost')
+end
+local summaries, idle, expiries = prefix .. 'queues', prefix .. 'idle', prefix .. 'expiries'
+local keys, key_expiries = prefix .. 'keys', prefix .. 'key-expiries'
+local function numbers_key(list, name) return prefix .. list .. ':' .. name end
+local function messages_key(list, name) return prefix .. list .. '-messages:' .. name end

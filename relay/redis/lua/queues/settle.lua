@@ -1,0 +1,26 @@
+local RETRY, DEAD, REVIVED, REMOVED = 1, 2, 3, 4
+local function settle(name, number, action, deliveries, due, reason)
+  local list = (action == REVIVED or action == REMOVED) and 'dead' or 'waiting'
+  local status = find_status(list, name, number)
+  if not status then return 0 end
+  if action == RETRY then
+    status[DELIVERIES], status[DUE] = deliveries, due
+    redis.call('HSET', messages_key(list, name), number .. 's', cmsgpack.pack(status))
+    return 1
+  end
+
+  if action == DEAD then
+    status[DELIVERIES], status[REASON] = deliveries, reason
+    add_message('dead', name, number, status, redis.call('HGET', messages_key(list, name), number))
+  elseif action == REVIVED then
+    local body = redis.call('HGET', messages_key(list, name), number)
+    add_message('waiting', name, number, {status[SIZE], due, 0, 0, ''}, body)
+  end
+  remove_message(list, name, number, status)
+  return 1
+end
+
+local existed = {}
+for index, row in ipairs(cmsgpack.unpack(ARGV[3])) do existed[index] = settle(unpack(row)) end
+save_queues()
+return existed

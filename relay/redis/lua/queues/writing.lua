@@ -1,0 +1,49 @@
+local STORED, DUPLICATE, CONFLICT, QUEUE_FULL, TOO_MANY_QUEUES, REDIS_FULL, REALM_FULL = 0, 1, 2, 3, 4, 5, 6
+local is_full = begin_writing()
+redis.call('HINCRBY', state, 'sequence', 1)
+
+-- In a queue's summary, `waiting` and `dead` are the sizes of its lists in bytes.
+local queues = {}
+local function find_queue(name)
+  if not queues[name] then
+    local packed = redis.call('HGET', summaries, name)
+    queues[name] = packed and cmsgpack.unpack(packed) or nil
+  end
+  return queues[name]
+end
+local function create_queue(name, queues_max)
+  if redis.call('HLEN', summaries) >= queues_max then return nil end
+  queues[name] = {last = get_number('floor'), waiting = 0, dead = 0, paused = 0, keys_until = 0}
+  redis.call('HSET', summaries, name, cmsgpack.pack(queues[name]))
+  return queues[name]
+end
+local function save_queues()
+  for name, queue in pairs(queues) do
+    redis.call('HSET', summaries, name, cmsgpack.pack(queue))
+    if queue.waiting + queue.dead + queue.paused == 0 then redis.call('ZADD', idle, text(queue.keys_until), name)
+    else redis.call('ZREM', idle, name) end
+  end
+end
+
+-- A message has a body, which never changes, and a status with these fields.
+local SIZE, DUE, EXPIRES, DELIVERIES, REASON = 1, 2, 3, 4, 5
+local function find_status(list, name, number)
+  local packed = find_queue(name) and redis.call('HGET', messages_key(list, name), number .. 's')
+  return packed and cmsgpack.unpack(packed)
+end
+local function add_message(list, name, number, status, body)
+  redis.call('ZADD', numbers_key(list, name), number, number)
+  redis.call('HSET', messages_key(list, name), number, body, number .. 's', cmsgpack.pack(status))
+  queues[name][list] = queues[name][list] + status[SIZE]
+end
+local function remove_message(list, name, number, status)
+  redis.call('ZREM', numbers_key(list, name), number)
+  redis.call('HDEL', messages_key(list, name), number, number .. 's')
+  if status[EXPIRES] > 0 then redis.call('ZREM', expiries, number .. ' ' .. name) end
+  queues[name][list] = queues[name][list] - status[SIZE]
+end
+
+local function remember_key(field, number, digest, key_until)
+  redis.call('HSET', keys, field, cmsgpack.pack({number, digest, key_until}))
+  redis.call('ZADD', key_expiries, text(key_until), field)
+end

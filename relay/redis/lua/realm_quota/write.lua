@@ -1,0 +1,4 @@
+if redis.call('HGET', state, 'full') == ARGV[1] then return end
+begin_writing()
+redis.call('HSET', state, 'full', ARGV[1])
+announce_change()
