@@ -29,9 +29,9 @@ import peers
 
 from relay.bench.certificates import make_certificate
 from relay.bench.load import LoadFailed
-from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, running_process, temp_directory
 from relay.test.support.servers import npm
+from relay.util.ports import free_port
 from relay.util.version import installed_version
 
 ROOT = Path(__file__).parent.parent

@@ -17,8 +17,8 @@ from deployments import Deployment
 from figures import Figure, Target
 
 from relay.bench.load import LoadFailed
-from relay.bench.ports import free_port
 from relay.bench.server import Server, resident_bytes, temp_directory
+from relay.util.ports import free_port
 
 SESSIONS = 15_000
 SETTLE_S = 1.0

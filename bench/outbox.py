@@ -14,12 +14,12 @@ from contextlib import ExitStack, closing
 
 import peers
 
-from relay.bench.ports import free_port
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.postgres_process import PostgresProcess
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.server_process import ServerProcess, is_listening
 from relay.testing import RelayServer
+from relay.util.ports import free_port
 
 HISTORY_MESSAGES = 100
 CREATE_TABLE = "CREATE TABLE {table} (id bigserial PRIMARY KEY, method text, payload jsonb, partition integer)"

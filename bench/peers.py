@@ -16,9 +16,9 @@ from pathlib import Path
 import attrs
 
 from relay.bench import load
-from relay.bench.ports import free_port
 from relay.bench.server import Server, bare_echo, benchmark_node, running_process, temp_directory
 from relay.errors import RelayError
+from relay.util.ports import free_port
 from relay.util.version import installed_version
 
 HERE = Path(__file__).parent

@@ -27,8 +27,8 @@ from deployments import LOCAL
 from overload_cases.case import poll
 from relay.bench.certificates import make_certificate
 from relay.bench.load import LoadFailed
-from relay.bench.ports import free_port
 from relay.bench.server import JWT_SECRET, cpu_s, divide_cores, is_open, pin_to_cores, temp_directory
+from relay.util.ports import free_port
 
 API_KEY = "relay_" + "m" * 43
 TIMEOUT_S = 120

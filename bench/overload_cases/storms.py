@@ -15,9 +15,9 @@ from overload_cases.clients import Crowd
 from overload_cases.presence import DURABLE_ROOMS, start_application
 from overload_cases.servers import TIMEOUT_S, Relay, Testbed
 from relay.bench.load import CHECKOUT
-from relay.bench.ports import free_port
 from relay.bench.server import cpu_s, is_open
 from relay.core.auth.passwords import SALT_BYTES, generate_password, hash_password
+from relay.util.ports import free_port
 
 ROOM_SIZE = 20
 SCRYPT_DEVICES = 20

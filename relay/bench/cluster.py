@@ -29,13 +29,13 @@ import attrs
 
 from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, choose_generator, go_program, run_all
 from relay.bench.measurement import Measurement
-from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, benchmark_node, node_config, running_process, temp_directory
 from relay.client.aio import connect
 from relay.cluster.routing.codec import interest_record, iter_records, join_records, read_interest
 from relay.cluster.routing.directory import InterestDirectory, PeerInterest
 from relay.cluster.routing.interest import CHANNEL, HERE, InterestCursor, LocalInterest
 from relay.errors import Unavailable
+from relay.util.ports import free_port
 
 NATS: Final = "github.com/nats-io/nats-server/v2"
 CHANNELS: Final = 100_000

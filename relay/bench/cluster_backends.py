@@ -28,11 +28,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, node_config, temp_directory
 from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import ConfigError
+from relay.util.ports import free_port
 
 NODES: Final = 3
 WINDOW: Final = 100

@@ -20,13 +20,13 @@ from typing import Final
 import attrs
 
 from relay.bench.measurement import Measurement
-from relay.bench.ports import free_port
 from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, pin_to_cores
 from relay.compat.cable.protocol import packets
 from relay.compat.due.protocol.frames import FrameLayout
 from relay.compat.teleport.protocol import frames
 from relay.config.due import Due
 from relay.errors import ConfigError
+from relay.util.ports import free_port
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.handshake import Hello, write

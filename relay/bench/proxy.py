@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from relay.bench.measurement import Measurement
-from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, temp_directory
 from relay.bench.wrk import LARGE_BYTES, WrkResult, running_nginx, start_wrk, wait_for_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
+from relay.util.ports import free_port
 
 DRIVERS: Final = ("builtin", "haproxy", "nginx")
 ROUNDS: Final = 3

@@ -25,10 +25,10 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from relay.bench.load import Load, choose_generator, run_all
-from relay.bench.ports import free_port
 from relay.bench.server import START_S, Server, cpu_s, is_open, temp_directory
 from relay.client.aio import connect
 from relay.errors import ConfigError, Unavailable
+from relay.util.ports import free_port
 
 OUTSTANDING: Final = (1, 100, 1000)
 CONNECTIONS_MAX: Final = 10

@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from relay.bench.ports import free_port
 from relay.errors import ConfigError
+from relay.util.ports import free_port
 
 START_S: Final = 30.0
 STOP_S: Final = 10.0

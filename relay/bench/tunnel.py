@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from relay.bench.measurement import Measurement
-from relay.bench.ports import free_port
 from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, temp_directory
 from relay.bench.wrk import LARGE_BYTES, running_nginx, start_wrk, wait_for_wrk
 from relay.errors import ConfigError
 from relay.nat.proxy.child_process import find_executable
+from relay.util.ports import free_port
 
 ROUNDS: Final = 3
 RELAY: Final = (sys.executable, "-c", "from relay.cli.main import main; main()")

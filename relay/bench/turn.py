@@ -25,13 +25,13 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final
 
 from relay.bench.measurement import Measurement
-from relay.bench.ports import free_port
 from relay.bench.server import Server, cpu_s, divide_cores, pin_to_cores, resident_bytes, temp_directory
 from relay.errors import Unavailable
 from relay.nat.ice import stun
 from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn.accounts import credentials
 from relay.nat.ice.turn.allocation import CHANNEL
+from relay.util.ports import free_port
 
 HOST: Final = "127.0.0.1"
 SECRET: Final = "bench-secret"

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 from relay.backend import Backend
-from relay.bench.ports import free_port
 from relay.config.loader.parsers import read_file
 from relay.testing import _process, watchdog
 from relay.testing.settings import environment, for_test
+from relay.util.ports import free_port
 
 STOP_TIMEOUT_S: Final = 10.0
 LOG_TAIL_BYTES: Final = 16_384

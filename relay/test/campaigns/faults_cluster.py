@@ -20,7 +20,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from relay.bench.ports import free_port
 from relay.cli.raft_run import Reply
 from relay.client.aio import Client, connect
 from relay.client.events import History
@@ -30,6 +29,7 @@ from relay.test.campaigns.faults_network import Network
 from relay.test.support.polling import holds_within
 from relay.test.support.servers.node_process import inherited, merged, twistd_command
 from relay.test.support.servers.server_process import ServerProcess
+from relay.util.ports import free_port
 
 PORT: Final = 7400
 WAIT_S: Final = 90.0

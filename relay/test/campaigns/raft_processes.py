@@ -24,7 +24,7 @@ import time
 from pathlib import Path
 from typing import Any, BinaryIO, cast
 
-from relay.bench.ports import free_port
+from relay.util.ports import free_port
 
 ANSWER_S = 60.0
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")

@@ -16,10 +16,10 @@ from typing import Any, Final
 import attrs
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.client.options import ClientOptions, KcpSettings, TlsFiles
 from relay.client.protocol.reconnect import FIRST_USE
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 KCP: Final = KcpSettings(key="campaign", profile="game")
 DATAGRAMS: Final = frozenset({"udp", "udps", "kcp", "quic"})

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import attrs
 
-from relay.bench.ports import free_port
 from relay.test.interop.run import TIMEOUT_S, build, go, process
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 from relay.wire import handshake, kinds
 from relay.wire.binary import BinaryDecoder, encode_frame, encode_stream
 from relay.wire.message import Message

@@ -32,13 +32,13 @@ from typing import Any, Final
 
 import attrs
 
-from relay.bench.ports import free_port
 from relay.client.options import KcpSettings
 from relay.test.interop.peers.kcp_peer import EchoLine, echoed
 from relay.test.support import requirements
 from relay.test.support.paths import BENCH
 from relay.test.support.servers.server_process import is_listening
 from relay.testing._process import wait_for_startup
+from relay.util.ports import free_port
 
 BINARY: Final = BENCH / ".build" / "kcp"
 KEY: Final = bytes(range(32)).hex()

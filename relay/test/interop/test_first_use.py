@@ -14,7 +14,6 @@ import venv
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
 from relay.test.support.paths import ROOT
 from relay.test.support.polling import wait_until
@@ -22,6 +21,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.node_process import Terminal
+from relay.util.ports import free_port
 
 TIMEOUT_S = 300
 SUBSCRIBE = """

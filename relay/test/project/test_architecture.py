@@ -91,6 +91,7 @@ FORBIDDEN = {
     "relay.client": ("relay.node", "relay.core"),
     "relay.http": ("relay.core",),
     "relay.http2": ("relay.core",),
+    "relay.testing": ("relay.bench",),
     REACTOR: ("relay",),
 }
 """Imports that the layers alone would allow."""

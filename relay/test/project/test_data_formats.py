@@ -23,7 +23,6 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.client import aio
 from relay.client.api import Client
 from relay.client.files.receiving import Receiver
@@ -55,6 +54,7 @@ from relay.test.tools.make_format import (
     token,
     wait_for_leaders,
 )
+from relay.util.ports import free_port
 
 WAIT_S = 60.0
 

@@ -19,7 +19,6 @@ import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
-from relay.bench.ports import free_port
 from relay.cli.config_check import examine
 from relay.cli.main import cli
 from relay.config import Listener
@@ -34,6 +33,7 @@ from relay.test.support.servers.kubernetes import KubernetesApiServer
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.registry_servers import EtcdServer
+from relay.util.ports import free_port
 
 HELM = "kubernetes-helm=4.2.0"
 COMPOSE = "docker-compose=5.5.1"

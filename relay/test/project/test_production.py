@@ -25,7 +25,6 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.client import aio
 from relay.client.options import ClientOptions, TlsFiles
@@ -36,6 +35,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.prometheus import Prometheus
+from relay.util.ports import free_port
 
 PRODUCTION = EXAMPLES / "production"
 MONITORING = DEPLOY / "monitoring"

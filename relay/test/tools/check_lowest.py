@@ -18,8 +18,8 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 import relay
-from relay.bench.ports import free_port
 from relay.client.aio import connect
+from relay.util.ports import free_port
 
 TIMEOUT_S = 120
 SCRIPTS = Path(sys.executable).parent

@@ -36,7 +36,6 @@ from typing import Any
 
 import jwt
 
-from relay.bench.ports import free_port
 from relay.client import aio
 from relay.client.api import Client
 from relay.client.files.sending import send
@@ -46,6 +45,7 @@ from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUB
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.util.ports import free_port
 
 BEGINNING = 1_735_689_600
 """The Unix time that the nodes' clocks show at the first start."""

@@ -12,9 +12,9 @@ import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
-from relay.bench.ports import free_port
 from relay.cli.exit_codes import CANNOT_CONNECT, USAGE
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 PROGRAM = "from relay.cli.main import main; main()"
 

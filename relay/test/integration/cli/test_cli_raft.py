@@ -19,7 +19,6 @@ from typing import Any
 from click.testing import CliRunner, Result
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.cli import raft_run
 from relay.cli.admin import cluster
 from relay.cli.raft import raft
@@ -32,6 +31,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.server_process import ServerProcess
 from relay.test.tools import handover
+from relay.util.ports import free_port
 
 CLUSTER_EXAMPLES = EXAMPLES / "cluster"
 

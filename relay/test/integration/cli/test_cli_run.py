@@ -12,10 +12,10 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import inherited
 from relay.test.support.servers.server_process import ServerProcess
+from relay.util.ports import free_port
 
 SCRIPT = [str(Path(sys.executable).with_name("relay"))]
 MODULE = [sys.executable, "-m", "relay"]

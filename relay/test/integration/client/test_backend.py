@@ -20,11 +20,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.backend import Backend, verify_webhook
-from relay.bench.ports import free_port
 from relay.bridges.webhooks import signature
 from relay.client import connect
 from relay.test.support.fixtures.tls import Authority
 from relay.testing import RelayServer
+from relay.util.ports import free_port
 
 WEBHOOK_SECRET = "a secret for webhooks"
 WAIT_S = 30

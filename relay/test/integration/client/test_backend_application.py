@@ -15,9 +15,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.admin.auth import hash_of
 from relay.backend import Backend, Worker
-from relay.bench.ports import free_port
 from relay.client import ClientOptions, connect
 from relay.testing import RelayServer
+from relay.util.ports import free_port
 
 WAIT_S = 20
 LEASE_S = 1

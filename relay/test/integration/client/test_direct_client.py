@@ -17,7 +17,6 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay import errors
-from relay.bench.ports import free_port
 from relay.bench.turn import TurnClient
 from relay.client import aio, tx
 from relay.client.api import Client
@@ -28,6 +27,7 @@ from relay.client.options import ClientOptions, DirectSettings
 from relay.test.support.polling import until
 from relay.test.support.scenarios.workers import connect_to_each_worker
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 WAIT_S = 60.0
 RELAYED = ClientOptions(direct=DirectSettings(attempts=False))

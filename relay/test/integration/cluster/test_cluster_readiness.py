@@ -11,13 +11,13 @@ import urllib.request
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.client.aio import connect
 from relay.errors import Unavailable
 from relay.test.support.polling import until
 from relay.test.support.servers.cluster_processes import cluster
 from relay.test.support.servers.node_process import WAIT_S
+from relay.util.ports import free_port
 
 CHANNELS = [{"pattern": "kept.*", "history": {"kind": "durable"}}]
 PROBES = 8

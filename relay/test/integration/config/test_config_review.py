@@ -7,7 +7,6 @@ import socket
 from pathlib import Path
 from typing import Literal
 
-from relay.bench.ports import free_port
 from relay.cli.config_check import examine
 from relay.config import Config
 from relay.config.endpoints import endpoint_for
@@ -17,6 +16,7 @@ from relay.config.types import Sent
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports, with_port_overrides
 from relay.test.support.fixtures.config import ConfigCase
+from relay.util.ports import free_port
 
 
 class ReviewCase(ConfigCase):

@@ -8,12 +8,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.admin.auth import hash_of
-from relay.bench.ports import free_port
 from relay.compat.cable import importer as cable
 from relay.compat.cable.protocol import mapping, packets
 from relay.config.imports.source_file import ForeignConfig
 from relay.test.support.samples.cable_packets import ACCEPTED, REQUEST, TO_CHANNEL, TO_USER, connect
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 KEY = "a-key-of-the-back-end"
 WAIT_S = 60

@@ -13,7 +13,6 @@ import grpc
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
-from relay.bench.ports import free_port
 from relay.test.support.samples.cable_packets import (
     ACCEPTED,
     AUTH_FAILED,
@@ -25,6 +24,7 @@ from relay.test.support.samples.cable_packets import (
     connect,
 )
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 from relay.wire.protobuf_fields import encode_flat_message
 
 KEY: Final = "a-key-of-the-back-end"

@@ -14,7 +14,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.cluster.coordination.procedures import KeyValueProcedures
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.compat.majula.http.operations import METHODS
@@ -26,6 +25,7 @@ from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.majula_web import KEYS, WebCase
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.strategies import runs
+from relay.util.ports import free_port
 from relay.wire import kinds
 
 PUB = "/majula/pub?topic=t&msg=m"

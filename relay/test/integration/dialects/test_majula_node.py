@@ -23,7 +23,6 @@ from twisted.protocols.wire import Echo
 from twisted.trial.unittest import TestCase
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.compat.majula.protocol import frames
 from relay.compat.majula.protocol.frames import Frame
 from relay.compat.majula.service import MajulaService
@@ -40,6 +39,7 @@ from relay.test.support.fixtures.listener import MASK, request_head
 from relay.test.support.fixtures.majula import TOKEN
 from relay.test.support.fixtures.tunnel import WAIT_S, Reader, Scene, TunnelNode, Writer, asyncio_test, greeting_service
 from relay.test.support.polling import until
+from relay.util.ports import free_port
 from relay.wire import websocket
 
 REACTOR: Any = reactor

@@ -15,7 +15,6 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.bench.ports import free_port
 from relay.client.tunnels import service as services
 from relay.client.tunnels import udp_flows
 from relay.client.tunnels.forward import Forwards
@@ -39,6 +38,7 @@ from relay.test.support.fixtures.tunnel import (
 from relay.test.support.polling import until
 from relay.test.support.requirements import require
 from relay.test.support.scenarios.tunnels import DATA, listed
+from relay.util.ports import free_port
 from relay.wire.tunnels import frames
 
 

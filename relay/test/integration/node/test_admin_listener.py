@@ -12,8 +12,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 KEYS = [
     {"name": "reader", "hash": hash_of("reader"), "role": "read"},

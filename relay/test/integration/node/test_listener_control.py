@@ -18,7 +18,6 @@ from relay.admin.handlers.drain import DrainOperations
 from relay.admin.handlers.loggers import LoggerOperations
 from relay.admin.schema.catalog import PREFIX
 from relay.admin.schema.listeners import StartListener
-from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.config import Config, Listener, Log
 from relay.config.api import Api as ApiConfig
@@ -32,6 +31,7 @@ from relay.test.support.fixtures.api import ApiCase
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.tools.console_world import BOSS, CONFIG, VIEWER, Talker, operate
+from relay.util.ports import free_port
 from relay.wire import kinds
 from relay.wire.handshake import Resume
 

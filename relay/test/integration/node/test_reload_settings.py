@@ -17,7 +17,6 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.config import Config, Limits, Redis
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.loader import schema
@@ -34,6 +33,7 @@ from relay.node.reloading import plan_node_reload
 from relay.rooms import Room
 from relay.service import RelayService
 from relay.test.support.settings import other_values, walk_settings, with_all_sections, with_value
+from relay.util.ports import free_port
 
 SECRET = "a secret that is long enough for any use"
 LOOPBACK = "tcp:0:interface=127.0.0.1"

@@ -19,7 +19,6 @@ from typing import Any
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.config import Config, Listener, Timing
 from relay.config.api import Api, ApiKey
@@ -31,6 +30,7 @@ from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 from relay.testing._process import responds_ok
+from relay.util.ports import free_port
 
 DOCKER_STOP_S = 10.0
 WAIT_S = 30.0

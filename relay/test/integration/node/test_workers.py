@@ -23,7 +23,6 @@ from paho.mqtt.enums import CallbackAPIVersion
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.api import Client
 from relay.client.options import ClientOptions, TlsFiles
@@ -40,6 +39,7 @@ from relay.test.support.polling import until, until_response
 from relay.test.support.scenarios.migration import MigrationCase
 from relay.test.support.scenarios.workers import WORKERS, Values, connect_to_each_worker, worker_of
 from relay.test.support.servers.node_process import NodeProcess, running
+from relay.util.ports import free_port
 
 CHANNELS = 'relay_channels{realm="default"}'
 SESSIONS = 'relay_sessions{dialect="relay.binary",transport="tcp"}'

@@ -23,12 +23,12 @@ from twisted.logger import ILogObserver, globalLogPublisher
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
-from relay.bench.ports import free_port
 from relay.reactor import port as port_module
 from relay.reactor.port import backlog_of
 from relay.reactor.stream import Stream
 from relay.test.support.fixtures.reactor import Datagrams, Echo, ReactorTestCase, Recorders
 from relay.test.support.requirements import require
+from relay.util.ports import free_port
 
 
 class PortTests(ReactorTestCase):

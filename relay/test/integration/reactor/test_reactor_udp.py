@@ -7,8 +7,8 @@ from typing import Any
 from twisted.internet.interfaces import IUDPTransport
 from zope.interface.verify import verifyObject
 
-from relay.bench.ports import free_port
 from relay.test.support.fixtures.reactor import Datagrams, ReactorTestCase
+from relay.util.ports import free_port
 
 
 class UdpTests(ReactorTestCase):

@@ -13,7 +13,6 @@ from pathlib import Path
 from paho.mqtt.client import CallbackAPIVersion, Client
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.test.support.paths import DOCS, EXAMPLES
 from relay.test.support.polling import wait_until
@@ -21,6 +20,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, inherited
 from relay.testing._process import responds_ok
+from relay.util.ports import free_port
 
 
 class ExampleCase(SynchronousTestCase):

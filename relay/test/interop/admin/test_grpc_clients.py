@@ -31,7 +31,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
 from relay.admin.grpc import schema
-from relay.bench.ports import free_port
 from relay.test.support.doc_samples import samples as samples_of
 from relay.test.support.fixtures.tls import Authority
 from relay.test.support.fixtures.token import SECRET
@@ -40,6 +39,7 @@ from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.console_world import Talker
 from relay.test.tools.make_proto import PROTO
+from relay.util.ports import free_port
 from relay.wire.protobuf import text
 
 WAIT_S = 20

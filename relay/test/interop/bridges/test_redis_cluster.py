@@ -10,7 +10,6 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.endpoints import HostnameEndpoint
 
-from relay.bench.ports import free_port
 from relay.compat.due.locator import Locator
 from relay.config.auth import EVERYTHING
 from relay.config.due import DueLocator
@@ -25,6 +24,7 @@ from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.paths import DOCS
 from relay.test.support.scenarios.redis_links import RecordingReceiver
 from relay.test.support.servers.redis_cluster import Migration, RedisClusterProcesses
+from relay.util.ports import free_port
 
 
 class Memberships(set):

@@ -6,11 +6,11 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from relay.bench.ports import free_port
 from relay.errors import Unavailable
 from relay.redis.durability import describe_risks
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.fixtures.tls import Authority
+from relay.util.ports import free_port
 
 
 def back_up(server):

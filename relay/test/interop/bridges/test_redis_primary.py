@@ -6,11 +6,11 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from relay.bench.ports import free_port
 from relay.errors import Full, Unavailable
 from relay.redis.connection import REPLICA
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.test.support.fixtures.tls import Authority
+from relay.util.ports import free_port
 
 
 class PrimaryTests(RedisTestCase):

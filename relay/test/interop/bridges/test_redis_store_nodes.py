@@ -18,7 +18,6 @@ import jwt
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.config import Config
 from relay.errors import Full, Unauthenticated, Unavailable
@@ -32,6 +31,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess, linked
 from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.util.ports import free_port
 
 SECRET = "only-for-this-test-" + "x" * 32
 QUEUES = [f"jobs.{number}" for number in range(12)]

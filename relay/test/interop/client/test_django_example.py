@@ -4,13 +4,13 @@ import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.server_process import ServerProcess
 from relay.testing._process import responds_ok
+from relay.util.ports import free_port
 
 ANSWER = "You asked: Why? Reload this page while I write, and no word will be missing. "
 SUBSCRIBE = """

@@ -13,13 +13,13 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.test.support.paths import TESTS
 from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.server_process import ServerProcess, is_listening
 from relay.testing import RelayServer
+from relay.util.ports import free_port
 
 BUILD_TIMEOUT_S = 300
 PACKAGES = npm.NEXT | npm.REACT

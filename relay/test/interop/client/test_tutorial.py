@@ -19,13 +19,13 @@ from pathlib import Path
 from selenium.common.exceptions import TimeoutException
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.test.support.doc_samples import DOCS, samples
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import inherited
 from relay.testing._process import spawn, wait_for_startup
+from relay.util.ports import free_port
 
 CHAT = EXAMPLES / "chat"
 PAGES = sorted((DOCS / "getting-started").glob("tutorial*.md"))

@@ -10,13 +10,13 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.api import Client
 from relay.test.campaigns import faults_network
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.servers.redis_process import linked
+from relay.util.ports import free_port
 
 SECRET = "a secret of the test's nodes"
 

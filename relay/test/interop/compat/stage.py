@@ -15,13 +15,13 @@ from typing import Any, Final
 import attrs
 import jwt
 
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.events import Event
 from relay.client.options import ClientOptions
 from relay.test.interop.compat import pipes
 from relay.test.interop.compat.pipes import HOST, Pipe
 from relay.test.support.fixtures.token import SECRET
+from relay.util.ports import free_port
 
 API_KEY: Final = "the-key-of-the-back-ends-in-this-test"
 SCENARIO_S: Final = 120.0

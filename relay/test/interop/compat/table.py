@@ -17,7 +17,6 @@ from pathlib import Path
 from typing import Final
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.core.auth.passwords import hash_password
 from relay.test.interop.compat import (
     with_cable,
@@ -34,6 +33,7 @@ from relay.test.interop.compat.stage import API_KEY, LONG_TIMEOUT_S, SCENARIO_S,
 from relay.test.interop.run import build, go, go_version
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 ROWS: Final = [
     *with_due.ROWS,

@@ -11,7 +11,6 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.options import ClientOptions
 from relay.client.rooms import JoinedRoom
@@ -22,6 +21,7 @@ from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.servers.redis_process import linked
+from relay.util.ports import free_port
 
 ARENA = EXAMPLES / "arena"
 PATIENT = """

@@ -17,7 +17,6 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.bench.ports import free_port
 from relay.compat.due import service
 from relay.compat.due.gate import WAITING_MAX
 from relay.compat.due.locator import Locator
@@ -36,6 +35,7 @@ from relay.test.support.scenarios.due_links import HERE, HI, LinkedCase, member_
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.registry_servers import ConsulServer, EtcdServer
 from relay.test.support.strategies import runs
+from relay.util.ports import free_port
 from relay.wire import kinds
 
 SEVEN = "0000000000000007"

@@ -13,10 +13,10 @@ from pathlib import Path
 from selenium.common.exceptions import WebDriverException
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
+from relay.util.ports import free_port
 
 EXAMPLE = EXAMPLES / "greenhouse"
 PACKAGES = npm.CENTRIFUGE | npm.MQTT | {"autobahn-browser": npm.AUTOBAHN["autobahn-browser"]}

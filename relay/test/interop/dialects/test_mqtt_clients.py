@@ -12,13 +12,13 @@ import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.paths import JS
 from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
+from relay.util.ports import free_port
 
 AUTH = {
     "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],

@@ -25,12 +25,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.cli.main import cli
 from relay.nat.proxy.drivers.nginx import DROPPED_HEADERS
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.tools.console_world import BOSS, operate
+from relay.util.ports import free_port
 
 LARGE = 20_000_000
 PLUGIN = """

@@ -14,7 +14,6 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
-from relay.bench.ports import free_port
 from relay.config.proxy import Acme, Outside, Table
 from relay.config.proxy import Proxy as Options
 from relay.nat.proxy.acme import HOUR_S, AcmeRunner
@@ -25,6 +24,7 @@ from relay.nat.proxy.proxy import Proxy
 from relay.protocols.listener_context import switch_protocol
 from relay.test.support.polling import until_twisted
 from relay.test.support.requirements import require
+from relay.util.ports import free_port
 from relay.util.timer_wheel import TimerWheel
 
 

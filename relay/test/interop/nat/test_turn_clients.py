@@ -19,7 +19,6 @@ from aioice.stun import TransactionFailed
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
-from relay.bench.ports import free_port
 from relay.bench.turn import TurnClient
 from relay.client.aio import connect
 from relay.client.direct._turn_selection import put_reachable_turn_first
@@ -29,6 +28,7 @@ from relay.test.support.paths import DATA
 from relay.test.support.polling import until_response
 from relay.test.support.requirements import SYSTEM_PYTHON, require
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 HOST = "127.0.0.1"
 SECRET = "secret of the test"

@@ -11,13 +11,13 @@ from contextlib import closing
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnels
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 from relay.wire import kinds
 from relay.wire.websocket import TEXT, client_frame
 

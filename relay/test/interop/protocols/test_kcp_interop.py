@@ -13,7 +13,6 @@ import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.client.options import ClientOptions, KcpSettings
 from relay.errors import RelayError
@@ -21,6 +20,7 @@ from relay.test.interop import run
 from relay.test.interop.run import Row
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
 
 BYTES = 300_000
 

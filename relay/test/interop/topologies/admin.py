@@ -2,13 +2,13 @@
 
 import asyncio
 
-from relay.bench.ports import free_port
 from relay.client.aio import connect
 from relay.test.interop.topologies.behaviour import SETTLE_S, assert_becomes, assert_equal, assert_receives, behaviour
 from relay.test.interop.topologies.endpoints import HOST, http_request, new_user, token_for
 from relay.test.interop.topologies.fleet import FOUNDERS
 from relay.test.support.polling import until_response
 from relay.test.support.scenarios.workers import Values
+from relay.util.ports import free_port
 
 
 def column(rows, name):

@@ -12,7 +12,6 @@ from pathlib import Path
 import msgspec
 
 from relay.admin.auth import hash_of
-from relay.bench.ports import free_port
 from relay.config import Config
 from relay.test.interop.topologies.endpoints import HOST, SECRET, Endpoint, WorkerEndpoint
 from relay.test.support.paths import DOCS
@@ -21,6 +20,7 @@ from relay.test.support.servers.broker_process import NatsProcess
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.util.ports import free_port
 
 _REDIS_STORE = {"redis": {}, "store": {"kind": "redis"}}
 _CLUSTER = {"cluster": {"name": "relay", "secret": SECRET, "profile": "wan"}}

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from relay.bench.ports import free_port
 from relay.client.events import Event
 from relay.client.options import ClientOptions
 from relay.client.protocol.connection import CannotConnect
 from relay.client.protocol.effects import Changed
 from relay.test.support.scenarios.client_scenarios import Check, Scenarios, Shell, first
+from relay.util.ports import free_port
 from relay.wire.handshake import Members
 
 RETAINED = ("retained",)

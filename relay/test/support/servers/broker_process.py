@@ -17,10 +17,10 @@ from typing import Any, ClassVar, Final, Self
 
 from relay.bench.certificates import make_certificate
 from relay.bench.load import NATS_VERSION, go_program
-from relay.bench.ports import free_port
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.server_process import ServerProcess
+from relay.util.ports import free_port
 
 START_S: Final = 400.0
 """The start-up timeout, long enough for a JVM or Erlang on a busy host."""

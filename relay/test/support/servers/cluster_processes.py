@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from relay.bench.ports import free_port
 from relay.cli.raft_run import Reply, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import RelayError, Unavailable
 from relay.test.support.servers.node_process import NodeProcess, merged
+from relay.util.ports import free_port
 
 LEADER_S = 60.0
 CHANNELS = [f"kept.{number}" for number in range(8)]

@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
-from relay.bench.ports import free_port
 from relay.interfaces.problems import PROBLEM_KINDS
 from relay.test.support.servers.server_process import ServerProcess
 from relay.testing._process import responds_ok
 from relay.testing.settings import merge as merged
+from relay.util.ports import free_port
 
 WAIT_S = 60.0
 SCRAPE_INTERVAL_S = 0.1

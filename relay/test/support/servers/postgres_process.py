@@ -9,10 +9,10 @@ from pathlib import Path
 
 import psycopg
 
-from relay.bench.ports import free_port
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.server_process import ServerProcess
+from relay.util.ports import free_port
 
 
 class PostgresProcess(ServerProcess):

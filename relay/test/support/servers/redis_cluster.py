@@ -8,10 +8,10 @@ from pathlib import Path
 
 from hiredis import ReplyError
 
-from relay.bench.ports import free_port
 from relay.redis.cluster import SLOTS
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.redis_process import WAIT_S, RedisProcess
+from relay.util.ports import free_port
 
 
 class RedisClusterProcesses:

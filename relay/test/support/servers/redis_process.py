@@ -10,12 +10,12 @@ from typing import Any
 
 import hiredis
 
-from relay.bench.ports import free_port
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.server_process import ServerProcess
+from relay.util.ports import free_port
 
 VALKEY = "valkey-server=9.1.0"
 WAIT_S = 60.0

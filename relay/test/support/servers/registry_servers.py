@@ -13,10 +13,10 @@ import urllib.request
 from pathlib import Path
 from typing import Any, Final
 
-from relay.bench.ports import free_port
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.server_process import ServerProcess
+from relay.util.ports import free_port
 
 CONSUL: Final = "consul=1.7.3"
 
