@@ -83,6 +83,16 @@ class OutboxTestCase(SynchronousTestCase):
 
 
 class DeliveryTests(OutboxTestCase):
+    def test_rows_are_delivered_by_id_wherever_they_are_on_disk(self):
+        with self.connection.transaction():
+            for number in range(3):
+                self.outbox.publish("reordered", number)
+            # An update writes the new version of the first row after the other rows.
+            self.connection.execute(
+                "UPDATE relay_outbox SET method = method WHERE id = (SELECT min(id) FROM relay_outbox)"
+            )
+        self.assertEqual(self.final_history("reordered"), [0, 1, 2])
+
     def test_only_committed_rows_are_sent(self):
         with self.connection.transaction(force_rollback=True):
             self.outbox.publish("orders", 1)

@@ -6,9 +6,14 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from twisted.internet.defer import Deferred
+
+from relay.config.store import Store
 from relay.errors import Unavailable
+from relay.interfaces.records import QueuePut
 from relay.redis.durability import describe_risks
-from relay.test.support.fixtures.redis import RedisTestCase
+from relay.redis.state.queues import RedisQueues
+from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.test.support.fixtures.tls import Authority
 from relay.util.ports import free_port
 
@@ -31,6 +36,17 @@ class DurabilityTests(RedisTestCase):
         error = (await self.publish(history, "a")).error
         self.assertEqual((type(error), error.outcome, error.temporary), (Unavailable, "unknown", True))
         self.assertIn("redis.wait_replicas", str(error))
+
+    async def test_job_is_not_acknowledged_without_a_replica(self):
+        client = await self.connected(self.server().address, wait_replicas=1, silent_s=2)
+        queues = RedisQueues(client, "relay:0", Store(), now_ms, partitions=1)
+        await queues.partitions[0].acquire()
+
+        stored = Deferred()
+        queues.put([QueuePut("r", "jobs", b"x", now_ms())], stored.callback)
+        (put,) = await stored
+        self.assertIsInstance(put.error, Unavailable)
+        self.assertIn("redis.wait_replicas", str(put.error))
 
     async def test_write_waits_for_the_append_only_file(self):
         server = self.server("--appendonly", "yes", "--appendfsync", "no", valkey=True)

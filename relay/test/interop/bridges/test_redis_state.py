@@ -256,6 +256,14 @@ class SessionTests(StateTestCase):
         self.assertEqual(self.first.lost, [1])
         self.assertEqual((await self.first.partition.find(OWNER[1:])).holder, "second")
 
+    async def test_only_the_first_of_two_adopters_gets_the_session(self):
+        third = Holder(self.client, "third")
+        await self.first.write(1, OWNER)
+        await self.second.partition.adopt("first", [1])
+        await third.partition.adopt("first", [1])
+        self.assertEqual(third.adopted, [])
+        self.assertEqual((await third.partition.find(OWNER[1:])).holder, "second")
+
     async def test_late_write_of_a_migration_does_not_replace_a_later_generation(self):
         await self.first.write(1, OWNER, {"generation": b"1000"})
         await self.second.write(2, OWNER, {"generation": b"2"})
