@@ -2,6 +2,7 @@
 
     python -m relay.test.campaigns.redis_upgrade --revision 74fe0f7d
     python -m relay.test.campaigns.redis_upgrade --python /opt/old/.venv/bin/python
+    python -m relay.test.campaigns.redis_upgrade --revision d7422b0b --store redis
 
 The load is that of the ``redis_store`` campaign. Half of its channels have their history in Redis from the start, and a
 subscriber must receive all of their publications once and in order. The others have a copy on each node. Half of the
@@ -9,6 +10,9 @@ queues have no consumer until after the move.
 
 After the move, the nodes start with empty disks. They must have every acknowledged publication and job, and the
 revocation, last value, inbox message and MQTT session that each old node stored.
+
+With ``--store redis``, which needs 0.4 or later, all data is in Redis from the start, so nothing has to be moved. While
+the versions are mixed, each node must also serve the state that is stored through the other.
 """
 
 from __future__ import annotations
@@ -97,6 +101,16 @@ async def check_user_state(node, user):
         assert device.receive().payload == b"open"
 
 
+def has_redis_store(node):
+    return node.config["store"]["kind"] == "redis"
+
+
+async def check_state_across_versions(new_node, old_node):
+    for writer, reader, user in ((new_node, old_node, "carol"), (old_node, new_node, "dave")):
+        await store_user_state(writer, user)
+        await check_user_state(reader, user)
+
+
 async def upgrade_in_turn(nodes, load, hold_s):
     async def hold():
         await until(lambda: all(map(linked, nodes)), "the link between the nodes", interval_s=PAUSE_S)
@@ -110,6 +124,8 @@ async def upgrade_in_turn(nodes, load, hold_s):
         node.python = sys.executable
         await asyncio.to_thread(node.start)
         await hold()
+        if node is nodes[0] and has_redis_store(node):
+            await check_state_across_versions(*nodes)
     load.faults_are_over = True
 
 
@@ -138,7 +154,6 @@ async def upgrade_under_load(nodes, hold_s):
 
 def move_to_redis(nodes):
     for node in nodes:
-        node.stop()
         node.config["store"] = {"kind": "redis"}
         node.write_config()
 
@@ -147,6 +162,12 @@ def move_to_redis(nodes):
     assert result.returncode == 0, result.stderr
     print(result.stdout, file=sys.stderr)
 
+
+def restart_with_empty_disks(nodes):
+    for node in nodes:
+        node.stop()
+    if not has_redis_store(nodes[0]):
+        move_to_redis(nodes)
     for node in nodes:
         shutil.rmtree(node.config["data"])
         node.start()
@@ -165,7 +186,7 @@ async def count_losses(node, load):
             counts["publications stored twice"] += len(stored) - len(distinct)
 
         counts["jobs"] = sum(load.acknowledged[name] for name in JOB_STREAMS)
-        counts["jobs waiting at the move"] = load.count_missing_jobs()
+        counts["jobs waiting at the restart"] = load.count_missing_jobs()
         for queue in QUEUES:
             await client.consume(queue, load.job_received)
         await load.wait_for_jobs()
@@ -174,21 +195,22 @@ async def count_losses(node, load):
 
 
 async def exercise(nodes, hold_s):
+    must_be_zero = (*MUST_BE_ZERO, "publications stored twice") if has_redis_store(nodes[0]) else MUST_BE_ZERO
     await until(lambda: all(map(linked, nodes)), "the link between the nodes", interval_s=PAUSE_S)
     for node, user in zip(nodes, USERS, strict=True):
         await store_user_state(node, user)
 
     load, differences = await upgrade_under_load(nodes, hold_s)
-    await asyncio.to_thread(move_to_redis, nodes)
+    await asyncio.to_thread(restart_with_empty_disks, nodes)
 
     for node, user in zip(reversed(nodes), USERS, strict=True):
         await check_user_state(node, user)
     counts = await count_losses(nodes[0], load)
     counts["subscriptions that differ"] = differences
-    return {**counts, "retries": load.retries, "ok": not any(counts[name] for name in MUST_BE_ZERO)}
+    return {**counts, "retries": load.retries, "ok": not any(counts[name] for name in must_be_zero)}
 
 
-def campaign(old_python, hold_s):
+def campaign(old_python, hold_s, store_kind):
     """Run the campaign with its own Redis and nodes, and return the figures."""
     unlimited = {"messages_max": 0, "bytes_max": 0}
     rules = [{"pattern": name, "history": {"kind": "redis", **unlimited}} for name in SHARED_CHANNELS]
@@ -197,6 +219,7 @@ def campaign(old_python, hold_s):
         redis = stack.enter_context(contextlib.closing(RedisProcess())).start()
         config = {
             "redis": {"address": redis.address},
+            "store": {"kind": store_kind},
             "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
             "api": {"this_machine": "admin"},
             "channels": rules,
@@ -215,10 +238,11 @@ def main(arguments):
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_version_options(parser)
     parser.add_argument("--hold", type=float, default=10, help="seconds of load with each mix of versions")
+    parser.add_argument("--store", choices=("sqlite", "redis"), default="sqlite", help="store.kind of the old nodes")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args(arguments)
     with old_installation(parser, options, extras="[redis]") as python:
-        return report(campaign(python, options.hold), options.json)
+        return report(campaign(python, options.hold, options.store), options.json)
 
 
 if __name__ == "__main__":
