@@ -6,6 +6,19 @@ Each name hashes to one of 256 shards, called slots, and each slot belongs to a 
                                                                              │ on every node
     subscribers ◀── events ── ``state_machine`` ◀── the replica store ◀──────┘
 
+**Invariant.** A replica changes only by applying its group's log, which also supplies the time. Replicas that have
+applied the same entries therefore hold the same data. A write is acknowledged once a majority has it on disk and this
+node has applied it.
+
+**Owners.** Durable histories and last values have none: any node proposes writes and reads its own replica. A group's
+leader runs its queues, and hosts its in-memory histories, which are not in the log. A stored session belongs to its
+holder, the process that serves it, and the log decides between processes that claim it.
+
+**A node pauses or is cut off.** The others elect new leaders, which take over its queues and adopt its sessions. Its
+in-memory histories start again under new epochs. The node cannot commit anything meanwhile, so its writes time out with
+the outcome ``unknown``. When it returns, it stops running the queues, and learns from the log which sessions it has
+lost. If it gets a snapshot instead of the missed entries, ``SlotManager.on_skipped`` reports the gap to the core.
+
 The modules:
 
     manager             Maps names to Raft groups, and starts those groups.

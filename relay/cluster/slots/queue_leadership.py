@@ -83,6 +83,7 @@ class LedQueues:
 
         def states_loaded(states: Sequence[QueueState] | RelayError) -> None:
             self._taking_over.discard(slot.number)
+            # Leadership can be lost while the states are being read, and then there was nothing to hand over yet.
             if not slot.group.leading:
                 return
             if isinstance(states, RelayError):
@@ -98,6 +99,7 @@ class LedQueues:
 
     def _foreign_entry_applied(self, slot: SlotGroup, entry: AppliedEntry) -> None:
         """Handle an applied entry that another node or an import proposed."""
+        # The previous leader may still be retrying proposals, which then reach the log after the takeover.
         if slot.number not in self.running_groups or entry.command is None:
             return
         operation = entry.command.operation

@@ -92,6 +92,7 @@ class NameTableMaintainer:
     async def _remove_if_lost(self, partition: NamePartition, process: bytes) -> None:
         # If the process was lost before this one started, the webhooks' audit closes its events.
         to_webhooks = process in self._expired_peers
+        # The roster is checked before each page, because a paused process may return and write its names again.
         while process not in map(process_id_of, self._roster.holders):
             removed = await partition.remove_entries(process)
             if not removed:

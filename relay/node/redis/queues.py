@@ -76,6 +76,7 @@ class RedisQueueRouting(QueueTransport):
         if self._roster.is_current and self._roster.is_assigned_here(partition.tag):
             states = await partition.acquire(should_exist=self._roster.was_erased)
             self._failover.take_over(states)
+            # If the roster changed during the wait, ``_roster_changed`` found nothing to release.
             if not self._roster.is_assigned_here(partition.tag):
                 partition.release()
             self._queue_proxy.schedule_check()

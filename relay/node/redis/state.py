@@ -174,6 +174,7 @@ class RedisStateService(NodeService):
         self.keys.load_tables()
         await self._wait_until(self._has_met_peers, self._startup_wait_s)
 
+        # Accept work only now. Without links, this process could not be reached for the queues that it would take.
         if self._is_primary_worker:
             self._roster.accepts_work = True
             self._roster.poller.wake()
@@ -246,4 +247,5 @@ class RedisStateService(NodeService):
         await self._sessions.when_stored()
         await self.outboxes.flush()
         await self.keys.client.read_barrier()
+        # This comes last, because the others then take over whatever Redis has.
         await self._roster.leave()

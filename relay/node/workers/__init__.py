@@ -3,6 +3,19 @@
 Every worker runs the same services. Clients' messages pass between workers over Unix sockets, as they do between nodes.
 The primary worker also has a control channel to each secondary worker.
 
+**Invariant.** Only the primary worker opens the node's stores, so it orders all writes. Its replies and the
+stored publications share a link, so after one round trip, a worker has everything that was stored before.
+
+**Owners.** A session belongs to the worker that serves it. The primary worker owns the listening sockets, histories,
+queues, keys and outboxes, and orders changes to the shared tables. Each worker has a copy of those tables and of the
+last values. A cluster or the Redis store takes over the stored data; see ``relay.node.cluster`` and
+``relay.node.redis``.
+
+**A worker pauses or exits.** A slow worker slows publishers down until it counts as lost. If it returns, it receives
+the tables again, and disconnects the subscribers of histories so that they recover what they missed. If it exits, the
+primary worker publishes its wills and starts another, which accepts clients only once it has the shared state. No
+worker replaces the primary one: when that exits, they all do.
+
 Modules:
     identity: The worker's number and the number of workers.
     supervisor: Starts and restarts the secondary workers.

@@ -87,6 +87,7 @@ class Roster:
         if self._created_ms not in (0, created_ms):
             self.was_erased = True
         self._created_ms = created_ms
+        # Count from the request: the reply may have been delayed until after the entry has expired.
         self._renewed_until = sent_at + self._lease_ms / 1000
 
         holders = {holder.decode() for holder in entries[::2]}

@@ -105,10 +105,12 @@ class SessionPartition:
 
     async def adopt(self, holder: str, numbers: Sequence[int]) -> None:
         """Adopt those of the given sessions that ``holder`` still holds."""
+        # A login and the poller can want the same session at once, and the script would give it to both.
         wanted = set(numbers) - self._adopting
         if not wanted:
             return
         self._adopting |= wanted
+        # If the reply is lost, Redis may already name this process as the holder, and no other would adopt them.
         self._interrupted_adoptions |= wanted
         try:
             (rows,) = await self._run_write(scripts.ADOPT, holder, *wanted)

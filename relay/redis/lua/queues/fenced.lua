@@ -1,3 +1,4 @@
+-- A paused process still believes that it owns the partition, and a failover can lose writes that the owner has seen.
 local fence = redis.call('HMGET', state, 'owner', 'sequence')
 if fence[1] ~= ARGV[1] or fence[2] ~= ARGV[2] then
   return redis.error_reply('FENCED the queue has a new owner, or an earlier write was lost')

@@ -4,6 +4,7 @@ if get_number('format') > format then return {get_number('format'), 0, {}} end
 begin_writing()
 
 local now = math.floor(microseconds() / 1000)
+-- The step is limited, or the first heartbeat after an outage would expire all other entries.
 local clock = get_number('clock') + math.max(0, math.min(now - get_number('time'), step_max))
 redis.call('HSET', state, 'format', format, 'clock', text(clock), 'time', text(now))
 redis.call('HSETNX', state, 'created', text(now))

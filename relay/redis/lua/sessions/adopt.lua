@@ -5,6 +5,7 @@ for position = 4, #ARGV - 1 do
   local number = ARGV[position]
   local holder, owner, ends = unpack(redis.call('HMGET', session_key(number), 'holder', 'owner', 'ends'))
   redis.call('SREM', held_key(ARGV[3]), number)
+  -- Two processes can race for a session. The second finds that the lost holder, ARGV[3], no longer has it.
   -- The caller is already the holder if the reply to its previous attempt was lost.
   if holder == ARGV[3] or holder == caller then
     take_from(holder, number)
