@@ -11,6 +11,7 @@ from relay.core.overload import OverloadAction
 from relay.core.sessions.memory_budget import INTERVAL_S, OUT_OF_MEMORY, MemoryBudget
 from relay.core.sessions.spill import HOLDERS_MAX, SpilledMessage
 from relay.errors import Full
+from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import ListenerHarness, binary_stream
 from relay.test.support.fixtures.mqtt import MqttNode
@@ -224,3 +225,32 @@ class SpillTests(BudgetTestCase):
         self.start_node()
         first, second = map(self.core.sessions.persistence.restore, records)
         self.assertIs(first.unacked[-1], second.unacked[-1])
+
+
+class MigratingSessionTests(RaceTestCase):
+    """Ann is disconnected, and her resume buffer exceeds the budget of node 1."""
+
+    def setUp(self):
+        super().setUp()
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ann.disconnect()
+        self.body = bytes(50_000)
+        self.ask(self.bob, kinds.PUBLISH, "room", self.body)
+
+    def apply_budget(self):
+        core = self.all.cores[1]
+        core.hub.buffer_bytes_max = len(self.body) // 2
+        MemoryBudget(core.gate, lambda: BUDGET_BYTES).start()
+        self.all.settle(0.5)
+
+    def test_waiting_session_is_shed(self):
+        self.apply_budget()
+        self.assertFalse(self.ann.resume_on(2).resumed)
+
+    def test_migrating_session_is_not_shed(self):
+        release_marker = self.stall_link(3, 1)
+        client = self.start_resume(2)
+        self.apply_budget()
+        release_marker()
+        self.assertEqual(self.resumed(client), [True])
+        self.assertEqual(self.ann.bodies(), [self.body])
