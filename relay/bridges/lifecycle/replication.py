@@ -134,6 +134,7 @@ class TableReplicator:
         return previous != self._processes
 
     async def _meet(self, node: NodeId) -> None:
+        # Before the wait, so that the next poll does not start a second exchange.
         self._replicas.add(node)
         if await self._send_batch(node, [], wants_table=True):
             self.send_table(node)

@@ -185,6 +185,7 @@ class LifecycleTracker:
     # --- events of other nodes and earlier runs -----------------------------------------------------------------------
 
     def _event_loaded(self, event: OpenEvent) -> None:
+        # Race with a peer's table, which can arrive before the store has been read, and is newer.
         if event.id not in self._closed_ids and event.id not in self._table.by_id:
             self._loaded_ids.add(event.id)
             self._table.add(event)
@@ -293,9 +294,11 @@ class LifecycleTracker:
         for start in range(0, len(newest_first), SUBJECTS_PER_REQUEST):
             events = newest_first[start : start + SUBJECTS_PER_REQUEST]
             absent = await self._finder.find_absent({event.subject for event in events})
+            # The node may have begun to stop during the wait, which leaves its open events to the others.
             if not self._is_running:
                 return
             for event in events:
+                # The real counterpart may have closed the event while the other processes were being asked.
                 if event.subject in absent and event.id in self._table.by_id:
                     self._subject_absent(event, is_confirmed=event.id in previous)
             await deferLater(self._hub.clock, 0)

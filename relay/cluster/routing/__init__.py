@@ -7,6 +7,25 @@
 The *core* is the part of a node that serves its own clients. A node's *interest* is the set of channels, users,
 procedures and sessions for which it wants messages. A *push* is a one-way direct message.
 
+Invariant:
+    Once a client's subscription, registration or login is confirmed, every linked node routes to it. The exception is a
+    node that has not acknowledged the change within ``ack_wait_s``. Messages from one node to another arrive in order
+    and at most once. Sending to a node that has no receiver is harmless.
+
+State:
+    - Each node is the only writer of its own interest (``interest``), which has a version and lives in memory.
+    - ``directory`` and ``remote_presence`` are copies of the peers' state. They may lag, and can always be fetched
+      again.
+    - The sender owns each pending query and call. Bits in node masks are local too: nodes number their peers
+      differently.
+
+When a node pauses or returns:
+    - Its peers stop sending to it when it is lost (``peers``). Pending calls fail, and counts report it as unsure.
+      Plain messages are not kept for it, and its subscribers are not told what they have missed.
+    - Its users and members stay visible for ``forget_s``, and are then reported as gone.
+    - When it returns, both sides exchange their interest and fetch the watched member lists again. Meanwhile, each side
+      may have accepted the same device or exclusive provider; ``MessageExchange.peer_ready`` keeps one.
+
 ======================  ================================================================================================
 ``exchange``            Creates the components below and connects them.
 ``outbound``            Sends the messages of local clients to other nodes.

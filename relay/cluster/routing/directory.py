@@ -178,6 +178,8 @@ class InterestDirectory:
         everything.
         """
         if reset:
+            # The copy arrives in steps, while messages are being routed. The old entries stay in use until it is
+            # complete, and only those that it does not repeat are swept.
             interest.stale = interest.flags_by_key.copy()
             interest.version = 0
             interest.is_syncing = True

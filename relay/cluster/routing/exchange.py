@@ -210,6 +210,8 @@ class MessageExchange:
         nodes, only one session is kept: a connected session is preferred to a disconnected one, and otherwise the newer
         session wins. If both nodes provide a procedure whose policy is ``single``, one of the providers is removed.
         """
+        # Race with logins in progress: their claims went out while this peer was unreachable, and they have no session
+        # yet for ``_resolve_duplicates`` to find.
         for realm, user, device in self.remote_nodes.claims:
             claim = encode(Target(internode.DEVICE, user, device))
             self.peers.batcher.send(peer, message_record(realm.encode(), EMPTY_MESSAGE, claim))

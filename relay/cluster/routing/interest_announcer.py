@@ -60,6 +60,7 @@ class InterestAnnouncer:
             self._users_with_sessions.add(key)
         else:
             self._users_with_sessions.discard(key)
+        # Race with a login: the user's last session can end while the next one is waiting to start.
         self.set(key, HERE, interested or key in self._expected_users)
 
     def providers_changed(self, realm: str, procedure: str, providers: int, policy: str) -> None:

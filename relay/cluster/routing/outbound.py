@@ -245,6 +245,7 @@ class RemoteNodes(ReleasedNames):
             else:
                 peer.dropped += 1
                 if number:
+                    # Not at once: ``done`` must not run before the caller knows that it has to wait for it.
                     self._wheel.call_later(0, partial(self._report_dropped, peer, number, message.kind == PUSH))
 
     def _encode_realm(self, realm: str) -> bytes:
@@ -485,6 +486,7 @@ class RemoteNodes(ReleasedNames):
                     error = finish_claim()
                     function(error)
                 finally:
+                    # Only now that the session holds the user. Otherwise peers could see the user vanish in between.
                     release_announcement()
 
         def on_announced(release: Callable[[], None]) -> None:
@@ -510,6 +512,7 @@ class RemoteNodes(ReleasedNames):
         self._announcements.set((CHANNEL, realm, name), WATCHED, watched)
         self._presence.set_watched(realm, name, watched)
         if watched and not is_pattern(name):
+            # Race with joins on a slow peer, which sends no events until it has seen this announcement.
             self.when_announced(partial(self.presence_resync.query_unacked, self._announcements.version, realm, name))
 
     def set_occupied(self, realm: str, name: str, occupied: bool) -> None:

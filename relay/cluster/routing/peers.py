@@ -11,6 +11,22 @@ A peer is *usable* while messages can be sent to it. The names in capitals below
 A node sends on the link that it dialled. Its interest (the channels, users and procedures that it has) is sent ahead of
 the messages of the same reactor iteration. A peer that receives a message from a new subscriber therefore already knows
 where to route the reply. Interest changes that are lost with a link are resent from the last acknowledged version.
+
+Invariant:
+    Within one link, records arrive in order. Messages are never resent, so a broken link loses them but cannot repeat
+    them. A link is identified by its sender's ``boot`` and its number, and an acknowledgement counts only for the link
+    that it names.
+
+State:
+    The transport owns the connections. Each node decides for itself which peers are usable, so two nodes can disagree.
+    ``PeerNode`` holds that view, and the records of the current reactor iteration.
+
+When a node pauses or returns:
+    - If its links stayed up, its first frame makes it usable again. That frame may be the start of an old backlog, so
+      the handshake is repeated, and ``peer_caught_up`` marks the point from which its interest is current.
+    - If it has restarted, its ``boot`` differs. Its members are dropped at once, and it sends all of its interest.
+    - The paused node notices that its own periodic check is late (``was_paused``). Nothing here fences it: the messages
+      that it accepted before the pause can still arrive.
 """
 
 from __future__ import annotations
@@ -293,6 +309,7 @@ class PeerNodes:
         If it has, its knowledge of the other nodes may be out of date.
         """
         now = self._clock.seconds()
+        # After a pause, sockets may be read before or after the overdue check runs. Each term covers one order.
         return now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S or now < self._woke_at + AFTER_PAUSE_S
 
     def reset_pauses(self) -> None:
@@ -312,6 +329,7 @@ class PeerNodes:
         peer.is_linked = True
         peer.link_number += 1
         peer.has_sent_interest = False
+        # Race with the previous link: records queued for it must not precede the introduction.
         peer.records.clear()
         peer.record_bytes = 0
 
@@ -472,6 +490,7 @@ class PeerNodes:
             if peer.is_linked:
                 self._transport.send(peer.node, LANE, HEARTBEAT_FRAME)
                 peer.has_backlog = self._transport.waiting_bytes(peer.node, LANE) > 0
+            # Frames in the fan-out queue have arrived but not updated the time yet. That delay is ours, not the peer's.
             is_silent = not peer.waiting_frames and now - peer.last_received_at > options.silent_s
             if peer.interest.bit & self.usable_mask and is_silent:
                 self._mark_lost(peer)
@@ -500,6 +519,7 @@ class PeerNodes:
             self.usable_mask &= ~peer.interest.bit
             peer.was_unusable = True
             self._observer.peer_lost(peer)
+            # Replies may have been waiting only for this peer's acknowledgement.
             self._observer.interest_acked()
 
     def sweep_later(self) -> None:

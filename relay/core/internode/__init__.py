@@ -1,1 +1,9 @@
-"""The core's side of traffic between nodes: ``inbound`` handles it, and ``outbound`` has helpers for sending it."""
+"""The core's side of traffic between nodes. ``relay.cluster.routing`` explains the protocol.
+
+peers       the interface through which the core reaches other processes
+outbound    helpers for addressing messages and adding up their counts
+inbound     handles what other processes send
+interfaces  internal requests, shared tables and gaps in histories
+lookups     the interface of the shared table of names
+reporters   chooses the nodes that send a name's webhooks
+"""

@@ -15,4 +15,21 @@ A session's position in the journal is stored together with its messages, so any
     feed        the interface of a store that selects a node's entries, for ``selective_reader``
     cursor      one session's position and subscriptions
     journal     creates these objects for a node
+
+Invariant:
+    A publication is acknowledged only after it is in the journal. A session gets it either from there or as a live
+    copy, never both (``JournalCursor.covers``). It receives its entries in order, and a loss is reported to it if some
+    are gone.
+
+State:
+    - The history store owns the entries and their order, and a shared table holds the filters.
+    - A session's position belongs to the session, and is stored and migrated with it.
+    - A reader's position is in its node's memory. Notifications of new entries only save it a read.
+
+When a node pauses or returns:
+    - Its readers poll, so they continue from their positions. A node that adopts its sessions continues from the stored
+      ones. Live copies are not sent again.
+    - If the store has lost its latest entries, the epoch changes, and positions move back to the last surviving entry.
+      On Redis, entries are delivered before replicas confirm them, so a failover can repeat a QoS 2 message.
+    - Channels with a history bypass the journal, and have only the guarantees of their history.
 """

@@ -9,6 +9,21 @@ store. A client may reconnect before that has happened. The node that it connect
 client can continue it. A last-will message is never published after its client has connected again.
 
 An adopted session first receives what it missed in durable channels (``relay.core.sessions.gap_fill``).
+
+Invariant:
+    Only the node that the store names as a session's holder can change it, and a client receives output only after the
+    change behind it is stored. Two nodes may have a copy, but only one copy can make progress.
+
+State:
+    The store decides who holds a session, and ranks copies by their generation. The holder has the live session in
+    memory. After a migration, the old node remains responsible for the stored copy until the new node replaces it.
+
+When a node pauses or returns:
+    - Its sessions are adopted, and it is not told. The store answers its next write with ``lost``, and it then discards
+      its copy without publishing the wills.
+    - All this assumes that the store keeps what it has confirmed. If Redis loses writes, holders store their sessions
+      again (``rewrite``), but another node may adopt the older copy first. The client then loses confirmed changes, and
+      is still told that its session is present.
 """
 
 from __future__ import annotations
@@ -163,6 +178,7 @@ class ReplicatedSessions:
             if error is not None:
                 for session, number in submitted:
                     current_number, _ = self._wills.get(session, (number, b""))
+                    # The session may have stored new wills under another number while this write was in flight.
                     if current_number == number:
                         self._wills[session] = number, b""
                 self._retry([session for session, _ in submitted])
@@ -238,6 +254,7 @@ class ReplicatedSessions:
             self._hub.remote_nodes.locate("-", Target(SESSION, name)).addCallback(claim)
 
         def claim(hosts: Hosts) -> None:
+            # The new node's first write may have replaced the copy during the lookup.
             if number in self._released:
                 alive = may_be_copy(self._find_local(device)) or hosts.possible
                 self._store.claim(device, checked, 0 if alive else number)

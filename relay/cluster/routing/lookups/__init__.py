@@ -9,4 +9,24 @@
     outbound    sends messages and queries to the processes that a lookup finds
     calls       does the same for calls to a user or session
     occupancy   reports first and last members
+
+Invariant:
+    A name is in the table before its client gets a confirmation, and each message reads the table after it was
+    accepted. Nothing is cached, so a message finds every receiver that was confirmed before it. In case of doubt, too
+    many processes get the message: all of them after a failed read, and always one whose writes have failed, which
+    announces that it is *unlisted*. No record overtakes an unfinished lookup.
+
+State:
+    - Each process owns its names, in ``ListingAnnouncer.listed_flags``. Its entries in the table are a copy.
+    - ``NameTableMaintainer`` rewrites that copy after a loss, and deletes the entries of processes that are gone.
+    - Patterns, shared subscriptions and procedures are not in the table. They are announced, as in the parent package.
+    - Nobody owns a name's occupancy. The process whose write changes it notifies the others, once.
+
+When a node pauses or returns:
+    - Once it has expired and left the roster, its entries are deleted, and the names that only it had are reported as
+      vacated.
+    - When it returns, its next access shows that the entries are gone. It is unlisted until it has rewritten them.
+      Messages that were sent before its peers learn of that do not reach it.
+    - Occupancy is not reconciled. A change goes only to the peers that are linked at that moment, and watchers never
+      read the table again. After even a short cut, they can show a wrong status until the name's next change.
 """

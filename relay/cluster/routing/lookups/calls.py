@@ -57,6 +57,7 @@ class LookupCall:
                     self._send_part(part)
 
         self._can_retry = False
+        # The call itself may still be waiting for its lookup, and must not be overtaken.
         self._rounds.when_finished(send)
 
     def _looked_up(self, listings: Listings) -> None:
@@ -80,6 +81,7 @@ class LookupCall:
 
     def _reply_received(self, reply: Message | None) -> None:
         if self._can_retry and reply is not None and found_no_receiver(reply):
+            # The callee may have migrated since the lookup, so the table is read again.
             self._refusal = reply
             self._send_part = None
             self.start()

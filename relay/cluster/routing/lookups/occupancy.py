@@ -125,6 +125,7 @@ class OccupancyReporter:
             change = msgspec.msgpack.decode(content, type=OccupancyChange)
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(f"an occupancy record cannot be read: {error}") from None
+        # Race with a local change that the table has ordered earlier, but whose answer has not arrived yet.
         self.after_pending(change.key, partial(self._apply, change))
 
     def _is_occupied_here(self, key: Key) -> bool:
@@ -180,6 +181,7 @@ class OccupancyReporter:
         if change.at_us:
             now_s = self._clock.seconds()
             latest_us, received_s = self._recent_changes.get(change.key, (0, 0.0))
+            # Race between two processes: their changes arrive on different links, so the table's time orders them.
             if change.at_us < latest_us and now_s - received_s < REORDER_S:
                 return
             self._recent_changes[change.key] = change.at_us, now_s

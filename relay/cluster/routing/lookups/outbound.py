@@ -188,6 +188,8 @@ class LookupRemoteNodes(RemoteNodes):
         self._batcher.postponed_bytes += len(record)
         self.backpressure.pause_if_congested(self._batcher.postponed_bytes, sender)
         if is_last_value:
+            # Race with a new subscriber, which is listed and then reads the last value. Storing before the lookup
+            # ensures that at least one side sees the other.
             self._rounds.read_after_stores(key, looked_up)
         else:
             self._rounds.read(key, looked_up)
@@ -338,6 +340,7 @@ class LookupRemoteNodes(RemoteNodes):
         def claimed(finish_claim: FinishClaim) -> None:
             listed.addCallback(start_session, finish_claim)
 
+        # Race with a login elsewhere: this read shares a round with the write of ``hold_user``, so it is atomic.
         self._rounds.read(key, looked_up)
         if device:
             self.claims.begin((realm, user, device), refuse, claimed)

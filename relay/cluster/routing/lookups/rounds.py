@@ -167,8 +167,11 @@ class LookupRounds:
                     break
                 if oldest.writes:
                     self._overdue_writes.add(oldest)
+            # Before the callbacks: if a write has failed, they must not confirm a subscription until the peers know
+            # that this process is unlisted.
             self._on_progress()
             self._run_callbacks(oldest)
+            # After the callbacks, so that what they send cannot overtake the rest of this round.
             self._rounds.popleft()
 
         self._is_releasing = False

@@ -266,7 +266,7 @@ class QueueProxy:
         if session is None or consumer is None:
             return  # the leader is about to learn that the consumer has ended
         if node != consumer.node:
-            return  # only the confirmed leader may deliver; see the module docstring
+            return  # Race with a leader change: this message is not among the claims, so it will be redelivered.
 
         if message.kind == kinds.UNCONSUME:  # the node lost leadership, and may have regained it
             consumer.node = 0

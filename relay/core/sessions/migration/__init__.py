@@ -30,4 +30,23 @@ Calls that were in flight continue to pass through the old node until they finis
     presence        sends the presence changes that a session missed during its migration
     tables          adds and removes a migrating session without notifying watchers
     messages        the messages that nodes exchange
+
+Invariant:
+    At most one of the two nodes serves the session's client, and each message is kept by exactly one of them. If a
+    third node sends no marker in time, its messages may be lost, but ``fences`` keeps them from being repeated or
+    reordered.
+
+State:
+    - The old node owns the session until it sends the final state (``OutgoingMigration.departed``). Until then, the new
+      node's copy only buffers, and can be discarded.
+    - The new node owns it once it has that state and the whole buffer. In between, neither node can resume it.
+    - The old node keeps the calls in flight, and any stored copy until the session has arrived.
+
+When a node pauses or returns:
+    - If the new node is lost before the departure, the old one keeps the session, with the messages that it had set
+      aside, unless they overflow its resume buffer.
+    - If either node is lost between departure and arrival, the session is lost, unless it is replicated
+      (``relay.core.sessions.replication``).
+    - If the old node is slow, the client is asked to try again, and in the end gets a new session.
+    - A returning node may act on outdated hellos and requests. ``lookup`` explains how they are recognized.
 """
