@@ -22,8 +22,8 @@ from relay.core.auth.chain import (
 )
 from relay.errors import ConfigError
 from relay.node.checks.auth import access_warnings
+from relay.node.checks.guards.patterns import foreign_wildcards
 from relay.node.checks.limits import memory_budget_warnings
-from relay.node.checks.patterns import foreign_wildcards
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.endpoints import parse_endpoint
 

@@ -1,0 +1,1 @@
+"""Finds the settings that are meant to control access, but cannot take effect."""
