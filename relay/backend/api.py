@@ -145,7 +145,7 @@ class Backend:
         self,
         user: str,
         *,
-        permissions: Mapping[str, Sequence[str]] | None = None,
+        permissions: Mapping[str, Sequence[str] | Mapping[str, Sequence[str]]] | None = None,
         lifetime_s: float = TOKEN_LIFETIME_S,
         **claims: Any,
     ) -> str:
@@ -153,7 +153,8 @@ class Backend:
 
         Args:
             permissions: The name patterns that are allowed for each action, such as ``{"subscribe": ["team.42.**"]}``.
-                They replace the permissions in the node's configuration.
+                They replace the permissions in the node's configuration, and have the same form, including sections
+                such as ``{"deny": {"subscribe": ["team.42.staff"]}}``.
             claims: Other claims, such as ``realm`` or ``subscriptions``.
         """
         if not self._secret:
@@ -161,9 +162,7 @@ class Backend:
         if not isinstance(user, str) or not user:
             raise ConfigError(f"user: expected a non-empty string, not {user!r}; convert a numeric ID with str()")
         if permissions is not None:
-            claims["permissions"] = {
-                action: _validate_patterns(action, patterns) for action, patterns in permissions.items()
-            }
+            claims["permissions"] = _validate_permissions(permissions)
 
         now = time.time()
         # iat keeps its fraction, so that log_out can tell apart the tokens of one second.
@@ -296,6 +295,17 @@ def _body_field(value: Any) -> dict[str, Any]:
     if isinstance(value, bytes | bytearray | memoryview):
         return {"data": value}
     return {"text" if _is_text(value) else "body": value}
+
+
+def _validate_permissions(permissions: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Check the patterns in ``permissions``. Only the node knows which lists exist, since it may be newer."""
+    validated: dict[str, Any] = {}
+    for name, value in permissions.items():
+        if isinstance(value, Mapping):
+            validated[name] = _validate_permissions(value, f"{prefix}{name}.")
+        else:
+            validated[name] = _validate_patterns(prefix + name, value)
+    return validated
 
 
 def _validate_patterns(action: str, patterns: Sequence[str]) -> list[str]:

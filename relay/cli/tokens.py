@@ -6,23 +6,23 @@ import json
 import os
 import time
 from functools import partial
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 import click
 
 from relay.cli.admin import group
 from relay.cli.aliases import alias
 from relay.cli.param_types import FiniteRange
+from relay.config._permission_lists import LIST_NAMES
 from relay.config.loader import load as config_load
 from relay.config.types import SECONDS_MAX
 from relay.core.auth.token_issuer import find_issuer as issuer_of
 from relay.core.auth.token_issuer import make_token
-from relay.core.permissions import Action
 from relay.errors import BadName, ConfigError
 from relay.wire.names import check_pattern
 
 CONFIG: Final = "relay.yaml"
-ACTIONS: Final = get_args(Action)
+ACTIONS: Final = LIST_NAMES
 DAY_S: Final = 86_400.0
 
 _issuer = click.option(
@@ -34,13 +34,20 @@ _lifetime = partial(click.option, "--for", "lifetime_s", type=FiniteRange(1, SEC
 _config = partial(click.option, "--config", "file", type=click.Path(), help="The node's configuration file.")
 
 
+def _parameter_name(action: str) -> str:
+    return action.replace(".", "_")
+
+
+def _flag(action: str) -> str:
+    return "--" + _parameter_name(action).replace("_", "-")
+
+
 def _permission_options(hidden: bool = False) -> list[click.Option]:
-    return [
-        click.Option(
-            [f"--{action}"], multiple=True, metavar="PATTERN", hidden=hidden, help=f"Grant {action}; may be repeated."
-        )
-        for action in ACTIONS
-    ]
+    options = []
+    for action in ACTIONS:
+        text = f"Add to the list {action}; may be repeated."
+        options.append(click.Option([_flag(action)], multiple=True, metavar="PATTERN", hidden=hidden, help=text))
+    return options
 
 
 # The hidden options support ``relay token --user NAME``, an older form of ``relay token create NAME``.
@@ -88,10 +95,11 @@ def create(
     relay token create ann --publish 'room.*' --subscribe 'room.*'
     relay token create ops --call '$admin.**' --for 600
     """
-    granted = {action: list(actions[action]) for action in ACTIONS if actions[action]}
+    given = {action: actions[_parameter_name(action)] for action in ACTIONS}
+    granted = {action: list(patterns) for action, patterns in given.items() if patterns}
     for action, patterns in granted.items():
         for pattern in patterns:
-            _check(f"--{action} {pattern}", pattern)
+            _check(f"{_flag(action)} {pattern}", pattern)
     _print_token(user, file, issuer, granted, lifetime_s, realm, as_json)
 
 

@@ -2,28 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 from msgspec import structs
 
 from relay.admin.schema.base import PATTERN_PATTERN, Operation, Reply, Request, field, name
+from relay.config._permission_lists import LIST_NAMES
 from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX
 
-Action = Literal[
-    "publish",
-    "subscribe",
-    "push",
-    "call",
-    "register",
-    "broadcast",
-    "presence",
-    "bind",
-    "consume",
-    "manage",
-    "direct",
-    "expose",
-    "enqueue",
-]
+if TYPE_CHECKING:
+    Action = str
+else:
+    Action = Literal[LIST_NAMES]
 Pattern = Annotated[str, field(0, "a name or pattern", pattern=PATTERN_PATTERN, max_length=NAME_BYTES_MAX)]
 PATTERNS_MAX: Final = 100
 
@@ -35,7 +25,7 @@ class IssueToken(Request, frozen=True, kw_only=True):
     lifetime_s: Annotated[float, field(2, "lifetime in seconds", ge=1, le=SECONDS_MAX)] = 3600.0
     permissions: Annotated[
         dict[Action, Annotated[tuple[Pattern, ...], field(0, "names and patterns", max_length=PATTERNS_MAX)]],
-        field(3, "names and patterns by action; empty: the issuer's default permissions"),
+        field(3, "names and patterns by list, such as `publish` or `deny.publish`; empty: the issuer's defaults"),
     ] = {}
     issuer: Annotated[str, field(4, "the auth.jwt entry to sign with; required if several have a secret")] = ""
 

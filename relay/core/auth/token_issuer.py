@@ -9,6 +9,7 @@ import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from relay.config._permission_lists import nest_lists
 from relay.config.auth import Jwt
 from relay.errors import ConfigError
 
@@ -37,7 +38,7 @@ def make_token(
     """Create a token and return it with its claims.
 
     Args:
-        permissions: Patterns by action. If empty, the entry's default permissions apply.
+        permissions: Patterns by the dotted name of their list. If empty, the entry's default permissions apply.
     """
     from jwt import encode  # imported lazily because it is slow to load
 
@@ -51,7 +52,7 @@ def make_token(
         "aud": entry.audience,
         "iss": entry.issuer,
         entry.realm_claim: realm,
-        entry.permissions_claim: {action: list(patterns) for action, patterns in permissions.items()},
+        entry.permissions_claim: nest_lists(permissions),
     }
     claims |= {name: value for name, value in optional_claims.items() if value}
     for name, expected in entry.required_claims.items():
