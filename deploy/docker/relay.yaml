@@ -17,7 +17,7 @@ listeners:
     protocols: [admin]
 
 auth:
-  order: [jwt]                          # every client needs a token
+  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
   jwt:
     - name: app
       algorithms: [HS256]

@@ -41,7 +41,7 @@ listeners:                          # local only; for remote clients use tcp:800
     protocols: [relay, wamp]        # add mqtt for MQTT clients, which send their token as the password
 
 auth:                               # every client needs a token: relay token create ann
-  order: [jwt]
+  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
   jwt:
     - name: own
       algorithms: [HS256]

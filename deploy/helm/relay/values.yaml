@@ -48,7 +48,7 @@ listeners:
 # The rest of relay's configuration. Helm merges maps with these defaults, but replaces lists.
 config:
   auth:
-    order: [jwt]
+    order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
     jwt:
       - name: app
         algorithms: [HS256]

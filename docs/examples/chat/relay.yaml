@@ -7,7 +7,7 @@ listeners:
       origins: ["http://127.0.0.1:*", "http://localhost:*"]   # the pages that may connect
 
 auth:
-  order: [jwt]                    # every client needs a token
+  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
   jwt:
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}

@@ -8,7 +8,7 @@ listeners:
       origins: ["http://127.0.0.1:8000"]      # only these pages may log in with the cookie
 
 auth:
-  order: [jwt, http]
+  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
   jwt:                                        # the worker, whose tokens carry their own permissions
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}

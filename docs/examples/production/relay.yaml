@@ -19,7 +19,7 @@ listeners:
     proxies: {trusted: [127.0.0.1]}
 
 auth:
-  order: [jwt]                          # every client needs a token
+  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
   anonymous: {enabled: false}
   jwt:
     - name: app
