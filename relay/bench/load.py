@@ -52,7 +52,7 @@ class Load:
     seconds: float = 3.0
     warmup: float = 0.5
     channels: int = 1000
-    token: str = ""
+    token: str = attrs.field(default="", repr=False)
     user: str = "u"
     channel: str = "bench"
     procedure: str = "bench.echo"

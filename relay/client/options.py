@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from relay.errors import ConfigError
+from relay.wire._masked_repr import masked_repr
 from relay.wire.message import Message
 
 DATAGRAM_BUFFER_BYTES = 4_194_304
@@ -34,6 +35,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     token: str = ""
     token_wanted: bool = False
     info: Any = None
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "password", "token")
 
 
 class TlsFiles(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,6 +69,9 @@ class SecureChannel(msgspec.Struct, frozen=True, kw_only=True):
 
     private: bytes = b""
     known: MutableMapping[str, str] = msgspec.field(default_factory=dict)
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "private")
 
 
 class KcpSettings(msgspec.Struct, frozen=True, kw_only=True):

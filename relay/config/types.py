@@ -4,12 +4,14 @@ Setting names include their unit: ``_s`` for seconds, ``_ms`` for milliseconds, 
 rates. ``_max`` and ``_min`` mark limits. A number without a unit is a count.
 """
 
-from typing import Annotated, Final, Literal, NamedTuple
+import functools
+from typing import Annotated, Final, Literal, NamedTuple, get_args, get_type_hints
 
 import msgspec
 from msgspec import Meta
 
 from relay.config._markers import INPUT_PATH
+from relay.wire._masked_repr import masked_repr
 
 WHOLE_MAX: Final = 2**53 - 1
 """The largest whole number that every JSON parser reads exactly."""
@@ -29,6 +31,9 @@ Name = Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
 class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Base class of configuration sections. Unknown keys are errors."""
 
+    def __repr__(self) -> str:
+        return masked_repr(self, *_secret_settings(type(self)))
+
 
 class SecretRef(Section, frozen=True, kw_only=True):
     """A reference to a secret in a file or an environment variable. Set exactly one of the two."""
@@ -40,6 +45,12 @@ class SecretRef(Section, frozen=True, kw_only=True):
 
 
 Secret = str | SecretRef
+
+
+@functools.cache
+def _secret_settings(section: type) -> list[str]:
+    """Return the settings of the type ``Secret``, and any free-form ``options``, such as ``sasl.password``."""
+    return [name for name, hint in get_type_hints(section).items() if SecretRef in get_args(hint) or name == "options"]
 
 
 class Sent(NamedTuple):

@@ -21,6 +21,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from relay.errors import ConfigError
+from relay.wire._masked_repr import masked_repr
 
 WAMPCRA: Final = "wampcra"
 CRYPTOSIGN: Final = "cryptosign"
@@ -58,6 +59,9 @@ class SaltedPassword(msgspec.Struct, frozen=True):
     salt: str
     key: str
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "key")
+
 
 class ScramPassword(msgspec.Struct, frozen=True):
     """A SCRAM verifier, configured as ``argon2id$ITERATIONS$MEMORY$SALT$STORED$SERVER``.
@@ -70,6 +74,9 @@ class ScramPassword(msgspec.Struct, frozen=True):
     salt: str
     stored_key: bytes
     server_key: bytes
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "stored_key", "server_key")
 
 
 def is_token(password: str) -> bool:

@@ -26,6 +26,7 @@ import msgspec
 from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserUpgrade, HttpRequestParser
 
 from relay.http.message import Headers, HttpError
+from relay.wire._masked_repr import masked_repr
 
 CHUNKED: Final = -1
 """The ``length`` of a chunked body."""
@@ -63,6 +64,9 @@ class ParsedHead(msgspec.Struct):
     keep_alive: bool
     expects_continue: bool
     cache_key: bytes = b""
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "target", "query", "headers", "cache_key")
 
 
 class _Collector:

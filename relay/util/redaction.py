@@ -21,8 +21,8 @@ _RULES: Final = tuple(
         ("=", rf"""(?i)([?&](?:[\w-]{{0,30}}(?:{_SECRET_WORDS}|key)|sig|auth|code)=)[^&#\s"'\\]+""", MASK),
         # A member of a JSON object.
         ('"', rf'(?i)((?:{_SECRET_WORDS})"\s*:\s*)"(?:[^"\\]|\\.)+"?', f'"{MASK}"'),
-        # An API key, but not the name of a metric.
-        ("relay_", r"(relay_)[\w-]{43}(?<![a-z_]{16})(?![\w-])", MASK),
+        # An API key, or a ticket with the number of its node, but not the name of a metric.
+        ("relay_", r"(relay_)[\w-]{43}(?<![a-z_]{16})(?:-[0-9a-f]{1,16})?(?![\w-])", MASK),
     )
 )
 _JWT: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)

@@ -13,6 +13,8 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from relay.wire._masked_repr import masked_repr
+
 SAFE_INTEGER_MAX: Final = 2**53 - 1
 """The largest whole number that every JSON parser reads exactly."""
 EPOCH_MAX: Final = 255
@@ -59,6 +61,9 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     skip_own: bool = False
     token: str = ""
     updates: bool = False
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class Subscribed(msgspec.Struct, frozen=True, omit_defaults=True):

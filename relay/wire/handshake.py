@@ -12,6 +12,7 @@ import msgspec
 
 from relay.errors import BadBody
 from relay.wire import kinds
+from relay.wire._masked_repr import masked_repr
 from relay.wire.control import EPOCH_MAX as EPOCH_MAX
 from relay.wire.control import LABELS_MAX as LABELS_MAX
 from relay.wire.control import WHOLE_MAX as WHOLE_MAX
@@ -42,6 +43,9 @@ class Resume(msgspec.Struct, frozen=True):
     secret: str
     received: int = 0
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "secret")
+
 
 class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of the handshake request, which is a client's first frame."""
@@ -58,6 +62,9 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     heartbeat_ms: int = 0
     client: str = ""
     info: Any = None
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token", "password", "info")
 
 
 class Login(Hello, frozen=True, omit_defaults=True):
@@ -108,6 +115,9 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
     subscriptions: tuple[str, ...] = ()
     limits: Limits = Limits()
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "secret")
+
 
 class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of the close frame.
@@ -133,11 +143,17 @@ class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     token: str = ""
     user: str = ""
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
+
 
 class RefreshOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of a client's token refresh request."""
 
     token: str
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class ErrorDetail(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -10,7 +10,20 @@ from typing import Any
 
 import msgspec
 
-from relay.wire.kinds import CONFLATION_KEY, FIELDS, KINDS, LATEST, SESSION_KIND_MIN, UNRELIABLE
+from relay.wire._masked_repr import masked_repr
+from relay.wire.kinds import (
+    BIND,
+    CONFLATION_KEY,
+    FIELDS,
+    HELLO,
+    KINDS,
+    LATEST,
+    REFRESH,
+    SESSION_KIND_MIN,
+    SUBSCRIBE,
+    UNRELIABLE,
+    WELCOME,
+)
 
 # Maps field numbers to values. The field type (relay.wire.kinds.FIELDS) determines the Python type: uint -> int, text
 # and outcome -> str, bytes -> bytes, present -> True, map -> dict[str, str], filters -> tuple[int, ...].
@@ -50,6 +63,10 @@ class Message(msgspec.Struct, gc=False):
     seq: int = 0
     fields: Fields | None = None
     sender: Sender | None = None
+
+    def __repr__(self) -> str:
+        may_hold_credentials = self.kind in (HELLO, WELCOME, BIND, REFRESH, SUBSCRIBE)
+        return masked_repr(self, "body") if may_hold_credentials else masked_repr(self)
 
     def get(self, number: int, default: Any = None) -> Any:
         """Return field ``number``, or ``default`` if it is absent."""

@@ -25,6 +25,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from relay.wire._masked_repr import masked_repr
+
 PREFIX: Final = "$room"
 JOIN: Final = "$room.join"
 LIST: Final = "$room.list"
@@ -74,6 +76,9 @@ class JoinCriteria(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unkno
     key: Name = ""
     info: Any = None
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "key")
+
 
 class Seat(msgspec.Struct, frozen=True):
     """A member's seat in a room.
@@ -88,6 +93,9 @@ class Seat(msgspec.Struct, frozen=True):
     spectator: bool
     rate: float
     properties: Properties
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "key")
 
 
 class RoomListing(msgspec.Struct, frozen=True):

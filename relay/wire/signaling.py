@@ -10,6 +10,8 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
+from relay.wire._masked_repr import masked_repr
+
 PUNCH: Final = "punch"
 """The name of the transport that Python clients support, which is UDP hole punching.
 
@@ -65,3 +67,6 @@ class Credentials(msgspec.Struct, frozen=True, omit_defaults=True):
     credential: str
     expires_in_s: float
     others: tuple[Credentials, ...] = ()
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "credential")

@@ -9,6 +9,7 @@ from msgspec import structs
 from relay.admin.schema.base import PATTERN_PATTERN, Operation, Reply, Request, field, name
 from relay.config._permission_lists import LIST_NAMES
 from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX
+from relay.wire._masked_repr import masked_repr
 
 if TYPE_CHECKING:
     Action = str
@@ -37,6 +38,9 @@ class TokenIssued(Reply, frozen=True, kw_only=True):
     id: Annotated[str, field(2, "token id (the jti claim), used to revoke it")]
     expires_at_ms: Annotated[int, field(3, "when it expires, Unix time in ms")]
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
+
 
 class CheckToken(Request, frozen=True, kw_only=True):
     """Request to verify and inspect a token."""
@@ -46,6 +50,9 @@ class CheckToken(Request, frozen=True, kw_only=True):
     def redacted(self) -> CheckToken:
         """Mask the token, for logging."""
         return structs.replace(self, token="…")
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class TokenSeen(Reply, frozen=True, kw_only=True):

@@ -18,6 +18,7 @@ from relay.bridges.registries.base import Instance, Record, record_of, to_instan
 from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.registry import Registry
 from relay.errors import Unavailable
+from relay.wire._masked_repr import masked_repr
 
 T = TypeVar("T")
 
@@ -42,6 +43,9 @@ class _KeepAlive(msgspec.Struct):
 
 class _Token(msgspec.Struct):
     token: str
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class Etcd:

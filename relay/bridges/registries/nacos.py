@@ -21,6 +21,7 @@ from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.http_fetch import FetchResponse
+from relay.wire._masked_repr import masked_repr
 
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 DEFAULT_CLUSTER: Final = "DEFAULT"
@@ -52,6 +53,9 @@ class _HeartbeatResponse(msgspec.Struct):
 
 class _Token(msgspec.Struct, rename="camel"):
     access_token: str
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "access_token")
 
 
 class Nacos:

@@ -21,6 +21,7 @@ from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.http_fetch import FetchResponse
+from relay.wire._masked_repr import masked_repr
 
 DEFAULT: Final = "default"
 """The default domain, project and application."""
@@ -67,6 +68,9 @@ class _Error(msgspec.Struct, rename="camel"):
 
 class _Token(msgspec.Struct):
     token: str
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class ServiceComb:

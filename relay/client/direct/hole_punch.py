@@ -39,6 +39,7 @@ from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, Pun
 from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, classify_nat, ttl_for_retry
 from relay.nat.ice.strategies import Method, methods_for
 from relay.nat.ice.stun import HostPort
+from relay.wire._masked_repr import masked_repr
 from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
 
 ATTEMPT_TICKS_MAX: Final = 1000
@@ -61,6 +62,9 @@ class Offer(msgspec.Struct, frozen=True):
     local: tuple[tuple[str, int], ...] = ()
     proof: bytes = b""
     may_guess: bool = True
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "key")
 
 
 class Signal(msgspec.Struct, frozen=True):

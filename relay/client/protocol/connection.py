@@ -74,6 +74,9 @@ class _ResumeKey(NamedTuple):
     session: str
     secret: str
 
+    def __repr__(self) -> str:
+        return f"_ResumeKey(session={self.session!r})"
+
 
 class ConnectionDelegate(Protocol):
     """Receives the session events of a ``ClientConnection``."""

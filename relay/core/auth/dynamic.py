@@ -32,6 +32,7 @@ from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import EXACT, name_of
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire import kinds
+from relay.wire._masked_repr import masked_repr
 from relay.wire.contracts import DISCLOSE
 from relay.wire.handshake import Hello
 from relay.wire.message import Message
@@ -60,6 +61,9 @@ class Principal(msgspec.Struct):
     keylen: int = 32
     ticket: str | None = None
     authorized_keys: tuple[str, ...] | None = None
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "secret", "ticket")
 
 
 class AuthorizerResult(msgspec.Struct):

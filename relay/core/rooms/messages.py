@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from relay.wire._masked_repr import masked_repr
 from relay.wire.rooms import JoinCriteria, Properties, RoomListing, Seat
 
 AWAY: Final = "away"
@@ -122,6 +123,9 @@ class MigratingMember(msgspec.Struct, frozen=True):
     away_s: float | None
     taken: int
     join_id: str = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "key")
 
 
 class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):

@@ -13,6 +13,7 @@ import msgspec
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codec import NONE, Properties, Reader
 from relay.dialects.mqtt.codes import BAD_TOPIC, LEVEL, MALFORMED, PROTOCOL, MqttProtocolError
+from relay.wire._masked_repr import masked_repr
 
 CONNECT: Final = 0x10
 CONNACK: Final = 0x20
@@ -88,6 +89,9 @@ class Connect(msgspec.Struct, frozen=True):
     properties: Properties
     bridge: bool = False
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "password", "properties")
+
 
 class Publish(msgspec.Struct, gc=False):
     """A PUBLISH packet. ``id`` is 0 for QoS 0, and ``dup`` is the DUP flag."""
@@ -132,6 +136,9 @@ class Subscribe(msgspec.Struct, frozen=True):
     number: int
     token: str = ""
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
+
 
 class Unsubscribe(msgspec.Struct, frozen=True):
     """An UNSUBSCRIBE packet."""
@@ -156,6 +163,9 @@ class Auth(msgspec.Struct, frozen=True):
 
     code: int
     properties: Properties
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "properties")
 
 
 Packet = Connect | Publish | Ack | Subscribe | Unsubscribe | Ping | Disconnect | Auth

@@ -13,6 +13,7 @@ from msgspec import Meta, Raw
 
 from relay.dialects.wamp import codes
 from relay.dialects.wamp.passthru import PassthruOptions
+from relay.wire._masked_repr import masked_repr
 
 ABSENT: Final = Raw(b"")
 ID_MAX: Final = 2**53
@@ -37,6 +38,9 @@ class HelloDetails(
     resume_session: Id | None = None
     resume_token: str | None = None
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "resume_token", "authextra")
+
 
 class Hello(msgspec.Struct, array_like=True, tag=codes.HELLO, frozen=True):
     """Opens a session."""
@@ -57,6 +61,9 @@ class Authenticate(msgspec.Struct, array_like=True, tag=codes.AUTHENTICATE, froz
 
     signature: str
     extra: dict[str, Any] | None = None
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "signature")
 
 
 class Goodbye(msgspec.Struct, array_like=True, tag=codes.GOODBYE, frozen=True):
@@ -108,6 +115,9 @@ class SubscribeOptions(msgspec.Struct, frozen=True):
     match: str | None = None
     get_retained: bool | None = None
     x_token: str | None = None
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "x_token")
 
 
 class Subscribe(msgspec.Struct, array_like=True, tag=codes.SUBSCRIBE, frozen=True):

@@ -91,7 +91,7 @@ class PeerCandidates:
     """
 
     name: str
-    key: bytes
+    key: bytes = attrs.field(repr=False)
     profile: NatProfile
     local: tuple[HostPort, ...] = ()
 

@@ -7,6 +7,8 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
+from relay.wire._masked_repr import masked_repr
+
 PREFIX: Final = "$tunnel"
 _LABEL: Final = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 NAME_PATTERN: Final = rf"^({_LABEL}(\.{_LABEL})*)?(?!\n)$"
@@ -69,6 +71,9 @@ class TunnelGrant(msgspec.Struct, frozen=True, omit_defaults=True):
     port: int = 0
     secret: bytes = b""
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "secret")
+
 
 class FlowWindows(msgspec.Struct, frozen=True):
     """Flow control limits for a multiplexed connection.
@@ -97,6 +102,9 @@ class Lease(msgspec.Struct, frozen=True):
     windows: FlowWindows
     tunnels: tuple[int, ...] = ()
     websocket: bool = False
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "ticket")
 
 
 class OpenTunnelCommand(msgspec.Struct, frozen=True):

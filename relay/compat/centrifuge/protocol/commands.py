@@ -17,6 +17,7 @@ from msgspec import Meta, Raw
 
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.filters import Filter
+from relay.wire._masked_repr import masked_repr
 from relay.wire.control import SAFE_INTEGER_MAX
 from relay.wire.handshake import EPOCH_MAX
 from relay.wire.lenient_json import repair_json
@@ -47,6 +48,9 @@ class Subscribe(msgspec.Struct, frozen=True):
     tf: Filter | None = None
     data: Raw = NO_DATA
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
+
 
 class Connect(msgspec.Struct, frozen=True):
     """Opens the connection. ``subs`` holds the client's positions in its server-side subscriptions."""
@@ -56,6 +60,9 @@ class Connect(msgspec.Struct, frozen=True):
     subs: dict[str, Subscribe] = {}
     name: str = ""
     version: str = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class Unsubscribe(msgspec.Struct, frozen=True):
@@ -117,12 +124,18 @@ class Refresh(msgspec.Struct, frozen=True):
 
     token: str = ""
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
+
 
 class SubRefresh(msgspec.Struct, frozen=True):
     """Replaces a subscription's token."""
 
     channel: str = ""
     token: str = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token")
 
 
 class Emulation(msgspec.Struct, frozen=True):
