@@ -16,6 +16,7 @@ x-node: &node
 x-cluster: &cluster
   RELAY_LISTENERS__0__PROXIES__TRUSTED: "[${NETWORK_PREFIX:-172.30.82}.1]"
   RELAY_CLUSTER__LISTEN: tcp:7400
+  RELAY_CLUSTER__API: permitted
   RELAY_CLUSTER__SECRET: "{env: CLUSTER_SECRET}"
   RELAY_CLUSTER__PEERS: >-
     [{node: 1, address: "tcp:relay1:7400"},

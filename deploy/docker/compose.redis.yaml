@@ -19,6 +19,7 @@ x-store: &store
   RELAY_LISTENERS__0__PROXIES__TRUSTED: "[${NETWORK_PREFIX:-172.30.81}.1]"
   RELAY_STORE__KIND: redis
   RELAY_REDIS__ADDRESS: tcp:redis:6379
+  RELAY_REDIS__API: permitted
   RELAY_REDIS__PASSWORD: "{env: REDIS_PASSWORD}"
 
 services:

@@ -140,6 +140,7 @@ def _redis_sections(config_path: Path, settings: dict[str, str | int]) -> str:
             lines.append(f"  password: {{file: {SECRETS_DIRECTORY}/{password_file.name}}}")
         else:
             lines.append(f"  {name}: {json.dumps(value)}")
+    lines.append("  api: permitted                    # only a permission that names $raft opens the key-value store")
     return "\n".join(lines) + "\n"
 
 

@@ -1,7 +1,7 @@
 """Declares the ``relay raft`` commands, which manage a cluster's Raft membership and its key-value store.
 
-Their implementation is in ``raft_run``. The commands need permission to call ``$raft.…``. By default (``cluster.api:
-local``), a client has that permission if it connects from the node's own host to a plain stream listener.
+Their implementation is in ``raft_run``. The commands need permission to call ``$raft.…``. An ``admin`` API key has
+it, and so may a client on the node's own host, depending on ``cluster.api``.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ cluster:
   name: {name}
   node: {node}
   listen: {listen}
+  api: auto                         # once you add credentials, "relay raft" needs an admin key as --token
   peers:                            # the same in all files
 {peers}{secret}"""
 

@@ -5,6 +5,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 
 from relay.cluster.kv.commands import Limits
+from relay.config._local_access import LocalAccess
 from relay.config.types import WHOLE_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
 
 MEMBERS: Final = range(900_000_000_000, 1_000_000_000_000)
@@ -201,11 +202,11 @@ class Cluster(Section, frozen=True, kw_only=True):
         Meta(description="timing: `lan` heartbeats 50 ms, elections after 300 to 600 ms; `wan` 300 ms, 2.5 to 5 s"),
     ] = "lan"
     api: Annotated[
-        Literal["local", "permitted"],
+        LocalAccess,
         Meta(
             description="who may call `$raft.…` besides sessions with a `call` permission that starts with `$raft`. "
             "`local`: local sessions over plain TCP or a Unix socket that may call everything; "
-            "`permitted`: no one else"
+            "`permitted`: no one else; `auto`: like `local` for anonymous sessions, until the node has credentials"
         ),
     ] = "local"
     members: ClusterMembers = ClusterMembers()

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._local_access import LocalAccess
 from relay.config.types import WHOLE_MAX, Count, Positive, PositiveSeconds, Section, Text
 
 
@@ -72,6 +73,6 @@ class Store(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size at which SQLite's write-ahead log is copied into the file")
     ] = 8_388_608
     keys_api: Annotated[
-        Literal["local", "permitted"],
+        LocalAccess,
         Meta(description="on a single node, who may use the key-value store; see `cluster.api`"),
-    ] = "local"
+    ] = "auto"

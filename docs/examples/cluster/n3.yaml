@@ -13,6 +13,7 @@ cluster:
   name: "relay"
   node: 3
   listen: "tcp:7403:interface=127.0.0.1"
+  api: auto                         # once you add credentials, "relay raft" needs an admin key as --token
   peers:                            # the same in all files
     - {node: 1, address: "tcp:127.0.0.1:7401"}
     - {node: 2, address: "tcp:127.0.0.1:7402"}

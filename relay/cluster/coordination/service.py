@@ -18,7 +18,7 @@ from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.config.cluster import Cluster
-from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.rpc.local_access import create_guard
 from relay.interfaces import IRaftGroup
 
 if TYPE_CHECKING:
@@ -97,9 +97,7 @@ class CoordinationService:
 
         ``rejection_reason`` is the error message with which to reject calls, or "" to accept them.
         """
-        self._hub.system_procedure_guards[PREFIX] = SystemProcedureGuard(
-            PREFIX, self._config.api == "local", rejection_reason
-        )
+        self._hub.system_procedure_guards[PREFIX] = create_guard(self._hub, PREFIX, self._config.api, rejection_reason)
 
     def _status(self, group: IRaftGroup) -> dict[str, object]:
         """Build the response to ``$raft.status``."""

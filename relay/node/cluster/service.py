@@ -33,7 +33,7 @@ from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.collaborators import HubCollaborators
-from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.rpc.local_access import create_guard
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import NotFound, Unavailable
 from relay.interfaces import IHistory, IQueueStore, IRaftGroup
@@ -102,8 +102,7 @@ class ClusterNodeService(NodeService):
         shared = self.shared = ReplicatedTables(reactor, self._tables.tables)
         coordination = self._coordination = CoordinationService(section, hub, shared)
         self._guards = {
-            prefix: SystemProcedureGuard(prefix, section.api == "local", NOT_STARTED)
-            for prefix in (PREFIX, BACKUP_PREFIX)
+            prefix: create_guard(hub, prefix, section.api, NOT_STARTED) for prefix in (PREFIX, BACKUP_PREFIX)
         }
         hub.system_procedure_guards |= self._guards
         self._backups: BackupProcedures | None = None

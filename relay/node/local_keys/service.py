@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 
-from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.rpc.local_access import create_guard
 from relay.errors import Unavailable, Unsupported
 from relay.node.core import CoreService
 from relay.node.data_layout import has_separate_stores
@@ -26,7 +26,7 @@ class LocalKeyValueService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._store: LocalKeyValueStore | None = None
-        self._guard = SystemProcedureGuard(PREFIX, node.config.store.keys_api == "local")
+        self._guard = create_guard(node[CoreService].hub, PREFIX, node.config.store.keys_api)
         node[CoreService].hub.system_procedure_guards[PREFIX] = self._check_access
         if node.worker is not None:
             self._share_with_workers()
@@ -42,7 +42,7 @@ class LocalKeyValueService(NodeService):
             server = ProcedureServer(hub, links.rpc, self._open)
             links.observe_workers(server.worker_lost, lambda worker: None)
         else:
-            ProcedureProxy(hub, links.rpc, self._guard.allows_local, (KeyValueProcedures, ClusterProcedures))
+            ProcedureProxy(hub, links.rpc, self._node.config.store.keys_api, (KeyValueProcedures, ClusterProcedures))
 
     def _check_access(self, session: Session, name: str) -> None:
         self._guard(session, name)

@@ -15,11 +15,13 @@ from relay import errors
 from relay.app.routing import routes_of
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.config._local_access import LocalAccess
 from relay.config.auth import Permit
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.realm import LocalDirectory, Realm
+from relay.core.rpc.local_access import create_guard
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.session import Session
 from relay.interfaces import ILocalProvider, IResponder
@@ -38,10 +40,12 @@ CLUSTER_CLASSES = (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProce
 class ProcedureProxy:
     """Registers the cluster's procedures in a secondary worker, and forwards calls to worker 0.
 
-    If ``local`` is true, clients on this host may call these procedures.
+    ``access`` says whether clients on this host may call these procedures.
     """
 
-    def __init__(self, hub: Hub, rpc: InternalRpc, local: bool, classes: tuple[type, ...] = CLUSTER_CLASSES) -> None:
+    def __init__(
+        self, hub: Hub, rpc: InternalRpc, access: LocalAccess, classes: tuple[type, ...] = CLUSTER_CLASSES
+    ) -> None:
         self._rpc = rpc
         self._pending_calls: dict[int, IResponder] = {}
         self._last_call_id = 0
@@ -49,7 +53,7 @@ class ProcedureProxy:
             routes = routes_of(object.__new__(procedures_class), prefix="", own=True)  # for the names only
             names = [name for route in routes for name in route.names]
             prefix = names[0].partition(".")[0]
-            hub.system_procedure_guards.setdefault(prefix, SystemProcedureGuard(prefix, local))
+            hub.system_procedure_guards.setdefault(prefix, create_guard(hub, prefix, access))
             hub.add_local_providers(dict.fromkeys(names, self))
         rpc.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
 

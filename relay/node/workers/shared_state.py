@@ -189,7 +189,7 @@ class SharedStateService(NodeService):
         view = ClusterView(work, lambda: None if queue_proxy is None else queue_proxy.schedule_check())
         queue_proxy: QueueProxy | None = None
         self.member = RemoteClusterBackend(view)
-        ProcedureProxy(hub, work, section.api == "local")
+        ProcedureProxy(hub, work, section.api)
         if not self._replicated:
             return
 

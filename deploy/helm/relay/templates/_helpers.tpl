@@ -43,7 +43,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 {{- $_ = set $config "listeners" $listeners -}}
 {{- if .Values.redis.address -}}
-  {{- $_ = set $config "redis" (merge (deepCopy .Values.redis) ($config.redis | default dict)) -}}
+  {{- $_ = set $config "redis" (merge (deepCopy .Values.redis) ($config.redis | default dict) (dict "api" "permitted")) -}}
   {{- $_ = set $config "store" (merge (dict "kind" "redis") ($config.store | default dict)) -}}
 {{- else if eq (dig "store" "kind" "" $config) "redis" -}}
   {{- fail "to keep the state in Redis, set the value redis.address instead of config.store.kind" -}}
@@ -57,6 +57,7 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   {{- $_ = set $cluster "listen" (printf "%s:7400" $endpointType) -}}
   {{- $_ = set $cluster "peers" (include "relay.peers" . | fromYamlArray) -}}
   {{- $_ = set $cluster "secret" (dict "env" "CLUSTER_SECRET") -}}
+  {{- $_ = set $cluster "api" ($cluster.api | default "permitted") -}}
   {{- $_ = set $cluster "startup_grace" false -}}
   {{- $_ = set $config "cluster" $cluster -}}
 {{- end -}}

@@ -1,0 +1,37 @@
+"""Applies the settings that open ``$raft`` and related procedures to local clients, such as ``cluster.api``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from relay.config._local_access import LocalAccess
+from relay.core.auth.anonymous import NAME as ANONYMOUS
+from relay.core.auth.chain import credential_settings, external_credential_setting
+from relay.core.rpc.system_access import SystemProcedureGuard
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.identity import Identity
+    from relay.interfaces import IPeer
+
+
+def create_guard(hub: Hub, segment: str, access: LocalAccess, closed: str = "") -> SystemProcedureGuard:
+    """Return the access check for the procedures whose first segment is ``segment``."""
+    if access == "auto":
+        return _AutomaticGuard(hub, segment, closed)
+    return SystemProcedureGuard(segment, access == "local", closed)
+
+
+class _AutomaticGuard(SystemProcedureGuard):
+    """Allows local clients only while the node has no credentials, since a plain proxy makes every user local."""
+
+    def __init__(self, hub: Hub, segment: str, closed: str) -> None:
+        super().__init__(segment, local=True, closed=closed)
+        self._hub = hub
+
+    def _is_local(self, identity: Identity, peer: IPeer | None) -> bool:
+        config = self._hub.config  # A reload may have added credentials.
+        if credential_settings(config.auth) or external_credential_setting(config):
+            return False
+        # Plugins and API keys authenticate clients without appearing in the ``auth`` section.
+        return identity.method == ANONYMOUS and super()._is_local(identity, peer)
