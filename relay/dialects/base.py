@@ -234,6 +234,8 @@ class DialectProtocol:
     """Whether TLS records must end between frames, because the client reads each frame with a single call."""
     certificate = ""
     """The common name of the client's verified certificate."""
+    _claimed_names: tuple[str, str] | None = None
+    """The user name and client ID as the client sent them, if a login can fail without a hello that has them."""
     encoding: int = 0
     encode: ClassVar[type[SharedEncoding]] = SharedEncoding
 

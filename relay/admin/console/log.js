@@ -47,7 +47,7 @@ export class Refusals extends Polled {
 function refusal(cause, all) {
   const [first] = all;
   const total = all.reduce((sum, each) => sum + each.count, 0);
-  const sources = all.map((each) => h("p", { class: "about" }, each.user ? h("a", { href: `#/users/${encodeURIComponent(each.user)}` }, named(each.user)) : each.address || "anonymous",
+  const sources = all.map((each) => h("p", { class: "about" }, ...rejectedClient(each),
     each.name && " · ", each.name && named(each.name), each.listener && ` · listener ${each.listener}`, each.node && ` · node ${each.node}`, all.length > 1 && ` · ${several(each.count, "time")}`));
   return h("li", { class: "card", "data-id": cause },
     h("header", {}, h("strong", { dir: "auto" }, first.text || first.error.replaceAll("_", " ")), h("small", {}, total > 1 && `${count(total)} times, most recently `, since(first.at_ms))),
@@ -89,4 +89,15 @@ export class Log extends Polled {
       h("time", { title: dateAndTime(each.at_ms) }, timeOfDay(each.at_ms, true)), h("span", { class: "level" }, each.level), h("span", { class: "text", dir: "auto" }, h("small", {}, each.logger), " ", each.text))));
     if (atEnd || asked === 0) this.list.scrollTop = this.list.scrollHeight;
   }
+}
+
+/** Describe who was rejected. The names in a failed login are unverified, so they link nowhere. @param {RefusalShown} row */
+function rejectedClient(row) {
+  const isLogin = row.what === "connection" && !row.session;
+  if (row.user && !isLogin) return [h("a", { href: `#/users/${encodeURIComponent(row.user)}` }, named(row.user))];
+  return [
+    row.address || "anonymous",
+    ...(row.user ? [" · claimed user ", named(row.user)] : []),
+    ...(row.client_id ? [" · client ID ", named(row.client_id)] : []),
+  ];
 }

@@ -152,7 +152,7 @@ class NodeOperations:
             is_visible = caller.realm in ("", row.realm) if row.realm else caller.is_node_wide
             if not is_visible or request.what not in ("", row.what):
                 continue
-            if search in f"{row.text}\n{row.error}\n{row.name}\n{row.user}\n{row.address}".casefold():
+            if search in f"{row.text}\n{row.error}\n{row.name}\n{row.user}\n{row.client_id}\n{row.address}".casefold():
                 matches.append(row)
         return RefusalsShown(refusals=tuple(matches))
 

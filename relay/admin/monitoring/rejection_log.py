@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from twisted.logger import Logger
 
 from relay.admin.schema.node import RefusalShown
+from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
 from relay.util.log_throttle import LogThrottle, SecondsClock, suppressed_suffix
 from relay.util.redaction import redact
 from relay.wire import kinds
@@ -46,7 +47,8 @@ _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
 HOOK_HINT: Final = "Your application decides about this request. Check the endpoint that `http_hooks` names for it."
 HINTS: Final = {
     "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
-    "unauthorized": "Send a valid token or password. To admit clients that send none, set `auth.allow_anonymous`.",
+    "unauthorized": "Send a valid token or password, of a kind that `auth.order` includes. To admit clients that send "
+    "none, give the listener an `anonymous` section.",
     "unauthenticated": "The client must send a valid token or password.",
     "expired": "The client must fetch a new token before the old one expires. `leeway_s` allows for clock skew.",
     "auth_unavailable": "The authentication service did not respond. Check the URLs in `auth`, and the log.",
@@ -82,6 +84,7 @@ class RejectionLog:
         self._wall = wall
         self.count_max = count_max
         self._rows: dict[tuple[str, ...], RefusalShown] = {}
+        self._claimed_keys: dict[tuple[str, ...], None] = {}  # the rows of failed logins, oldest first
         self._number = 0
 
     def __iter__(self) -> Iterator[RefusalShown]:
@@ -136,12 +139,14 @@ class RejectionLog:
             logged=logged,
         )
 
-    def connection(self, peer: IPeer, session: Session | None, reason: int, text: str) -> None:
+    def connection(
+        self, peer: IPeer, session: Session | None, reason: int, text: str, claim: LoginClaim = NO_CLAIM
+    ) -> None:
         """Record a closed connection, unless it was closed for an ordinary reason."""
         if reason in ORDINARY_CLOSE_REASONS:
             return
 
-        session_fields = {}
+        session_fields = {"user": claim.user, "client_id": claim.client_id}
         if session is not None:
             session_fields = {"user": session.user, "session": session.id, "realm": session.realm.name}
         label = kinds.CLOSE_REASONS[reason][0]
@@ -179,6 +184,7 @@ class RejectionLog:
         kind: str = "",
         hint: str = "",
         user: str = "",
+        client_id: str = "",
         session: str = "",
         realm: str = "",
         address: str = "",
@@ -205,7 +211,9 @@ class RejectionLog:
             suppressed = self._log_throttle.check((what, label, kind))
         if suppressed is not None:
             log.info(
-                "{subject} rejected ({label}): {text!r}; name {name!r}, user {user!r}, address {address}{others}",
+                "{subject} rejected ({label}): {text!r}; name {name!r}, user {user!r}, "
+                "address {address}{client}{others}",
+                client=f", client ID {client_id!r}" if client_id else "",
                 subject=kind or what,
                 label=label,
                 text=text,
@@ -215,7 +223,12 @@ class RejectionLog:
                 others=suppressed_suffix(suppressed),
             )
 
-        key = (what, label, text, name, user or address, realm)
+        # A name that is only claimed does not identify a client, so the address still counts.
+        is_claimed = what == "connection" and not session and bool(user or client_id)
+        source = (user, client_id, address) if is_claimed else (user or address,)
+        key = (what, label, text, name, realm, *source)
+        if is_claimed:
+            self._limit_claimed_rows(key)
         previous = self._rows.pop(key, None)
         if previous is not None:
             hint = previous.cure
@@ -232,6 +245,7 @@ class RejectionLog:
             name=name,
             cure=hint or suggest_fix(what, label, text),
             user=user,
+            client_id=client_id,
             session=session,
             realm=realm,
             address=address,
@@ -240,6 +254,15 @@ class RejectionLog:
             at_ms=now_ms,
             first_at_ms=now_ms if previous is None else previous.first_at_ms,
         )
+
+    def _limit_claimed_rows(self, key: tuple[str, ...]) -> None:
+        """Keep failed logins to half of the rows, because a client can give a new name with each attempt."""
+        self._claimed_keys.pop(key, None)
+        while len(self._claimed_keys) >= max(1, self.count_max // 2):
+            oldest = next(iter(self._claimed_keys))
+            del self._claimed_keys[oldest]
+            self._rows.pop(oldest, None)
+        self._claimed_keys[key] = None
 
 
 def suggest_fix(what: str, label: str, text: str) -> str:

@@ -115,7 +115,9 @@ class AskRefusals(Request, frozen=True, kw_only=True):
         Literal["", "connection", "request", "page", "key"],
         field(1, "only rejected connections, client requests, cross-origin pages, or API keys"),
     ] = ""
-    search: Annotated[str, field(2, "only rejections whose reason, name, user or address contains this")] = ""
+    search: Annotated[str, field(2, "only rejections whose reason, name, user, client ID or address contains this")] = (
+        ""
+    )
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
@@ -129,7 +131,7 @@ class RefusalShown(Reply, frozen=True, kw_only=True):
     cure: Annotated[str, field(5, "how to fix it")]
     kind: Annotated[str, field(6, "kind of the request: publish, call …")] = ""
     name: Annotated[str, field(7, "the channel, procedure or queue")] = ""
-    user: Annotated[str, field(8, "the user")] = ""
+    user: Annotated[str, field(8, "the user; for a failed login, the unverified name that it gave")] = ""
     session: Annotated[str, field(9, "the most recently rejected session")] = ""
     realm: Annotated[str, field(10, "the realm")] = ""
     address: Annotated[str, field(11, "address of the client")] = ""
@@ -137,6 +139,7 @@ class RefusalShown(Reply, frozen=True, kw_only=True):
     count: Annotated[int, field(13, "number of occurrences")]
     at_ms: Annotated[int, field(14, "when it last happened, Unix time in ms")]
     first_at_ms: Annotated[int, field(15, "when it first happened, Unix time in ms")]
+    client_id: Annotated[str, field(16, "the client ID or device that a failed login gave")] = ""
     node: Annotated[str, NODE] = ""
 
 

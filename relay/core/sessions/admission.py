@@ -24,6 +24,7 @@ from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.identity import Identity
 from relay.core.sessions.connection import AUTHENTICATING, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.sessions.drain import Drain, GradualDisconnect
+from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
 from relay.core.sessions.manager import SessionManager
 from relay.interfaces import IAdmission, IConnection, IPeer
 from relay.util.addresses import AddressCounter, NetworkFilter
@@ -71,8 +72,8 @@ class ConnectionAdmission:
         self.addresses = AddressCounter()
         self.on_rejected: Callable[[str, str, int], None] | None = None
         """Called with the address, listener and close reason of each rejected connection."""
-        self.on_closed: Callable[[IPeer, Session | None, int, str], None] | None = None
-        """Called with the peer, session, close reason and text of each connection that the server closes."""
+        self.on_closed: Callable[[IPeer, Session | None, int, str, LoginClaim], None] | None = None
+        """Called with the peer, session, close reason, text and claim of each connection that the server closes."""
         self._networks: dict[str, NetworkFilter] = {}
         self._is_stopping = False
         self.draining = Drain(self)
@@ -162,13 +163,14 @@ class ConnectionAdmission:
         self.connections.pop(connection, None)
         self.draining.exempt.discard(connection)
 
-    def handshake_failed(self, peer: IPeer, error: errors.RelayError) -> None:
+    def handshake_failed(self, peer: IPeer, error: errors.RelayError, claim: LoginClaim = NO_CLAIM) -> None:
         """Count a failed handshake and log it, at most once a second for each kind of error."""
         self.metrics.refused[error.label] += 1
         suppressed = self._log_throttle.check(error.label)
         if suppressed is not None:
             log.warn(
-                "refused a session from {address} on {listener}: {error}{others}",
+                "refused a session from {address} on {listener}: {error}{claim}{others}",
+                claim=claim.log_suffix(),
                 address=peer.address or "local",
                 listener=peer.listener,
                 error=str(error),

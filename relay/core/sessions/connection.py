@@ -27,6 +27,7 @@ from relay.core.channels.presence_grace import away_s_for
 from relay.core.identity import Identity
 from relay.core.internode.peers import Hosts
 from relay.core.sessions import stale_hellos
+from relay.core.sessions.login_claim import NO_CLAIM, read_claim
 from relay.core.sessions.manager import hash_secret
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
 from relay.core.sessions.outbox import CONTROL, BufferedPeer
@@ -92,6 +93,7 @@ class Connection(TimerEntry):
         "_admission",
         "_authenticating",
         "_early_frames",
+        "_hello",
         "_period_s",
         "_rate_limiter",
         "_received_at_last_check",
@@ -116,6 +118,7 @@ class Connection(TimerEntry):
         self.opened_s = 0.0
         """When the connection was given its session."""
         self._early_frames: list[Message] | None = None
+        self._hello: Hello | None = None  # kept only during the login, to say who failed
         self.heard = True
         self._silent_periods = 0
         self._silent_probes = 0
@@ -206,7 +209,8 @@ class Connection(TimerEntry):
         self._admission.metrics.closes[name] += 1
         self._admission.metrics.goodbyes += 1
         if self._admission.on_closed is not None:
-            self._admission.on_closed(self.peer, self.session, reason, text)
+            claim = NO_CLAIM if self.state == OPEN else read_claim(self.peer, self._hello)
+            self._admission.on_closed(self.peer, self.session, reason, text, claim)
 
         goodbye = Goodbye(reason, name, reconnect, to, after_ms, text)
         self._admission.metrics.frames_out[kinds.GOODBYE] += 1
@@ -225,6 +229,9 @@ class Connection(TimerEntry):
         self.session = session
         self.opened_s = self._admission.hub.clock.seconds()
         self.state = OPEN
+        self._hello = None
+        if self.peer.machine is not None:
+            self.peer.machine._claimed_names = None
 
     def close_as_replaced(self) -> None:
         """Close this connection because its session was resumed on another one."""
@@ -322,6 +329,7 @@ class Connection(TimerEntry):
             self.close(kinds.PROTOCOL, str(error))
             return
 
+        self._hello = hello
         if isinstance(hello, Login) and hello.key:
             self.peer.key = hello.key
         if hello.version.partition(".")[0] != kinds.VERSION.partition(".")[0]:
@@ -396,7 +404,7 @@ class Connection(TimerEntry):
         """Fail the handshake with the close reason that corresponds to ``error``, and optionally a retry period."""
         if not isinstance(error, errors.RelayError):
             error = errors.InternalError()
-        self._admission.handshake_failed(self.peer, error)
+        self._admission.handshake_failed(self.peer, error, read_claim(self.peer, self._hello))
         if self.peer.machine is not None:
             self.peer.machine.refused = error
 

@@ -166,6 +166,7 @@ class MqttProtocol(DialectProtocol):
 
     def _handle_connect(self, packet: Any) -> Message:
         assert isinstance(packet, Connect)
+        self._claimed_names = packet.user, packet.client
         self.level = packet.level
         properties = packet.properties
         bytes_max = properties.get(codec.PACKET_MAX, PACKET_BYTES_MAX)

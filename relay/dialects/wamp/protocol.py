@@ -136,6 +136,7 @@ class WampProtocol(DialectProtocol):
 
         try:
             if self.state == WAITING and isinstance(message, m.Hello):
+                self._claimed_names = message.details.authid or "", ""
                 login = self._handshake.begin(message)
                 if login is None:
                     self.state = CHALLENGED

@@ -149,6 +149,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         client = body.read_text()
         password = body.read_text()
         self._client_id = client
+        self._claimed_names = user, client
 
         options = self.setting.listener.cable
         shared_password = str(options.shared_password)

@@ -186,7 +186,7 @@ class SessionTests(SynchronousTestCase):
     def test_failed_refresh_records_its_cause(self) -> None:
         """The close is recorded with its cause, and a temporary failure lets the SDK reconnect."""
         closes = []
-        self.node.core.gate.on_closed = lambda peer, session, reason, text: closes.append((reason, text))
+        self.node.core.gate.on_closed = lambda peer, session, reason, text, claim: closes.append((reason, text))
         for error, reason, code in (
             (Expired("too old"), kinds.EXPIRED, CLOSE_EXPIRED),
             (Unauthenticated("bad signature"), kinds.UNAUTHORIZED, CLOSE_INVALID_TOKEN),
