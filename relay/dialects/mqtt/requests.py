@@ -19,7 +19,7 @@ from relay.dialects.mqtt.connect import TOKEN
 from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
 from relay.dialects.mqtt.subscriptions import MqttSubscription
 from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, TopicFilter, filter_of
-from relay.errors import BadName, Denied, LimitExceeded, RelayError
+from relay.errors import BadName, Denied, LimitExceeded, RelayError, Unavailable
 from relay.wire import kinds
 from relay.wire.handshake import RefreshOptions, write
 from relay.wire.message import Message
@@ -39,13 +39,15 @@ RETAINED_OPTIONS: Final = b'{"retained":true}'
 class PendingAck:
     """A SUBACK or UNSUBACK being assembled: its reason ``codes``, and the number of responses still ``missing``."""
 
-    __slots__ = ("codes", "first", "id", "missing")
+    __slots__ = ("codes", "first", "id", "missing", "undecided")
 
     def __init__(self, first: int, packet_id: int) -> None:
         self.first = first
         self.id = packet_id
         self.codes: list[int] = []
         self.missing = 0
+        self.undecided: dict[int, int] = {}
+        """For each filter that is not yet accepted or refused, by index, the number of its unanswered requests."""
 
 
 class PendingRequest(msgspec.Struct, frozen=True):
@@ -55,7 +57,7 @@ class PendingRequest(msgspec.Struct, frozen=True):
         name: The channel or pattern.
         ack: The acknowledgement that the request contributes to.
         code_index: The index of its reason code in that acknowledgement.
-        filter: The topic filter that is rejected if this request fails, or "" if a failure affects no filter.
+        filter: The topic filter that this request helps to decide, or "" if a failure affects no filter.
     """
 
     name: str
@@ -116,12 +118,12 @@ class SubscribeHandler:
         self.output.changed()
         ack = PendingAck(SUBACK, packet.id)
         requests = list(self._subscribe_requests(packet, ack, identity))
-        ack.missing = sum(bool(request.filter) for request in requests)
+        ack.missing = len(ack.undecided)
         if not ack.missing:
             self._send_ack(ack)
 
         for request in requests:
-            if request.filter or ack.codes[request.code_index] < REFUSED:
+            if ack.codes[request.code_index] < REFUSED:
                 body = RETAINED_OPTIONS if request.wants_retained else b""
                 if packet.token:
                     body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
@@ -131,7 +133,8 @@ class SubscribeHandler:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
         A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
-        decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied.
+        decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied. A filter
+        that was narrowed to the client's permissions has no main pattern, and is accepted with the first that succeeds.
         """
         for index, request in enumerate(packet.requests):
             try:
@@ -154,8 +157,10 @@ class SubscribeHandler:
             ack.codes.append(request.qos)
             wants_retained = self._should_send_retained(request, topic_filter)
             self.session_state.subscriptions.add(MqttSubscription(topic_filter, request, packet.number))
+            deciding_names = topic_filter.core_names if topic_filter.narrowed else topic_filter.core_names[:1]
+            ack.undecided[index] = len(deciding_names)
             for name in topic_filter.core_names:
-                deciding_filter = request.filter if name is topic_filter.core_names[0] else ""
+                deciding_filter = request.filter if name in deciding_names else ""
                 yield PendingRequest(name, ack, index, deciding_filter, wants_retained)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
@@ -190,12 +195,31 @@ class SubscribeHandler:
             return
 
         ack = pending.ack
-        if reply.kind == kinds.ERROR and pending.filter:
-            ack.codes[pending.code_index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
-            self.session_state.subscriptions.remove(pending.filter)
+        if pending.filter and not self._decide_filter(pending, reply):
+            return
         ack.missing -= 1
         if not ack.missing:
             self._send_ack(ack)
+
+    def _decide_filter(self, pending: PendingRequest, reply: Message) -> bool:
+        """Apply the response about one of a filter's patterns. Return whether it decides the filter's reason code."""
+        ack = pending.ack
+        index = pending.code_index
+        is_unavailable = reply.get(kinds.ERROR_CODE) == Unavailable.code
+        if index not in ack.undecided:
+            if is_unavailable and ack.codes[index] < REFUSED:
+                # The filter was accepted for another pattern, so this is the only way to report the failure.
+                self.output.disconnect(kinds.UNAVAILABLE, f"{pending.name} is unavailable; subscribe again")
+            return False
+
+        if reply.kind == kinds.ERROR:
+            ack.undecided[index] -= 1
+            if ack.undecided[index] and not is_unavailable:
+                return False
+            ack.codes[index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
+            self.session_state.subscriptions.remove(pending.filter)
+        del ack.undecided[index]
+        return True
 
     def _handle_refresh_reply(self, reply: Message) -> None:
         if reply.kind != kinds.ERROR:
