@@ -1,4 +1,4 @@
-"""The one place that decides whether a client may do something.
+"""Decides whether a client may do something.
 
     frame, will message or HTTP request ─▶ (identity, action, target) ─▶ authorize ─▶ the handler acts on that target
 
@@ -18,7 +18,8 @@ call ``authorize_async``.
 The C fast path (an extension that handles common messages without running Python code) reuses earlier results of
 ``is_allowed``. The fast path is disabled while an external authorizer is configured.
 
-No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
+Reading a channel depends on more than one list of patterns, so ``relay.core.channel_access`` decides that, on top of
+this module. No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 from msgspec import UNSET
 
-from relay.core.permissions import OWN_NAME, Action, Permissions, Rule, covers, intersect, own_pattern
+from relay.core.permissions import OWN_NAME, Action, Permissions, Rule, covers, own_pattern
 from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import BindOptions, read
@@ -79,7 +80,7 @@ def is_allowed(permissions: Permissions, action: Action, kind: TargetKind, name:
 def require(permissions: Permissions, action: Action, kind: TargetKind, name: str) -> None:
     """Raise ``Denied`` unless ``permissions`` allow ``action`` on a target."""
     if not is_allowed(permissions, action, kind, name):
-        raise _denial(permissions.rules[action], action, kind, name)
+        raise denial(permissions, action, kind, name)
 
 
 def session_may(session: Session, action: Action, kind: TargetKind, name: str) -> bool:
@@ -97,21 +98,10 @@ def session_may(session: Session, action: Action, kind: TargetKind, name: str) -
 
     if kind != "channel":
         return False
-    if name in session.subscriptions and _subscriber_may(session, action, name):
-        return True
-
-    grants = session.grants
-    if grants is None or action not in CHANNEL_ACTIONS:
-        return False
-    if action == "presence" and session.identity.permissions.permit.as_subscriber is not UNSET:
-        return False  # ``as_subscriber`` replaces the presence that a token implies
-    if name in grants and is_allowed(grants[name].permissions, action, kind, name):
-        return True
-    if not session.subscribed_patterns:
-        return False
-    return any(
-        covers(pattern, name) and is_allowed(grant.permissions, action, kind, name) for pattern, grant in grants.items()
-    )
+    if name in session.subscriptions and subscriber_may(session, action, name):
+        grants = session.grants
+        return grants is None or name not in grants or not grants[name].is_pending
+    return token_allows(session, action, name)
 
 
 def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> None:
@@ -128,13 +118,6 @@ def authorize_enqueue(session: Session, queue: str) -> None:
     """Raise ``Denied``, naming the list of patterns that decided, unless ``session`` may add messages to ``queue``."""
     has_own_list = session.identity.permissions.permit.enqueue is not UNSET
     authorize(session, "enqueue" if has_own_list else "push", "queue", queue)
-
-
-def authorize_history(session: Session, channel: str) -> None:
-    """Raise ``Denied``, naming the list of patterns that decided, unless ``session`` may read a channel's history."""
-    if not session_may(session, "history", "channel", channel):
-        has_own_list = session.identity.permissions.permit.history is not UNSET
-        authorize(session, "history" if has_own_list else "subscribe", "channel", channel)
 
 
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
@@ -157,6 +140,11 @@ async def consult_authorizer(session: Session, action: Action, kind: TargetKind,
         await session.hub.authorizer.approve(session, AccessRequest(action, kind, name))
 
 
+def denial(permissions: Permissions, action: Action, kind: TargetKind, name: str) -> Denied:
+    """Build the error for an action that ``permissions`` do not allow."""
+    return _denial(permissions.rules[action], action, kind, name)
+
+
 def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
     return Denied(f"no permission `{action}` for {kind} {name}; allowed: {rule}")
 
@@ -164,70 +152,26 @@ def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
 # --- subscriptions ----------------------------------------------------------------------------------------------------
 
 
-def is_granted_by_login(session: Session, channel: str) -> bool:
-    """Return whether the session's credential names ``channel`` as one that it may subscribe to."""
-    return channel in session.identity.granted_channels
-
-
-def needs_deny_filter(permissions: Permissions, name: str) -> bool:
-    """Return whether ``name`` is a pattern that matches some of the channels in ``deny``."""
-    return permissions.rules["subscribe"]._overlaps_denied(name) and names.is_pattern(name)
-
-
-def may_subscribe_filtered(permissions: Permissions, name: str) -> bool:
-    """Return whether a pattern is allowed on condition that ``is_excluded`` is applied to each of its events.
-
-    ``permissions`` must be a login's, not a subscription token's. Shared subscriptions are never filtered.
-    """
-    if name.startswith("$") or not needs_deny_filter(permissions, name):
+def token_allows(session: Session, action: Action, channel: str) -> bool:
+    """Return whether one of the session's subscription tokens allows ``action`` on ``channel``."""
+    grants = session.grants
+    if grants is None or action not in CHANNEL_ACTIONS:
         return False
-    return permissions.rules["subscribe"]._allows_filtered(name)
-
-
-def is_excluded(session: Session, channel: str) -> bool:
-    """Return whether ``deny`` withholds the events of ``channel`` from the session's pattern subscriptions."""
-    if not session.identity.permissions.rules["subscribe"]._overlaps_denied(channel):
-        return False
-    return channel not in session.subscriptions and not session_may(session, "subscribe", "channel", channel)
-
-
-def is_user_channel(permissions: Permissions, channel: str) -> bool:
-    """Return whether the name of ``channel`` lists the users who may subscribe to it."""
-    return "#" in channel and any(covers(pattern, channel) for pattern in permissions.permit.user_channels or ())
-
-
-def has_subscribe_hook(session: Session, name: str) -> bool:
-    """Return whether a subscription to ``name`` includes a channel about which an HTTP hook decides."""
-    _, kind, channel = subscription_request(name)
-    if kind != "channel" or channel.startswith("$"):
-        return False
-    hooks = (hook for hook in session.hub.config.http_hooks if hook.event == "subscribe")
-    return any(intersect(pattern, channel) for hook in hooks for pattern in hook.names)
-
-
-def may_list_members(session: Session, permissions: Permissions, name: str) -> bool:
-    """Return whether a subscription that is made with ``permissions`` may see the channel's members."""
-    if session.identity.permissions.permit.as_subscriber is not UNSET:
-        permissions = session.identity.permissions
-    return is_allowed(permissions, "presence", "channel", name) or _subscriber_may(session, "presence", name)
-
-
-def may_watch_members(session: Session, permissions: Permissions, name: str) -> bool:
-    """Return whether a subscription that is made with ``permissions`` may receive join and leave events."""
-    return may_list_members(session, permissions, name) or _subscriber_may(session, "join_leave", name)
-
-
-def may_recover(session: Session, channel: str) -> bool:
-    """Return whether a session that may subscribe to ``channel`` may also have its history replayed."""
-    permissions = session.identity.permissions
-    if permissions.permit.history is UNSET or is_allowed(permissions, "history", "channel", channel):
+    if action == "presence" and session.identity.permissions.permit.as_subscriber is not UNSET:
+        return False  # ``as_subscriber`` replaces the presence that a token implies
+    if channel in grants and is_allowed(grants[channel].permissions, action, "channel", channel):
         return True
-    return _subscriber_may(session, "history", channel) or _subscriber_may(session, "recover", channel)
+    if not session.subscribed_patterns:
+        return False
+    return any(
+        covers(pattern, channel) and is_allowed(grant.permissions, action, "channel", channel)
+        for pattern, grant in grants.items()
+    )
 
 
-def _subscriber_may(session: Session, action: str, channel: str) -> bool:
+def subscriber_may(session: Session, action: str, channel: str) -> bool:
     """Return whether ``as_subscriber`` lists ``channel`` for ``action``, and ``deny`` does not."""
-    if needs_deny_filter(session.identity.permissions, channel):
+    if session.identity.permissions.rules["subscribe"]._overlaps_denied(channel) and names.is_pattern(channel):
         return False  # The session is not a subscriber of every channel that this pattern matches.
     permit = session.identity.permissions.permit
 

@@ -40,6 +40,7 @@ class Identity:
         authenticated_at: The Unix time at which relay began to check the credential, or None if that is unknown. relay
             sets it, so that a logout also applies to the logins that were in progress.
         has_configured_authrole: Whether ``authrole`` came from the configuration, and so changes with it.
+        needs_new_credential: Whether the client was told to authenticate again, so that no hook may extend the session.
     """
 
     user: str
@@ -65,6 +66,7 @@ class Identity:
     meta: Any = None
     authenticated_at: float | None = None
     has_configured_authrole: bool = False
+    needs_new_credential: bool = False
 
     @property
     def owner(self) -> str:

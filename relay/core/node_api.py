@@ -222,6 +222,7 @@ class NodeApi:
             raise errors.NoReceiver("the session has ended")
         check_pattern(channel)
         self._router.channels.join(session, channel, SubscribeOptions(role=role))
+        self._router.channels.grants.set_by_server(session, channel)
 
     def unsubscribe(self, session: Session, channel: str) -> bool:
         """Unsubscribe a session. Return False if it was not subscribed."""

@@ -215,6 +215,10 @@ class Rule:
         """Return whether ``deny`` lists ``name``, or a part of it if it is a pattern."""
         return False
 
+    def _closes(self, name: str) -> bool:
+        """Return whether ``deny`` or ``user_channels`` rules out ``name``, whatever the patterns allow."""
+        return False
+
     def _allows_filtered(self, name: str) -> bool:
         """Like ``allows``, but for a caller that skips the denied names within a pattern."""
         return self.allows(name)
@@ -266,15 +270,22 @@ class _RuleWithExceptions(Rule):
         is_wholly_denied = any(covers(pattern, name) for pattern in self._denied)
         return not is_wholly_denied and self._allows_ignoring_deny(name)
 
+    def _closes(self, name: str) -> bool:
+        return self._overlaps_denied(name) or (self._is_limited_to_users(name) and not self._lists_user(name))
+
     def _allows_ignoring_deny(self, name: str) -> bool:
-        if any(intersect(pattern, name) for pattern in self._user_channels):
-            if is_pattern(name):
-                return False
-            if "#" in name:
-                # A protocol that separates segments with colons has split a user name such as ``org:7``.
-                listed_users = name.rpartition("#")[2].replace(".", ":").split(",")
-                return self._escaped_user in listed_users
+        if self._user_channels and self._is_limited_to_users(name):
+            return self._lists_user(name)
         return super().allows(name)
+
+    def _is_limited_to_users(self, name: str) -> bool:
+        """Return whether ``name`` is a user channel, or a pattern that may match one."""
+        return ("#" in name or is_pattern(name)) and any(intersect(pattern, name) for pattern in self._user_channels)
+
+    def _lists_user(self, name: str) -> bool:
+        # A protocol that separates segments with colons has split a user name such as ``org:7``.
+        listed_users = name.rpartition("#")[2].replace(".", ":").split(",")
+        return self._escaped_user in listed_users and not is_pattern(name)
 
     def narrow(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(filter(self.allows, super().narrow(wanted)))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from twisted.web.client import Agent
 from twisted.web.iweb import IAgent
 
@@ -10,6 +12,7 @@ from relay.core.http_hooks.endpoint import HttpEndpoint
 from relay.core.http_hooks.hook import HookClient, find_hook
 from relay.core.http_hooks.plugin import HttpHooksPlugin
 from relay.core.http_hooks.refresh import SessionRefresher
+from relay.core.http_hooks.restored import settle_pending_approvals
 from relay.core.hub import Hub
 from relay.core.sessions.manager import SessionManager
 from relay.node.core import CoreService
@@ -34,6 +37,7 @@ def install_http_hooks(hub: Hub, sessions: SessionManager, retrying_agent: IAgen
         hooks.append(HookClient(settings, endpoint, hook_format(settings.format)))
 
     hub.hooks.add(HttpHooksPlugin(hooks))
+    sessions.rights.settle_approvals = partial(settle_pending_approvals, hooks)
     if find_hook(hooks, "call", "**") is not None:
         hub.fallback_provider = HookProvider(hooks, hub.fallback_provider)
     refresh_hook = find_hook(hooks, "refresh", "**")

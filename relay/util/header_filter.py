@@ -52,6 +52,11 @@ class HeaderFilter:
         return [cookie for cookie in cookies if cookie.partition(b"=")[0] in self._cookies]
 
 
+def forwarded_headers_of(peer: object) -> ForwardedHeaders:
+    """Return the headers that a peer has kept. A plugin's transport need not keep any."""
+    return getattr(peer, "http_headers", ())
+
+
 def _join_values(name: bytes, values: list[bytes]) -> bytes:
     separator = b"; " if name == b"cookie" else b", "
     return separator.join(values)

@@ -17,7 +17,15 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.config import ChannelRule
 from relay.core.auth.grant import check_user
-from relay.core.authorization import authorize, may_list_members, may_recover
+from relay.core.authorization import authorize, subscription_request
+from relay.core.channel_access import (
+    SubscriptionGrant,
+    check_subscription,
+    grant_of,
+    may_list_members,
+    may_recover,
+    needs_approval,
+)
 from relay.core.channels import user_presence
 from relay.core.channels.event_filters import (
     check_options,
@@ -31,7 +39,7 @@ from relay.core.channels.last_value_requests import FetchingReplay, LastValueRep
 from relay.core.channels.presence import member_of
 from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscribe_access import authorize_subscription, without_denied_options
-from relay.core.channels.subscription_grants import SubscriptionGrant, SubscriptionGrants
+from relay.core.channels.subscription_grants import SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
 from relay.core.journal.journal import SessionJournal
@@ -40,6 +48,7 @@ from relay.core.realm import Channel, Position, Subscription
 from relay.core.realm_limits import charge_deliveries
 from relay.core.sessions.pacing import when_ready
 from relay.core.sessions.positions import is_subscribed_to
+from relay.core.sessions.undelivered import discard_events
 from relay.core.timestamps import check_ms
 from relay.wire import kinds, names
 from relay.wire._http_hooks import HookResponse
@@ -243,7 +252,7 @@ class Channels:
 
         Args:
             seq: If non-zero, a reply is sent. It lists the members if presence was requested.
-            grant: Permissions for this subscription only, used instead of the session's.
+            grant: The grant of the request's subscription token, if it has one.
             prefix: Restricts a pattern to the names that start with this prefix.
             fields: The fields of the request. See ``relay.wire._subscribe_fields``.
 
@@ -258,16 +267,19 @@ class Channels:
             self._hub.system_channels[name](session, True)
             self._hub.send_reply(session, seq)
             return
+
+        fields = fields or {}
+        approval: HookResponse = fields.get(HOOK_RESPONSE, _NO_HOOK_RESPONSE)
+        hook_grant = SubscriptionGrant.approved(session, approval.expires_in_s) if HOOK_RESPONSE in fields else None
         if name.startswith(names.GROUP_PREFIX):
-            self._join_group(session, name, options, seq)
+            self._join_group(session, name, options, seq, hook_grant)  # A token does not admit to a group.
             return
 
         names.refuse_own(name)
-        permissions = session.identity.permissions if grant is None else grant.permissions
-        fields = fields or {}
+        grant = grant or hook_grant
         if DROP_DENIED_OPTIONS in fields:
-            options = without_denied_options(session, permissions, name, options)
-        authorize_subscription(session, permissions, name, options)
+            options = without_denied_options(session, name, grant, options)
+        authorize_subscription(session, name, grant, options)
 
         result_fields: dict[str, object] = {}
         if options.since is not None and not may_recover(session, name):
@@ -275,9 +287,6 @@ class Channels:
             options = msgspec.structs.replace(options, since=None)
             result_fields["recovered"] = False
 
-        approval: HookResponse = fields.get(HOOK_RESPONSE, _NO_HOOK_RESPONSE)
-        if approval.expires_in_s is not None:
-            grant = SubscriptionGrant.until(session.identity, self._hub.unix_time() + approval.expires_in_s)
         if approval.body is not msgspec.UNSET:
             result_fields["data"] = approval.body
         if approval.info is not None:
@@ -305,11 +314,32 @@ class Channels:
         )
         self.grants.set(session, name, grant)
 
-    def _join_group(self, session: Session, name: str, options: SubscribeOptions, seq: int) -> None:
+    def confirm(self, session: Session, name: str, approval: HookResponse) -> None:
+        """Apply a hook's approval to a pending subscription. Raises ``LimitExceeded`` if its info is too large."""
+        subscription = session.subscriptions.get(name)
+        if subscription is not None and approval.info is not None:
+            info = check_info(approval.info, self._hub.config.limits.info_bytes_max)
+            # ``join`` would cancel the recovery of the events that the session missed while it migrated.
+            previous = member_of(session, subscription)
+            options = msgspec.structs.replace(subscription.options, info=info)
+            session.subscribed_bytes += options_bytes(options) - options_bytes(subscription.options)
+            subscription.options = options
+            self._presence.announce_update(session, subscription, previous)
+        self.grants.set(session, name, SubscriptionGrant.approved(session, approval.expires_in_s))
+
+    def names_of(self, session: Session) -> tuple[str, ...]:
+        """Return the names of the session's subscriptions, including the shared ones."""
+        return (*session.subscriptions, *self.shared_subscriptions.names_of(session))
+
+    def _join_group(
+        self, session: Session, name: str, options: SubscribeOptions, seq: int, grant: SubscriptionGrant | None
+    ) -> None:
         """Join a shared subscription, and reply once the other nodes know about it."""
         if options != SubscribeOptions():
             raise errors.Unsupported("a subscription with a group takes no other options")
+        check_subscription(session, name, grant)
         self.shared_subscriptions.join(session, name)
+        self.grants.set(session, name, grant)
         if self._hub.remote_nodes is not None:
             self._hub.remote_nodes.when_announced(partial(self._hub.send_reply, session, seq))
         else:
@@ -340,8 +370,7 @@ class Channels:
             lifetime = {} if grant is None else grant.lifetime(self._hub.unix_time())
             if not options.presence:
                 return result_fields | lifetime
-            permissions = session.identity.permissions if grant is None else grant.permissions
-            if not may_list_members(session, permissions, name):
+            if not may_list_members(session, name, grant):
                 return {"count": 0, "presence": [], **result_fields, **lifetime}
             count, members = self._presence.list_for_client(session, name, remote_members[0]())
             return {"count": count, "presence": members, **result_fields, **lifetime}
@@ -514,8 +543,11 @@ class Channels:
             prefixes = ("",) if subscription is None else subscription.prefixes
             ended = [self.revoke(session, name, reason, subscribed_prefix) for subscribed_prefix in prefixes]
             return any(ended)
+        grant = grant_of(session, name)
         if not self._end_subscription(session, name, prefix):
             return False
+        if grant is not None and grant.is_pending:
+            self._discard_unapproved(session, name)
 
         message = error_message(reason, 0, name)
         message.kind = kinds.UNSUBSCRIBE
@@ -527,10 +559,27 @@ class Channels:
     def _end_subscription(self, session: Session, name: str, prefix: str) -> bool:
         """End one prefix of a subscription, a whole subscription or a shared one. Return False if there is none."""
         return (
-            self._remove_prefix(session, name, prefix)
-            or self.leave(session, name)
-            or self.shared_subscriptions.leave(session, name)
+            self._remove_prefix(session, name, prefix) or self.leave(session, name) or self._leave_group(session, name)
         )
+
+    def _leave_group(self, session: Session, name: str) -> bool:
+        self.grants.forget(session, name)
+        return self.shared_subscriptions.leave(session, name)
+
+    def _discard_unapproved(self, session: Session, name: str) -> None:
+        """Drop the events that a pending subscription has buffered, now that it has ended without an approval."""
+        ended = subscription_request(name).name
+        remaining = [subscription_request(other).name for other in self.names_of(session)]
+
+        def is_unapproved(channel: str) -> bool:
+            if not names.matches(ended, channel) or not needs_approval(session, session.identity, channel):
+                return False
+            # Another subscription to the channel is either admitted, or drops the events when it ends in turn.
+            return not any(names.matches(pattern, channel) for pattern in remaining)
+
+        discard_events(session, is_unapproved)
+        if session.persistent is not None:
+            session.persistent.rewrite()  # Otherwise a restart would bring the events back.
 
     def _remove_prefix(self, session: Session, name: str, prefix: str) -> bool:
         """Remove ``prefix`` from a subscription that also has other prefixes. Return whether it was removed."""

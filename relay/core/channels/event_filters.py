@@ -24,7 +24,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.core.authorization import is_excluded, needs_deny_filter
+from relay.core.channel_access import is_excluded, needs_deny_filter
 from relay.core.sessions.session import MAP_ENTRY_BYTES, buffered_bytes
 from relay.wire import kinds
 from relay.wire.message import Message

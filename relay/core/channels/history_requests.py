@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.authorization import authorize_history
+from relay.core.channel_access import authorize_read
 from relay.core.channels.event_filters import has_tags
 from relay.core.channels.histories import event_of
 from relay.core.channels.recovery import FIRST_BYTES
@@ -54,7 +54,7 @@ class HistoryRequestHandler:
         if not message.seq:
             raise errors.BadBody("a history request needs a seq")
         policy = self._histories.policy_for(name)
-        authorize_history(session, name)
+        authorize_read(session, "history", name)
         if policy is None:
             raise errors.Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
         check_ms("since_time", options.since_time)

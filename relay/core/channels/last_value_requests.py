@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from relay import errors
-from relay.core.authorization import authorize, is_excluded
+from relay.core.channel_access import authorize_read, is_excluded
 from relay.core.channels.event_filters import has_tags, is_from
 from relay.core.channels.recovery import FIRST_BYTES
 from relay.core.sessions.session import buffered_bytes
@@ -210,7 +210,7 @@ class LastValueRequestHandler:
             raise errors.BadBody("a request for last values needs a seq")
         names.check_pattern(name)
         names.refuse_own(name)
-        authorize(session, "subscribe", "channel", name)
+        authorize_read(session, "subscribe", name)
 
         def respond() -> None:
             if self._table.source is None:

@@ -124,6 +124,7 @@ class Memberships:
 
         for session in self._sessions(realm, user):
             self._channels.join(session, channel, SubscribeOptions(role=role))
+            self._channels.grants.set_by_server(session, channel)
             if session.peer is not None and session.peer.machine is not None:
                 session.peer.machine.joined(channel)
 

@@ -27,7 +27,8 @@ import msgspec
 
 from relay import errors
 from relay.config import ChannelRule
-from relay.core.authorization import USER_CHANNEL_PREFIX, authorize
+from relay.core.authorization import USER_CHANNEL_PREFIX
+from relay.core.channel_access import authorize_read, may_watch_by_pattern
 from relay.core.channels.presence_batches import PresenceBatcher
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
 from relay.core.channels.user_presence import UserPresenceTracker
@@ -74,7 +75,7 @@ class Presence:
             return
 
         name = message.name
-        authorize(session, "presence", "channel", name)
+        authorize_read(session, "presence", name)
         if not self._hub.channel_rule(name).presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
         options = read(message, PresenceOptions)
@@ -379,7 +380,7 @@ class Presence:
         """Deliver a ``joined``, ``left`` or ``updated`` event to the local watchers other than ``member``."""
         channel = realm.channels.get(event.name)
         if event.kind == kinds.UPDATED:
-            watchers = _watchers_of_updates([channel, *realm.patterns.match(event.name)])
+            watchers = _watchers_of_updates(event.name, [channel, *realm.patterns.match(event.name)])
             for session in watchers:
                 self.batcher.catch_up(session, event.name)
         elif channel is not None and channel.presence_watchers and self.batcher.applies_to(channel):
@@ -446,18 +447,19 @@ def _add_watchers(watchers: dict[Session, None], realm: Realm, name: str) -> Non
     if not len(realm.patterns):
         return
     for pattern in realm.patterns.match(name):
-        if pattern.presence_watchers:
-            watchers.update(pattern.presence_watchers)
+        for session in pattern.presence_watchers or ():
+            if may_watch_by_pattern(session, pattern.name, name):
+                watchers[session] = None
 
 
-def _watchers_of_updates(channels: Iterable[Channel | None]) -> dict[Session, None]:
+def _watchers_of_updates(name: str, channels: Iterable[Channel | None]) -> dict[Session, None]:
     """Return the watchers that asked for ``updated`` events. Other clients may not know that kind of frame."""
     watchers: dict[Session, None] = {}
     for channel in channels:
         if channel is None or not channel.presence_watchers:
             continue
         for session in channel.presence_watchers:
-            if channel.members[session].options.updates:
+            if channel.members[session].options.updates and may_watch_by_pattern(session, channel.name, name):
                 watchers[session] = None
     return watchers
 

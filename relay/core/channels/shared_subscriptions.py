@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.authorization import pattern_reaches, require
+from relay.core.authorization import pattern_reaches
 from relay.wire import internode, kinds, names
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -100,9 +100,8 @@ class SharedSubscriptions:
     # --- members --------------------------------------------------------------------------------------------------
 
     def join(self, session: Session, name: str) -> None:
-        """Add ``session`` to the group ``name``. Raises ``RelayError`` if that is not allowed."""
+        """Add ``session`` to the group ``name``, without checking permissions. Raises ``LimitExceeded``."""
         _, pattern = names.group_parts(name)
-        require(session.identity.permissions, "subscribe", "channel", pattern)
         joined = self._sessions.get(session, {})
         if name in joined:
             return

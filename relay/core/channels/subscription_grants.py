@@ -1,4 +1,4 @@
-"""Subscription tokens, which let a session subscribe to a channel that its own permissions do not allow.
+"""Checks subscription tokens, and keeps the grants that record why subscriptions were admitted.
 
 A token authorizes one subscription, through either its ``channel`` claim or its permissions. While the subscription
 lasts, the token also allows history and presence requests for the channel. It allows publishing too, if the token's own
@@ -13,47 +13,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-import attrs
-
 from relay import errors
-from relay.config.auth import Permit
-from relay.core.authorization import has_subscribe_hook, is_allowed, require
+from relay.core.authorization import require
+from relay.core.channel_access import Reason, SubscriptionGrant, grant_of, is_admitted, subscribe_hook_for
 from relay.core.identity import Identity
-from relay.core.permissions import Permissions
 from relay.wire import names
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerCall
-
-
-@attrs.frozen
-class SubscriptionGrant:
-    """The identity in a subscription token, and the permissions that it gives for one subscription."""
-
-    token: Identity
-    permissions: Permissions
-
-    @classmethod
-    def of(cls, token: Identity, name: str) -> SubscriptionGrant:
-        """Build the grant for a subscription to ``name``. The caller has checked that the token is for this channel."""
-        if not token.channel:
-            return cls(token, token.permissions)
-        # The issuer's default permissions are meant for logins, so only the token's own can allow publishing.
-        may_publish = token.own_permissions and is_allowed(token.permissions, "publish", "channel", name)
-        permit = Permit(subscribe=(name,), presence=(name,), publish=(name,) if may_publish else ())
-        return cls(token, Permissions(permit, token.user))
-
-    @classmethod
-    def until(cls, login: Identity, expires_at: float) -> SubscriptionGrant:
-        """Build a grant that adds nothing to the permissions of ``login``, but ends the subscription at a Unix time."""
-        return cls(attrs.evolve(login, expires_at=expires_at), login.permissions)
-
-    def lifetime(self, now: float) -> dict[str, object]:
-        """Return the fields to add to the subscribe reply, which tell the client when to renew the token."""
-        expires_at = self.token.expires_at
-        return {} if expires_at is None else {"expires_in_ms": max(0, int((expires_at - now) * 1000))}
 
 
 def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant:
@@ -73,7 +42,7 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
     if token.channel:
         if names.is_pattern(name) or name not in (token.channel, names.to_name(token.channel, ":")):
             raise errors.Denied(f"the subscription token is for the channel {token.channel}, not for {name}")
-    elif has_subscribe_hook(session, name):
+    elif subscribe_hook_for(session, name) is not None:
         raise errors.Denied(f"{name} needs approval (http_hooks); use a token with a `channel` claim, or no token")
     elif not name.startswith("$"):
         try:
@@ -108,18 +77,27 @@ class SubscriptionGrants:
     def set(self, session: Session, name: str, grant: SubscriptionGrant | None) -> None:
         """Record a subscription's grant. ``grant`` is None if it uses the session's own permissions."""
         self.forget(session, name)
-        if grant is None or name not in session.subscriptions:
+        if grant is None or not (name in session.subscriptions or name.startswith(names.GROUP_PREFIX)):
             return
         if session.grants is None:
             session.grants = {}
         session.grants[name] = grant
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
 
         token = grant.token
-        if token.token_id:
+        if token is not None and token.token_id:
             self._by_token.setdefault((token.realm, token.token_id), {})[session, name] = token
-        if token.expires_at is not None:
-            remaining_s = max(0.0, token.expires_at - self._hub.clock_watch.now())
-            self._timers[session, name] = self._hub.wheel.call_later(remaining_s, lambda: self._expire(session, name))
+        if grant.expires_at is not None:
+            remaining_s = max(0.0, grant.expires_at - self._hub.clock_watch.now())
+            self._timers[session, name] = self._hub.wheel.call_later(remaining_s, lambda: self.expire(session, name))
+
+    def set_by_server(self, session: Session, name: str) -> None:
+        """Record that a plugin or a membership made a subscription, unless the login or a token admits it anyway."""
+        grant = grant_of(session, name)
+        has_token = grant is not None and grant.token is not None
+        if not has_token and not is_admitted(session, name, None):
+            self.set(session, name, SubscriptionGrant(Reason.SERVER, session.user))
 
     def forget(self, session: Session, name: str) -> None:
         """Remove a subscription's grant, if it has one."""
@@ -133,12 +111,18 @@ class SubscriptionGrants:
         if timer is not None:
             timer.cancel()
 
+        if grant.token is None:
+            return
         key = grant.token.realm, grant.token.token_id
         if key in self._by_token:
             del self._by_token[key][session, name]
             if not self._by_token[key]:
                 del self._by_token[key]
 
-    def _expire(self, session: Session, name: str) -> None:
-        del self._timers[session, name]
-        self._revoke(session, name, errors.Expired("the subscription token has expired"))
+    def expire(self, session: Session, name: str) -> None:
+        """End a subscription whose grant has reached its end time."""
+        grant = grant_of(session, name)
+        subject = "application's approval" if grant is None or grant.token is None else "subscription token"
+        # Forget it first: even if it is pending, an approval covered the events that were buffered until now.
+        self.forget(session, name)
+        self._revoke(session, name, errors.Expired(f"the {subject} has expired"))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
+from urllib.parse import quote
 
 import msgspec
 from twisted.internet.interfaces import IReactorTime
@@ -14,10 +15,13 @@ from relay.config._http_hooks import EndpointSettings
 from relay.core.auth.grant import secret_text
 from relay.errors import BadBody, BadName, ConfigError, Unavailable
 from relay.interfaces import IPeer
-from relay.util.header_filter import UNFORWARDABLE, HeaderFilter
+from relay.util.header_filter import UNFORWARDABLE, HeaderFilter, forwarded_headers_of
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
 from relay.wire._http_hooks import REJECTION_STATUSES, DisconnectRequested
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
 
 T = TypeVar("T")
 
@@ -44,8 +48,12 @@ class HttpEndpoint:
         self.pending = 0
         self.failures = 0
 
-    async def post(self, body: bytes, peer: IPeer | None, decode: Callable[[int, bytes], T]) -> T:
+    async def post(
+        self, body: bytes, peer: IPeer | None, decode: Callable[[int, bytes], T], session: Session | None = None
+    ) -> T:
         """Post ``body`` with the forwarded headers of ``peer``, and return ``decode(status, response_body)``.
+
+        A request about a ``session`` names its realm. Without a peer, it has the headers of the last connection.
 
         Raises:
             Unavailable: If too many requests are in flight, or there is no usable response.
@@ -55,8 +63,10 @@ class HttpEndpoint:
         if self.pending >= settings.pending_max:
             raise Unavailable(f"too many requests are waiting for the application ({self._setting}.pending_max)")
 
-        # A plugin's transport need not have this attribute.
-        forwarded = self._header_filter.select(getattr(peer, "http_headers", ()))
+        available = session.http_headers if peer is None and session is not None else forwarded_headers_of(peer)
+        headers = dict(self._header_filter.select(available))
+        if session is not None:
+            headers[b"x-relay-realm"] = quote(session.realm.name, safe="").encode()
         self.pending += 1
         try:
             response = await fetch(
@@ -64,7 +74,7 @@ class HttpEndpoint:
                 self._clock,
                 b"POST",
                 settings.url,
-                headers=dict(forwarded) | self._own_headers,
+                headers=headers | self._own_headers,
                 body=body,
                 timeout_s=settings.timeout_s,
                 bytes_max=settings.response_bytes_max,

@@ -9,16 +9,20 @@ import attrs
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
+from relay import errors
 from relay.config._http_hooks import HttpHook
+from relay.core.authorization import subscription_request
 from relay.core.http_hooks.endpoint import HttpEndpoint
 from relay.core.permissions import intersect
 from relay.dialects.payloads import is_json, require_json, text_or_raw
-from relay.wire import kinds
+from relay.wire import kinds, names
 from relay.wire._http_hooks import DisconnectRequested, HookFormat, HookRequest, HookResponse
 from relay.wire.bodies import decode_body, encode_body
 
 if TYPE_CHECKING:
+    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
+    from relay.interfaces import IPeer
 
 
 @attrs.frozen
@@ -33,18 +37,23 @@ class HookClient:
         self, session: Session, name: str = "", body: bytes = b"", codec: int = kinds.RAW
     ) -> HookResponse:
         """Return the application's approval, or raise ``RelayError``. The application may also close the session."""
-        peer = session.peer
+        return await self.request_as(session, session.identity, session.peer, name, body, codec)
+
+    async def request_as(
+        self, session: Session, identity: Identity, peer: IPeer | None, name: str, body: bytes, codec: int
+    ) -> HookResponse:
+        """Like ``request``, for a login and a connection that the session need not have yet."""
         json_body = UNSET if self.format.uses_base64 else _to_json(body, codec)
         request = HookRequest(
             event=self.settings.event,
             name=name,
-            user=session.user,
+            user=identity.user,
             realm=session.realm.name,
             session=session.id,
             address="" if peer is None else peer.address,
             transport="" if peer is None else peer.transport,
             dialect="" if peer is None else peer.dialect,
-            meta=session.identity.meta,
+            meta=identity.meta,
             body=json_body,
             body_base64=body if json_body is UNSET else b"",
         )
@@ -53,7 +62,7 @@ class HookClient:
             return self.format.decode_response(request.event, status, response_body, session.hub.unix_time())
 
         try:
-            return await self.endpoint.post(self.format.encode_request(request), peer, decode)
+            return await self.endpoint.post(self.format.encode_request(request), peer, decode, session)
         except DisconnectRequested as error:
             if not session.ended:
                 session.close(kinds.KICKED, str(error))
@@ -66,6 +75,24 @@ def find_hook(hooks: Iterable[HookClient], event: str, name: str) -> HookClient 
         if hook.settings.event == event and any(intersect(pattern, name) for pattern in hook.settings.names):
             return hook
     return None
+
+
+async def request_approval(
+    hooks: Iterable[HookClient], session: Session, name: str, identity: Identity, peer: IPeer | None, data: bytes = b""
+) -> HookResponse:
+    """Ask the subscribe hook about a subscription for which ``needs_approval`` is true. Raises ``RelayError``."""
+    channel = subscription_request(name).name
+    hook = find_hook(hooks, "subscribe", channel)
+    assert hook is not None
+    response = await hook.request_as(session, identity, peer, channel, data, detect_codec(data))
+
+    if session.user != identity.user:
+        raise errors.Denied(f"the session changed its user while the application decided about {channel}; try again")
+    if response.expires_in_s is not None and name.startswith(names.GROUP_PREFIX):
+        raise errors.Unsupported(f"access to {channel} expires, so subscribe to it without a group")
+    if response.info is None:
+        return response
+    return msgspec.structs.replace(response, info=hook.format.member_info(identity.info, response.info))
 
 
 def detect_codec(body: bytes) -> int:

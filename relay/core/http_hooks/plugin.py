@@ -13,13 +13,11 @@ from msgspec import structs
 from relay import errors
 from relay.core.authorization import (
     authorize,
-    authorize_history,
-    is_granted_by_login,
-    is_user_channel,
     subscription_request,
 )
+from relay.core.channel_access import ReadAction, authorize_read, needs_approval, read_needs_approval
 from relay.core.channels.channels import without_storing
-from relay.core.http_hooks.hook import HookClient, detect_codec, find_hook, payload_of
+from relay.core.http_hooks.hook import HookClient, find_hook, payload_of, request_approval
 from relay.wire import kinds, names
 from relay.wire._http_hooks import DeniedByHook
 from relay.wire._subscribe_fields import HOOK_DATA, HOOK_RESPONSE
@@ -29,7 +27,11 @@ from relay.wire.message import Fields, Message
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
-READ_KINDS: Final = (kinds.HISTORY, kinds.PRESENCE, kinds.LAST_VALUES)
+READ_ACTIONS: Final[dict[int, ReadAction]] = {
+    kinds.HISTORY: "history",
+    kinds.PRESENCE: "presence",
+    kinds.LAST_VALUES: "subscribe",
+}
 ORIGINAL_KEYS: Final = ("wamp.msgpack", "wamp.cbor")
 
 
@@ -52,7 +54,7 @@ class HttpHooksPlugin:
             return None if hook is None else self._check_publication(hook, session, message)
         if message.kind == kinds.SUBSCRIBE:
             return self._check_subscription(session, message)
-        if message.kind in READ_KINDS:
+        if message.kind in READ_ACTIONS:
             return self._check_read(session, message)
         if message.kind == kinds.REGISTER and find_hook(self._hooks, "call", message.name):
             raise errors.Conflict(f"the application provides {message.name} over HTTP (http_hooks)")
@@ -71,54 +73,35 @@ class HttpHooksPlugin:
         return without_storing(rule, message) if response.skip_history else message
 
     async def _check_subscription(self, session: Session, message: Message) -> Message | None:
-        _, target_kind, channel = subscription_request(message.name)
+        name = message.name
+        names.check_pattern(name)
         # A subscription token is already the application's approval. ``grant_for`` rejects any other token.
-        if target_kind != "channel" or read(message, SubscribeOptions).token:
-            return None
-        hook = self._find_subscribe_hook(session, channel)
-        if hook is None:
+        if read(message, SubscribeOptions).token or not needs_approval(session, session.identity, name):
             return None
 
-        authorize(session, "subscribe", "channel", channel)
+        _check_before_asking(session, "subscribe", subscription_request(name).name)
         data = message.get(HOOK_DATA, b"")
-        response = await hook.request(session, channel, data, detect_codec(data))
-        if response.expires_in_s is not None and message.name.startswith(names.GROUP_PREFIX):
-            raise errors.Unsupported(f"access to {channel} expires, so subscribe to it without a group")
-        if response.info is not None:
-            response = structs.replace(response, info=hook.format.member_info(session.identity.info, response.info))
+        response = await request_approval(self._hooks, session, name, session.identity, session.peer, data)
         return structs.replace(message, fields={**(message.fields or {}), HOOK_RESPONSE: response})
 
     async def _check_read(self, session: Session, message: Message) -> None:
         """Let a session read from a channel only if it is subscribed, or would be allowed to subscribe."""
+        if message.kind == kinds.PRESENCE and message.get(kinds.USER) is not None:
+            return
         channel = message.name
-        is_user_status = message.kind == kinds.PRESENCE and message.get(kinds.USER) is not None
-        if is_user_status or channel in session.subscriptions:
-            return
-        hook = self._find_subscribe_hook(session, channel)
-        if hook is None:
-            return
-
-        if message.kind == kinds.LAST_VALUES:
-            authorize(session, "subscribe", "channel", channel)
-        elif not hook.settings.check_reads:
-            return
-        elif message.kind == kinds.HISTORY:
-            authorize_history(session, channel)
-        else:
-            authorize(session, "presence", "channel", channel)
-        await hook.request(session, channel)
-
-    def _find_subscribe_hook(self, session: Session, channel: str) -> HookClient | None:
-        """Return the hook that decides about ``channel``. Raises ``Denied`` for a pattern that would bypass it."""
+        action = READ_ACTIONS[message.kind]
         names.check_pattern(channel)
-        hook = find_hook(self._hooks, "subscribe", channel)
-        if hook is None or channel.startswith("$"):
-            return None
-        if names.is_pattern(channel):
-            raise DeniedByHook(f"{channel} includes channels that need approval (http_hooks); name each channel")
-        if is_granted_by_login(session, channel) or is_user_channel(session.identity.permissions, channel):
-            return None
-        return hook
+        if read_needs_approval(session, action, channel):
+            _check_before_asking(session, action, channel)
+            await request_approval(self._hooks, session, channel, session.identity, session.peer)
+
+
+def _check_before_asking(session: Session, action: ReadAction, channel: str) -> None:
+    """Raise ``Denied`` for a request that no approval could allow."""
+    names.refuse_own(channel)
+    if names.is_pattern(channel):
+        raise DeniedByHook(f"{channel} includes channels that need approval (http_hooks); name each channel")
+    authorize_read(session, action, channel)
 
 
 def _without_original(fields: Fields | None) -> Fields | None:

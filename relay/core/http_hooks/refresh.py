@@ -33,7 +33,7 @@ class SessionRefresher:
             self._start_attempt(session, session.identity.expires_at)
 
     def _start_attempt(self, session: Session, expires_at: float | None) -> None:
-        if _still_expires_at(session, expires_at):
+        if _may_extend(session, expires_at):
             Deferred.fromCoroutine(self._attempt(session, expires_at))
 
     async def _attempt(self, session: Session, expires_at: float | None) -> None:
@@ -45,7 +45,7 @@ class SessionRefresher:
             if error.temporary:
                 hub.wheel.call_later(RETRY_S, partial(self._start_attempt, session, expires_at))
             return
-        if not _still_expires_at(session, expires_at):
+        if not _may_extend(session, expires_at):
             return
 
         if response.meta is not None:
@@ -53,6 +53,8 @@ class SessionRefresher:
         self._sessions.tokens.extend(session, response.expires_in_s)
 
 
-def _still_expires_at(session: Session, expires_at: float | None) -> bool:
-    """Return whether the session is open, and nothing else has changed its expiry in the meantime."""
+def _may_extend(session: Session, expires_at: float | None) -> bool:
+    """Return whether the session is open, and nothing else has decided about its expiry in the meantime."""
+    if session.identity.needs_new_credential:
+        return False
     return not session.ended and session.identity.expires_at == expires_at

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.authorization import is_excluded
+from relay.core.channel_access import is_excluded
 from relay.core.channels.event_filters import is_from, subscribers_of
 from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, decode_entry, journal_channel, position_of
 from relay.core.sessions.positions import Position

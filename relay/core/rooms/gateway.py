@@ -18,7 +18,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import app, errors
-from relay.core.authorization import authorize_async, is_allowed, session_may, subscription_request
+from relay.core.authorization import authorize_async, is_allowed, session_may
+from relay.core.channel_access import grant_of, is_admitted, login_allows
 from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.room_types import RoomTypes
@@ -275,10 +276,9 @@ class RoomGateway:
 
         current = session.identity.permissions
         in_room = current.in_rooms((room,))
-        groups = self._channels.shared_subscriptions
-        for name in (*session.subscriptions, *groups.names_of(session)) if in_room is not current else ():
-            request = subscription_request(name)
-            if is_allowed(in_room, *request) and not (is_allowed(current, *request) or name in (session.grants or ())):
+        member = attrs.evolve(session.identity, permissions=in_room)
+        for name in self._channels.names_of(session) if in_room is not current else ():
+            if login_allows(member, name) and not is_admitted(session, name, grant_of(session, name)):
                 self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))
         self._hub.deliver(left, (session,))
 

@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
+from relay.core.channel_access import pending_approvals
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.identity import Identity
 from relay.core.internode.peers import Hosts
@@ -361,11 +362,28 @@ class Connection(TimerEntry):
             return
         if self._admission.draining.reject_false_operator(self, session.identity):
             return
+        if pending_approvals(session, session.identity):
+            self._settle_approvals(session, session.identity, partial(self._resume_session, hello, resume))
+            return
 
         self._admission.sessions.resume(session, self, hello)
         if self._admission.hub.migrations is not None:
             self._admission.hub.migrations.resumes.record_resume(session)
         self._finish_handshake(session, hello)
+
+    def _settle_approvals(self, session: Session, identity: Identity, then: Callable[[], None]) -> None:
+        """Call ``then`` once the hooks have decided about a restored session. If they fail, refuse the connection."""
+        settle = self._admission.sessions.rights.settle_approvals
+        assert settle is not None
+
+        async def wait() -> None:
+            await settle(self._admission.router.channels, session, identity, self.peer)
+            if self.state == AUTHENTICATING:
+                self.peer.resume("approval")
+                then()
+
+        self.peer.pause("approval")
+        Deferred.fromCoroutine(wait()).addErrback(self._authentication_failed)
 
     def _identify(self, hello: Hello) -> None:
         """Authenticate the client."""
@@ -441,12 +459,21 @@ class Connection(TimerEntry):
             return
 
         remote_nodes = self._admission.hub.remote_nodes
-        if remote_nodes is not None and not is_announced:
-            if not has_tried_fetch and (
-                _look_up_if_abandoned(self, identity, hello) or _fetch_device_session(self, identity, hello)
-            ):
-                return
+        must_announce = remote_nodes is not None and not is_announced
+        must_fetch = must_announce and not has_tried_fetch
+        if must_fetch and (
+            _look_up_if_abandoned(self, identity, hello) or _fetch_device_session(self, identity, hello)
+        ):
+            return
 
+        continued = None if is_announced else self._admission.sessions.find_continued(identity, self.peer, hello)
+        if continued is not None and pending_approvals(continued, identity):
+            self._settle_approvals(
+                continued, identity, partial(self._start_session, identity, hello, has_tried_fetch=True)
+            )
+            return
+
+        if must_announce:
             has_unique_device = isinstance(hello, Login) and hello.device  # it is unique even without a user
             if identity.user or has_unique_device:
                 # The user must be reachable from every node by the time the client gets its welcome.
@@ -607,6 +634,8 @@ def _fetch_session(connection: Connection, hello: Hello, resume: Resume) -> bool
         session = None if fetched_session is None else admission.sessions.find_resumable(resume, peer)
         if session is None:
             connection._identify(hello)
+        elif pending_approvals(session, session.identity):
+            connection._resume_session(hello, resume)
         elif not admission.draining.reject_false_operator(connection, session.identity):
             admission.sessions.resume(session, connection, hello)
             connection._finish_handshake(session, hello)

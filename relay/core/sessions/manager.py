@@ -25,6 +25,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.auth.grant import check_login, check_user
+from relay.core.channel_access import pending_approvals
 from relay.core.channels.memberships import Memberships
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.lifecycle_events import LifecycleEvent
@@ -37,6 +38,7 @@ from relay.core.sessions.session import NO_RESUME_BUFFER, Session, buffered_byte
 from relay.core.sessions.tokens import TokenIndex
 from relay.core.sessions.welcome import build_welcome, filters_of
 from relay.core.sessions.wills import Wills
+from relay.util.header_filter import forwarded_headers_of
 from relay.util.young_objects import young_objects
 from relay.wire import kinds
 from relay.wire.handshake import Hello, Login, Resume, SubscribeOptions, write
@@ -95,6 +97,8 @@ class SessionManager:
         realm = get_or_create_realm(hub, identity.realm)
         existing = _continued_session(realm, identity, device, connection.peer, hello)
         if existing is not None:
+            if pending_approvals(existing, identity):  # The session arrived on this node during the login.
+                raise errors.Unavailable("the session's subscriptions need approval (http_hooks); reconnect")
             self.replace_identity(existing, identity)
             self.rights.discard_undelivered(existing)
             self.resume(existing, connection, hello)
@@ -134,8 +138,7 @@ class SessionManager:
         self.tokens.watch(session)
 
         try:
-            for name, role in subscriptions.items():
-                self._router.channels.join(session, name, SubscribeOptions(role=role))
+            self._join_server_subscriptions(session, subscriptions)
         except errors.RelayError as error:
             self.close(session, kinds.LIMIT, str(error))
             self.end(session, str(error))
@@ -157,6 +160,13 @@ class SessionManager:
         if hub.hooks.session_started is not None:
             hub.hooks.session_started(session)
         return session
+
+    def find_continued(self, identity: Identity, peer: IPeer, hello: Hello) -> Session | None:
+        """Return the existing session that ``begin`` would continue, or None."""
+        realm = self._hub.realms.get(identity.realm)
+        if realm is None:
+            return None
+        return _continued_session(realm, identity, identity.device or hello.device, peer, hello)
 
     def _create_session(self, identity: Identity, realm: Realm, device: str) -> Session:
         self._count += 1
@@ -194,11 +204,20 @@ class SessionManager:
         subscriptions.update(self.memberships.of(session))
         return subscriptions
 
+    def _join_server_subscriptions(self, session: Session, roles: dict[str, str]) -> None:
+        channels = self._router.channels
+        for name, role in roles.items():
+            channels.join(session, name, SubscribeOptions(role=role))
+            # A node that restores the session may not know its memberships yet.
+            if name in self.memberships.of(session):
+                channels.grants.set_by_server(session, name)
+
     # --- detach and resume ----------------------------------------------------------------------------------------
 
     def _attach(self, session: Session, connection: Connection) -> None:
         connection.attach(session)
         session.peer = connection.peer
+        session.http_headers = forwarded_headers_of(connection.peer)
         session.is_reconnect_expected = False
         self.connections[session] = connection
         peer = connection.peer
@@ -262,6 +281,7 @@ class SessionManager:
             session.acknowledge(hello.resume.received)
         session.release_acknowledged()
         session.filters = filters_of(hello)
+        previous_headers = session.http_headers
         self._attach(session, connection)
         self._hub.metrics.resumed += 1
 
@@ -269,6 +289,9 @@ class SessionManager:
         session.received_bytes = 0
         session.send_control(write(kinds.WELCOME, msgspec.structs.replace(response, resumed=True)))
         session.resend()
+        if session.http_headers != previous_headers:
+            # The refresh hook may have been asked without cookies, because they are neither stored nor migrated.
+            self.tokens.report_if_expiring(session)
 
         self._router.queues.sessions.resumed(session)
         if self._hub.hooks.session_resumed is not None:
@@ -540,9 +563,8 @@ class SessionManager:
         if session.persistent is not None:
             session.persistent.mark_core_changed()
         self.wills.changed(session)
-        self.rights.recheck(session, previous, new_channels)
-        for name, role in new_channels.items():
-            self._router.channels.join(session, name, SubscribeOptions(role=role))
+        self.rights.recheck(session, previous)
+        self._join_server_subscriptions(session, new_channels)
 
     def revoke(self, realm: str, token_id: str) -> int:
         """Close all sessions that logged in with a token, and return their number."""

@@ -30,16 +30,19 @@ import msgspec
 from twisted.logger import Logger
 
 from relay.config.auth import Permit
-from relay.core.channels.subscription_grants import SubscriptionGrant
+from relay.core.channel_access import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.overload import OverloadAction
 from relay.core.sessions.change_batch import ChangeBatch
+from relay.core.sessions.grant_records import GrantRecord, dump_reasons, dump_tokens
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
+from relay.core.sessions.record_repair import extract_infos
 from relay.core.sessions.restored_messages import RestoredMessages
 from relay.core.sessions.session import trim_resume_buffer
 from relay.core.sessions.spill import SpillFile
+from relay.core.sessions.undelivered import FILLER
 from relay.dialects.base import PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
@@ -81,8 +84,6 @@ INCOMPLETE_PART: Final = "incomplete"
 """The name of a part that is present only if messages for the session were dropped."""
 ADOPTABLE_PART: Final = "adoptable"
 """The name of a part that is sent in a migration, and never stored, if the cluster has a copy of the session."""
-FILLER: Final = Message(kinds.REPLY)
-"""A placeholder for a frame that was not stored. No protocol adapter sends anything for it."""
 
 
 class PersistedState(msgspec.Struct, array_like=True):
@@ -93,7 +94,10 @@ class PersistedState(msgspec.Struct, array_like=True):
         groups: The session's shared subscriptions.
         wills: The result of ``Wills.dump``, with the messages encoded as frames.
         credential: The identity's fields, as in ``IdentityRecord``. Older versions neither write nor read them.
-        grants: The identity in each subscription token, by subscription.
+        grants: The result of ``dump_tokens``.
+        reasons: The result of ``dump_reasons``, or None in a record of version 0.4 or earlier.
+        infos: The JSON of each subscription's ``info``. It is apart from the options, because MessagePack cannot
+            represent every JSON value.
     """
 
     permit: Permit
@@ -103,6 +107,13 @@ class PersistedState(msgspec.Struct, array_like=True):
     wills: tuple[tuple[float, float, bytes], ...] = ()
     credential: dict[str, Any] = {}
     grants: dict[str, IdentityRecord] = {}
+    reasons: dict[str, GrantRecord] | None = None
+    infos: dict[str, bytes] = {}
+
+    def options_of(self, name: str) -> SubscribeOptions:
+        """Return the options of a subscription, including its ``info``."""
+        options = self.subscriptions[name]
+        return msgspec.structs.replace(options, info=msgspec.Raw(self.infos[name])) if name in self.infos else options
 
     def identity(self, record: StoredSession) -> Identity:
         """Rebuild the identity of the stored session ``record``."""
@@ -118,7 +129,23 @@ def credential_of(identity: Identity) -> dict[str, Any]:
     return IdentityRecord.of(identity).said | {"extra": None}
 
 
-decode_core_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
+_decode_state: Final = msgspec.msgpack.Decoder(PersistedState).decode
+
+
+def decode_core_state(record: bytes) -> PersistedState:
+    """Decode the part ``CORE_PART`` of a stored session, repairing it if it has JSON in its options."""
+    try:
+        state = _decode_state(record)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return _decode_repaired(record)
+    # A single digit of JSON is also valid MessagePack, for another number.
+    has_digit = any(options.info in range(ord("0"), ord("9") + 1) for options in state.subscriptions.values())
+    return _decode_repaired(record) if has_digit else state
+
+
+def _decode_repaired(record: bytes) -> PersistedState:
+    repaired, infos = extract_infos(record)
+    return msgspec.structs.replace(_decode_state(repaired), infos=infos)
 
 
 @runtime_checkable
@@ -249,6 +276,11 @@ class PersistentSession:
         self._has_core_changes = True
         self.mark_changed()
 
+    def rewrite(self) -> None:
+        """Schedule a write that replaces the whole stored session, including its messages."""
+        self.is_in_store = False
+        self.mark_changed()
+
     def mark_changed(self) -> None:
         """Schedule a write for the end of this reactor iteration.
 
@@ -343,6 +375,13 @@ class PersistentSession:
             for name, subscription in session.subscriptions.items()
             if not name.startswith("$")
         }
+        infos = {
+            name: msgspec.json.encode(options.info)
+            for name, options in subscriptions.items()
+            if options.info is not None
+        }
+        for name in infos:
+            subscriptions[name] = msgspec.structs.replace(subscriptions[name], info=None)
         wills = self._owner.wills.dump(session)
         state = PersistedState(
             permit=session.identity.permissions.permit,
@@ -351,7 +390,9 @@ class PersistentSession:
             groups=self._owner.groups.names_of(session),
             wills=tuple((delay_s, due_at, encode_frame(will)) for delay_s, due_at, will in wills),
             credential=credential_of(session.identity),
-            grants={name: IdentityRecord.of(grant.token) for name, grant in (session.grants or {}).items()},
+            grants=dump_tokens(session),
+            reasons=dump_reasons(session),
+            infos=infos,
         )
         return msgspec.msgpack.encode(state)
 
@@ -702,12 +743,13 @@ class SessionPersistence:
         # Backdate it, so that a session the device has since started on another node takes precedence.
         session.started_at = (record.ends_ms or now_ms) / 1000 - state.away_s
 
-        for name, options in state.subscriptions.items():
-            self._router.channels.join(session, name, options)  # the review below checks the permissions
+        for name in state.subscriptions:
+            self._router.channels.join(session, name, state.options_of(name))  # the review below checks the permissions
         for name, token in state.grants.items():
             self._router.channels.grants.set(session, name, SubscriptionGrant.of(token.identity(), name))
         for name in state.groups:
             self.groups.join(session, name)
+        self._sessions.rights.restore_grants(session, state.reasons)
         for delay_s, due_at, will in state.wills:
             self.wills.restore(session, delay_s, due_at, decode_frame(will))
 

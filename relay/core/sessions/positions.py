@@ -17,7 +17,7 @@ from zlib import crc32
 
 import msgspec
 
-from relay.core.authorization import is_excluded
+from relay.core.channel_access import is_excluded
 from relay.interfaces.records import POSITIONS_PART
 from relay.wire import kinds, names
 

@@ -9,58 +9,53 @@ steps:
     restart               │   (revoked? removed from the configuration? other permissions?)
     revocation, reload   ─┘
 
-A subscription ends if the previous identity allowed it and the new one does not. Subscriptions that the server made for
-the session are not affected, because they never depended on its permissions.
+A subscription continues as long as the reason for which it was admitted holds (``relay.core.channel_access``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Final
 
 import attrs
 
 from relay import errors
-from relay.config.auth import Permit
 from relay.core.auth.grant import KeyReplaced
-from relay.core.authorization import (
-    allows_everything,
-    has_subscribe_hook,
-    is_allowed,
-    is_excluded,
-    is_granted_by_login,
-    may_subscribe_filtered,
+from relay.core.authorization import allows_everything, session_may
+from relay.core.channel_access import (
+    NO_PERMISSIONS,
+    SubscriptionGrant,
+    check_subscription,
+    grant_of,
+    may_receive_buffered,
     may_watch_members,
+    needs_approval,
     needs_deny_filter,
-    session_may,
-    subscription_request,
 )
 from relay.core.channels.event_filters import install_filter
-from relay.core.channels.subscription_grants import SubscriptionGrant
 from relay.core.hub import error_message
-from relay.core.permissions import Permissions
 from relay.core.queues.registry import INBOX
 from relay.core.rpc.pending_calls import HandlerCall
 from relay.core.rpc.system_access import check_provider
-from relay.core.sessions.persistence import FILLER
-from relay.core.sessions.session import buffered_bytes
+from relay.core.sessions.grant_records import GrantRecord, restore_grant
+from relay.core.sessions.undelivered import discard_events
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds
-from relay.wire.names import matches
 
 if TYPE_CHECKING:
+    from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
     from relay.core.identity import Identity
     from relay.core.router import Router
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
+    from relay.interfaces import IPeer
 
 Review = Callable[["Identity"], "Identity"]
 """Returns an identity with its current permissions, or raises ``Unauthenticated`` if it is no longer valid."""
 
 BATCH_SIZE: Final = 200
 """The number of sessions to review after a reload before yielding to the reactor."""
-NO_PERMISSIONS: Final = Permissions(Permit())
 
 
 class SessionRights:
@@ -69,6 +64,7 @@ class SessionRights:
     Attributes:
         reviewers: The function that reviews each kind of credential. The key is the part of ``Identity.source`` before
             the colon. The function under the key "" handles all other kinds.
+        settle_approvals: Asks the HTTP hooks, if there are any, about the pending subscriptions of a returning client.
     """
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager) -> None:
@@ -76,8 +72,8 @@ class SessionRights:
         self._router = router
         self._sessions = sessions
         self._unreviewed: list[Session] = []
-        self._rules = hub.config.channels
         self.reviewers: dict[str, Review] = {"": lambda identity: identity}
+        self.settle_approvals: Callable[[Channels, Session, Identity, IPeer], Awaitable[None]] | None = None
 
     # --- credentials ----------------------------------------------------------------------------------------------
 
@@ -99,7 +95,7 @@ class SessionRights:
             if isinstance(error, KeyReplaced) and session.peer is not None and warning_s:
                 # Treat it as an expiry, so that replacing a key does not disconnect the clients that can refresh.
                 self._sessions.tokens.expire(session, warning_s)
-                self._recheck_grants(session)
+                self._recheck_subscriptions(session)
                 return True
             self.close(session, str(error))
             return False
@@ -107,7 +103,7 @@ class SessionRights:
         if session.migration is not None:
             return True  # it is reviewed again when it arrives or is resumed
         if identity is session.identity:
-            self._recheck_grants(session)
+            self._recheck_subscriptions(session)
             return True
 
         try:
@@ -127,7 +123,6 @@ class SessionRights:
         self._unreviewed = list(self._hub.sessions.values())
 
     def _review_batch(self) -> None:
-        self._recheck_rules()
         batch = self._unreviewed[-BATCH_SIZE:]
         del self._unreviewed[-BATCH_SIZE:]
         if self._unreviewed:
@@ -149,19 +144,21 @@ class SessionRights:
 
     # --- rights ---------------------------------------------------------------------------------------------------
 
-    def recheck(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
-        """End the subscriptions, registrations, consumers and calls that the session's new identity does not allow.
+    def restore_grants(self, session: Session, reasons: Mapping[str, GrantRecord] | None) -> None:
+        """Complete the grants of a stored or migrated session, whose tokens are in place. Call ``review`` next."""
+        channels = self._router.channels
+        configured = self._sessions.server_subscriptions(session)
+        for name in channels.names_of(session):
+            grant = restore_grant(session, name, grant_of(session, name), reasons, is_configured=name in configured)
+            channels.grants.set(session, name, grant)
 
-        Args:
-            before: The session's previous identity.
-            server_side: The channels that the server subscribes the new identity to.
-        """
-        self._recheck_grants(session)
-        self._recheck_approvals(session, before, server_side)
+    def recheck(self, session: Session, before: Identity) -> None:
+        """End the subscriptions, registrations, consumers and calls that the session's new identity does not allow."""
+        self._recheck_subscriptions(session)
         if session.identity.permissions is before.permissions and session.identity.method == before.method:
             return
 
-        self._recheck_subscriptions(session, before, server_side)
+        self._update_deny_filters(session)
         self._recheck_registrations(session)
         self._recheck_consumers(session)
         self._recheck_calls(session)
@@ -169,94 +166,53 @@ class SessionRights:
             recheck(session, before)
 
     def discard_undelivered(self, session: Session) -> None:
-        """Drop the buffered events of a persistent session that the client's new login is not allowed to read.
+        """Drop the buffered events of a persistent session that the client's new login is not allowed to read."""
+        is_persistent = isinstance(session.protocol_state, PersistentSessionState)
+        if is_persistent and not allows_everything(session.identity.permissions, "subscribe"):
+            discard_events(session, lambda channel: not may_receive_buffered(session, channel))
 
-        Messages that are already in flight are kept, because the client may have partly acknowledged them.
-        """
-        permissions = session.identity.permissions
-        session.load_spilled()
-        buffered = session.unacked
-        state = session.protocol_state
-        if not buffered or not isinstance(state, PersistentSessionState) or allows_everything(permissions, "subscribe"):
-            return
-
-        for number in range(session.sent - len(buffered) + 1, session.sent + 1):
-            message = buffered.popleft()
-            if number > state.seen and message.kind == kinds.EVENT and not _may_read(session, message.name):
-                session.unacked_bytes += buffered_bytes(FILLER) - buffered_bytes(message)
-                message = FILLER
-            buffered.append(message)
-
-    def _recheck_rules(self) -> None:
-        """End the subscriptions that a channel rule no longer grants after a configuration reload.
-
-        This affects users who were removed from the rule's ``subscribe_for``. A subscription stays if the session is
-        allowed to have it for another reason.
-        """
-        previous_rules = self._rules
-        self._rules = self._hub.config.channels
-        if previous_rules is self._rules:
-            return
-
-        previously_granted = {(rule.pattern, user) for rule in previous_rules for user in rule.subscribe_for}
-        for name, user in previously_granted:
-            sessions = [session for realm in self._hub.realms.values() for session in realm.users.get(user, ())]
-            for session in sessions:
-                if name in self._sessions.server_subscriptions(session) or name in (session.grants or ()):
-                    continue
-                action = _missing_action(session, session.identity.permissions, name)
-                if action:
-                    self._router.channels.revoke(session, name, _permission_lost_error(action, name))
-
-    def _recheck_grants(self, session: Session) -> None:
-        """Check the session's subscription tokens again. Each token can be revoked independently of the login."""
+    def _recheck_subscriptions(self, session: Session) -> None:
+        if session.migration is not None:
+            return  # Its grants and rooms may not have arrived. It is reviewed when they have.
         channels = self._router.channels
-        for name, grant in list((session.grants or {}).items()):
+        configured = self._sessions.server_subscriptions(session)
+        for name in channels.names_of(session):
+            grant = grant_of(session, name)
+            if name in configured and (grant is None or grant.token is None):
+                continue
+            if grant is not None and grant.expires_at is not None and grant.expires_at <= self._hub.unix_time():
+                channels.grants.expire(session, name)  # A restored subscription must not last until its timer fires.
+                continue
             try:
-                token = self.revalidate(grant.token)
-            except errors.Unauthenticated as error:
-                reason = errors.Expired if isinstance(error, KeyReplaced) else errors.Denied  # expiry prompts a renewal
-                channels.revoke(session, name, reason(f"the subscription token is no longer valid: {error}"))
-                continue
+                self._recheck_subscription(session, name, grant)
+            except (errors.Denied, errors.Expired) as error:
+                channels.revoke(session, name, error)
 
-            renewed = grant if token is grant.token else SubscriptionGrant.of(token, name)
-            if token.user not in ("", session.user):
-                channels.revoke(session, name, errors.Denied("the subscription token is for the previous user"))
-                continue
+    def _recheck_subscription(self, session: Session, name: str, grant: SubscriptionGrant | None) -> None:
+        """Bring a subscription's grant up to date, or raise the error with which the subscription ends."""
+        current = grant
+        if grant is not None and grant.token is not None:
+            token = self._revalidate_subscription_token(grant.token)
+            if token is not grant.token:
+                current = SubscriptionGrant.of(token, name)
+        elif grant is not None and grant.is_pending and not needs_approval(session, session.identity, name):
+            current = None
 
-            action = _missing_action(session, renewed.permissions, name)
-            if action:
-                channels.revoke(session, name, _permission_lost_error(action, name))
-            elif renewed is not grant:
-                channels.grants.set(session, name, renewed)
+        check_subscription(session, name, current)
+        subscription = session.subscriptions.get(name)
+        if subscription is not None and subscription.options.presence and not may_watch_members(session, name, current):
+            raise _permission_lost_error("presence", name)
+        if current is not grant:
+            self._router.channels.grants.set(session, name, current)
 
-    def _recheck_approvals(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
-        """End the subscriptions that the application approved only for the previous user or credential."""
-        has_new_user = session.user != before.user
-        if not has_new_user and not before.granted_channels:
-            return
+    def _revalidate_subscription_token(self, token: Identity) -> Identity:
+        try:
+            return self.revalidate(token)
+        except errors.Unauthenticated as error:
+            reason = errors.Expired if isinstance(error, KeyReplaced) else errors.Denied  # expiry prompts a renewal
+            raise reason(f"the subscription token is no longer valid: {error}") from None
 
-        channels = self._router.channels
-        for name in (*session.subscriptions, *channels.shared_subscriptions.names_of(session)):
-            if name in server_side or name in (session.grants or ()) or is_granted_by_login(session, name):
-                continue
-            was_granted = name in before.granted_channels
-            if has_subscribe_hook(session, name):
-                is_lost = has_new_user or was_granted
-            else:
-                is_lost = was_granted and not session_may(session, "subscribe", "channel", name)
-            if is_lost:
-                channels.revoke(session, name, _permission_lost_error("subscribe", name))
-
-    def _recheck_subscriptions(self, session: Session, before: Identity, server_side: Collection[str]) -> None:
-        channels = self._router.channels
-        for name in (*session.subscriptions, *channels.shared_subscriptions.names_of(session)):
-            if name in server_side or name in (session.grants or ()):
-                continue
-            action = _missing_action(session, session.identity.permissions, name)
-            if action and _allows_subscription(before.permissions, name, is_login=True):
-                channels.revoke(session, name, _permission_lost_error(action, name))
-
+    def _update_deny_filters(self, session: Session) -> None:
         for name, subscription in session.subscriptions.items():
             if needs_deny_filter(session.identity.permissions, name):
                 if subscription.selector is not None:
@@ -311,30 +267,3 @@ def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayE
 
 def _permission_lost_error(action: str, name: str) -> errors.Denied:
     return errors.Denied(f"the session no longer has the permission `{action}` for {name}")
-
-
-def _allows_subscription(permissions: Permissions, name: str, *, is_login: bool) -> bool:
-    """Return whether the permissions of a login or of a subscription token allow a subscription to ``name``."""
-    if is_login and may_subscribe_filtered(permissions, name):
-        return True
-    return is_allowed(permissions, *subscription_request(name))
-
-
-def _missing_action(session: Session, permissions: Permissions, name: str) -> str:
-    """Return the action that ``permissions`` lack for a subscription to ``name``, or "" if they allow it."""
-    is_login = permissions is session.identity.permissions
-    if not _allows_subscription(permissions, name, is_login=is_login) and not is_granted_by_login(session, name):
-        return subscription_request(name).action
-
-    subscription = session.subscriptions.get(name)
-    watches_presence = subscription is not None and subscription.options.presence
-    if watches_presence and not may_watch_members(session, permissions, name):
-        return "presence"
-    return ""
-
-
-def _may_read(session: Session, channel: str) -> bool:
-    if is_excluded(session, channel):
-        return False
-    allowed = session_may(session, "subscribe", "channel", channel)
-    return allowed or any(matches(pattern, channel) for pattern in session.subscriptions)

@@ -31,13 +31,14 @@ from relay.wire.senders import sender_of
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from relay.core.channels.subscription_grants import SubscriptionGrant
+    from relay.core.channel_access import SubscriptionGrant
     from relay.core.hub import Hub
     from relay.core.identity import Identity
     from relay.core.realm import Realm, Registration, Subscription
     from relay.core.rpc.pending_calls import PendingCall
     from relay.core.sessions.persistence import PersistentSession
     from relay.dialects.base import SessionState
+    from relay.util.header_filter import ForwardedHeaders
     from relay.util.timer_wheel import TimerEntry
     from relay.wire.contracts import Frame
 
@@ -134,6 +135,7 @@ class Session:
         "filters",
         "grants",
         "has_unique_device",
+        "http_headers",
         "hub",
         "id",
         "identity",
@@ -188,6 +190,8 @@ class Session:
         self.started_at = started_at
         self._end = end
         self.peer: IPeer | None = None
+        self.http_headers: ForwardedHeaders = ()
+        """The headers and cookies of the client's last connection to this process, for HTTP hooks."""
         self.secret_hash = b""
         self.filters: frozenset[int] = frozenset()
         """The transfer filters, such as compression, that the client can undo itself."""
@@ -212,7 +216,7 @@ class Session:
         self.next_seq = 0
         self.subscriptions: dict[str, Subscription] = {}
         self.grants: dict[str, SubscriptionGrant] | None = None
-        """The rights granted by subscription tokens, by subscription name, or None if there are none."""
+        """The reason for each subscription that the login alone does not admit, or None if there are none."""
         self.registrations: dict[str, Registration] = {}
         self.subscribed_patterns = 0
         """The number of ``subscriptions`` that are patterns. ``registered_patterns`` counts the same for registrations.

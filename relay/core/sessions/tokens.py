@@ -67,14 +67,23 @@ class TokenIndex:
 
     def expire(self, session: Session, within_s: float) -> None:
         """Require new credentials within ``within_s`` seconds, unless the current ones expire sooner."""
+        session.identity = attrs.evolve(session.identity, needs_new_credential=True)
         old_expiry = session.identity.expires_at
         new_expiry = self._hub.clock_watch.now() + within_s
         if old_expiry is None or new_expiry < old_expiry:
             self._cancel_timer(session)
             session.identity = attrs.evolve(session.identity, expires_at=new_expiry, expires_in=True)
             self._start_timer(session)
-            if session.persistent is not None:
-                session.persistent.mark_core_changed()
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
+
+    def report_if_expiring(self, session: Session) -> None:
+        """Call ``on_expiring`` if the session's credentials are about to expire."""
+        expires_at = session.identity.expires_at
+        if self.on_expiring is None or expires_at is None:
+            return
+        if expires_at - self._hub.clock_watch.now() <= self._hub.config.auth.expiry_warning_s:
+            self.on_expiring(session)
 
     def extend(self, session: Session, lifetime_s: float | None) -> None:
         """Let a session's credentials expire in ``lifetime_s`` seconds, or never if that is None."""

@@ -83,7 +83,7 @@ CLIENT_CORE = "relay.client.protocol.core"
 """This module is pure, and so is every module of ``relay.client`` that it imports, directly or not."""
 REACTOR = "relay.reactor"
 """Has no layer: it imports nothing from relay, and is only ever installed by name."""
-AUTHORIZATION = ("relay.core.authorization", "relay.core.permissions")
+AUTHORIZATION = ("relay.core.authorization", "relay.core.channel_access", "relay.core.permissions")
 """The modules that may evaluate permissions."""
 EVALUATING = ("allows", "denied", "patterns", "rule", "rules")
 """The attributes of ``Permissions`` that decide or explain a request."""

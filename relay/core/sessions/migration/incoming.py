@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.config.auth import Permit
-from relay.core.channels.subscription_grants import SubscriptionGrant
+from relay.core.channel_access import SubscriptionGrant
 from relay.core.identity import Identity
 from relay.core.internode.outbound import POSSIBLE_COPY, age_of, is_replicated
 from relay.core.journal.cursor import covered_by_journal
@@ -29,6 +29,7 @@ from relay.core.permissions import Permissions
 from relay.core.queues.migration import import_consumers
 from relay.core.realm import procedure_key
 from relay.core.rpc.pending_calls import RoutedCall, error_of
+from relay.core.sessions.grant_records import GrantRecord
 from relay.core.sessions.manager import get_or_create_realm
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.locations import AFTER_ARRIVAL_S
@@ -106,6 +107,7 @@ class IncomingMigration:
         self._confirmed = False
         """Whether every node has confirmed receiving the messages that the session sent from its old node."""
         self._dialect = ""
+        self._reasons: dict[str, GrantRecord] | None = None
         self._until_s = self._hub.clock.seconds() + ARRIVE_S
         self._soft_deadline_s = self._until_s - ARRIVE_S / 2
         self._exact = request.exact
@@ -175,6 +177,7 @@ class IncomingMigration:
         """
         initial_state = messages.read(reply, messages.InitialState)
         self._has_positions = initial_state.has_positions
+        self._reasons = initial_state.reasons
         self._catch_up((record.name for record in initial_state.subscriptions), partial(self._enter, initial_state))
 
     def _catch_up(self, channels: Iterable[str], then: CaughtUp) -> None:
@@ -361,6 +364,8 @@ class IncomingMigration:
         for name, service in self._hub.migrating_services.items():
             if name in final_state.services:
                 service.import_session(session, final_state.services[name])
+        # This follows the services, because the session's rooms add to its permissions.
+        self._migrations.sessions.rights.restore_grants(session, self._reasons)
 
         self._send_marker(session, "")
         if session.device:

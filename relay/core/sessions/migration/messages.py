@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from relay.core.queues.migration import ConsumerRecord
+from relay.core.sessions.grant_records import GrantRecord
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.stale_messages import PLACEHOLDER
 from relay.wire import kinds
@@ -128,6 +129,7 @@ class InitialState(msgspec.Struct, frozen=True):
         dialect: The protocol that holds state for the session, or "" for relay's own.
         has_positions: Whether the final state will have a position for every history. If so, the new node need not
             catch up with the histories.
+        reasons: The result of ``dump_reasons``, or None from a node of version 0.4 or earlier.
     """
 
     id: str
@@ -145,6 +147,7 @@ class InitialState(msgspec.Struct, frozen=True):
     registrations: tuple[RegistrationRecord, ...]
     dialect: str = ""
     has_positions: bool = False
+    reasons: dict[str, GrantRecord] | None = None
 
 
 class WillRecord(msgspec.Struct, frozen=True):

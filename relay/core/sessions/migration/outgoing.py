@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.migration import export_consumers
+from relay.core.sessions.grant_records import dump_reasons, dump_tokens
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.markers import Markers
@@ -389,6 +390,7 @@ class OutgoingMigration:
     def _initial_state(self) -> messages.InitialState:
         session = self.session
         router = self._migrations.router
+        tokens = dump_tokens(session)
         return messages.InitialState(
             session.id,
             self._migrations.prefix,
@@ -400,7 +402,7 @@ class OutgoingMigration:
             session.started_at,
             session.secret_hash,
             session.next_seq,
-            tuple(_subscription_record(session, name) for name in session.subscriptions),
+            tuple(_subscription_record(session, name, tokens.get(name)) for name in session.subscriptions),
             router.channels.shared_subscriptions.names_of(session),
             tuple(
                 messages.RegistrationRecord(
@@ -417,6 +419,7 @@ class OutgoingMigration:
             ),
             self._migrations.dialects.get(session, ""),
             has_positions=positions.are_all_known(self._migrations, session),
+            reasons=dump_reasons(session),
         )
 
 
@@ -425,12 +428,7 @@ def _export_services(session: Session) -> dict[str, bytes]:
     return {name: state for name, state in states.items() if state}
 
 
-def _subscription_record(session: Session, name: str) -> messages.SubscriptionRecord:
+def _subscription_record(session: Session, name: str, token: IdentityRecord | None) -> messages.SubscriptionRecord:
     subscription = session.subscriptions[name]
-    grant = (session.grants or {}).get(name)
-    if grant is None:
-        return messages.SubscriptionRecord(name, subscription.options, subscription.since, subscription.id, None)
-    token = grant.token
-    return messages.SubscriptionRecord(
-        name, subscription.options, subscription.since, subscription.id, token.expires_at, IdentityRecord.of(token)
-    )
+    ends_at = None if token is None else token.said["expires_at"]
+    return messages.SubscriptionRecord(name, subscription.options, subscription.since, subscription.id, ends_at, token)

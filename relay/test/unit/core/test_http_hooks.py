@@ -9,11 +9,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.config import Config
+from relay.config.auth import Auth, Jwt
+from relay.core.auth.chain import AuthenticatorChain
 from relay.core.http_hooks.refresh import RETRY_S
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.configured_core import ConfiguredCore
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.token import SECRET, sign
 from relay.wire import kinds
+from relay.wire.handshake import Resume
 
 
 def config_with_hook(event, **options):
@@ -211,6 +215,70 @@ class RefreshTests(HookCase):
         self.node.respond(expires_in_s=100)
         self.core.pass_time(3)
         self.assertEqual(self.bob.receive(kinds.GOODBYE), [])
+
+    def assert_not_extended(self):
+        self.node.respond(expires_in_s=100)
+        self.core.pass_time(7)
+        self.assertEqual(self.bob.goodbye().reason, kinds.EXPIRED)
+
+    def test_token_whose_key_was_replaced_is_not_extended(self):
+        issuer = Jwt(algorithms=("HS256",), secret=SECRET[::-1])
+        chain = AuthenticatorChain(Auth(jwt=(issuer,)), self.core.clock, None, None, (), self.core.hub.unix_time)
+        self.core.sessions.rights.reviewers[""] = chain.revalidate
+        self.assert_not_extended()
+
+    def test_operator_overrides_a_request_in_flight(self):
+        self.core.sessions.tokens.expire(self.bob.connection.session, within_s=60)
+        self.assert_not_extended()
+
+    def test_hook_is_not_asked_after_an_operator_demands_a_new_token(self):
+        self.core.sessions.tokens.expire(self.ann.connection.session, within_s=2)
+        self.core.pass_time(3)
+        self.assertEqual(self.node.last_request()["user"], "bob")
+        self.assertEqual(self.ann.goodbye().reason, kinds.EXPIRED)
+
+    def test_new_token_can_be_extended_again(self):
+        self.node.respond()
+        self.core.sessions.tokens.expire(self.ann.connection.session, within_s=2)
+        self.ann.send(kinds.REFRESH, "", {"token": sign({"sub": "ann", "exp": self.core.hub.unix_time() + 12})})
+        self.core.pass_time(7)
+        self.assertEqual(self.node.last_request()["user"], "ann")
+
+
+class ForwardedHeaderTests(SynchronousTestCase):
+    def setUp(self):
+        self.node = ConfiguredCore(config_with_hook("refresh", cookies=["id"], headers=["X-Relay-Realm"]))
+        self.core = self.node.core
+        self.token = sign({"sub": "ann", "exp": self.core.hub.unix_time() + 12})
+
+    def visit(self, *headers, **hello):
+        """Connect with these headers, lose the connection, and return the welcome."""
+        client = FakeClient(self.core)
+        client.peer.http_headers = headers
+        welcome = client.hello(token=self.token, features=["resume"], **hello)
+        client.disconnect()
+        return welcome
+
+    def forwarded(self, name):
+        _, _, headers, _ = self.node.agent.seen[-1]
+        return headers.getRawHeaders(name)
+
+    def test_cookies_are_forwarded_while_the_client_is_offline(self):
+        self.visit((b"cookie", b"id=1; other=2"))
+        self.core.pass_time(7)
+        self.assertEqual(self.forwarded("cookie"), ["id=1"])
+
+    def test_hook_is_asked_again_when_the_client_brings_its_cookies(self):
+        welcome = self.visit()
+        self.core.pass_time(7)
+        self.node.respond(401)
+        self.visit((b"cookie", b"id=1"), resume=Resume(welcome.session, welcome.secret, 0))
+        self.assertEqual(self.forwarded("cookie"), ["id=1"])
+
+    def test_client_cannot_choose_the_realm_header(self):
+        self.visit((b"x-relay-realm", b"other"))
+        self.core.pass_time(7)
+        self.assertEqual(self.forwarded("x-relay-realm"), ["default"])
 
 
 class RejectionLogTests(HookCase):

@@ -69,6 +69,14 @@ class DeliveryTests(JournalCase):
         self.reconnect()
         self.assertEqual(self.delivered, [b"open"])
 
+    def test_denied_topic_is_not_delivered_to_a_connected_client(self):
+        self.deny("plain.secret")
+        self.listen("plain/#")
+        self.send(b"secret", topic="plain/secret")
+        self.send(b"open")
+        self.receive(self.exchange(self.ann))
+        self.assertEqual(self.delivered, [b"open"])
+
     def test_continuous_traffic_during_a_partition(self):
         self.listen("plain/a")
         payloads = [b"%d" % number for number in range(30)]

@@ -1,0 +1,83 @@
+"""The serialized form of subscriptions' grants, used when a session is stored or migrates to another node.
+
+Versions up to 0.4 record only subscription tokens. They disguise an approval that expires as a token, and keep nothing
+about other approvals or about the subscriptions that the server made.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import attrs
+import msgspec
+
+from relay.core.channel_access import Reason, SubscriptionGrant, login_allows, needs_approval, subscribe_hook_for
+from relay.core.sessions.identity_record import IdentityRecord
+
+if TYPE_CHECKING:
+    from relay.core.sessions.session import Session
+
+
+class GrantRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A serializable ``SubscriptionGrant`` without a token."""
+
+    reason: Reason
+    user: str
+    expires_at: float | None
+
+
+def dump_reasons(session: Session) -> dict[str, GrantRecord]:
+    """Serialize the grants that have no token, by subscription."""
+    return {
+        name: GrantRecord(grant.reason, grant.user, grant.expires_at)
+        for name, grant in (session.grants or {}).items()
+        if grant.token is None
+    }
+
+
+def dump_tokens(session: Session) -> dict[str, IdentityRecord]:
+    """Serialize the subscription tokens, by subscription."""
+    tokens = {}
+    for name, grant in (session.grants or {}).items():
+        if grant.token is not None:
+            tokens[name] = IdentityRecord.of(grant.token)
+        elif grant.expires_at is not None:
+            # Without this, the approval would never expire on a node of version 0.4.
+            tokens[name] = IdentityRecord.of(attrs.evolve(session.identity, expires_at=grant.expires_at))
+    return tokens
+
+
+def restore_grant(
+    session: Session,
+    name: str,
+    token_grant: SubscriptionGrant | None,
+    reasons: Mapping[str, GrantRecord] | None,
+    *,
+    is_configured: bool,
+) -> SubscriptionGrant | None:
+    """Return the grant of a restored subscription. The session must still have the identity that it was saved with.
+
+    Args:
+        token_grant: The grant for the subscription's entry in ``dump_tokens``, if it has one.
+        reasons: The result of ``dump_reasons``, or None if the session comes from version 0.4 or earlier.
+        is_configured: Whether this node subscribes the session to ``name`` by itself.
+    """
+    if reasons is not None and name in reasons:
+        record = reasons[name]
+        return SubscriptionGrant(record.reason, record.user, record.expires_at)
+
+    pending = SubscriptionGrant(Reason.PENDING, session.user)
+    if token_grant is not None:
+        assert token_grant.token is not None
+        if token_grant.token.channel or subscribe_hook_for(session, name) is None:
+            return token_grant
+        # A token without a ``channel`` claim does not replace a hook.
+        if reasons is None:
+            pending = attrs.evolve(pending, expires_at=token_grant.expires_at)
+    elif is_configured:
+        return None
+    elif reasons is None and not login_allows(session.identity, name):
+        return SubscriptionGrant(Reason.SERVER, session.user)  # The client cannot have made it.
+
+    return pending if needs_approval(session, session.identity, name) else None

@@ -1,0 +1,409 @@
+"""Tests that the reason for a subscription is kept and checked when its session is restored or migrates."""
+
+from __future__ import annotations
+
+import copy
+import json
+
+import attrs
+import msgspec
+
+from relay.core.authorization import session_may
+from relay.core.channel_access import SubscriptionGrant
+from relay.core.sessions.migration import outgoing
+from relay.core.sessions.persistence import CORE_PART
+from relay.node.http_hooks import install_http_hooks
+from relay.test.support.clusters.migration import RaceTestCase
+from relay.test.support.clusters.stored_session_case import Qos2Case
+from relay.test.support.fakes_app import FakeAgent
+from relay.test.support.fixtures.channel_access import READER, ChannelAccessCase, access_config
+from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.mqtt import CONNACK, MqttNode, subscribe
+from relay.test.support.fixtures.session_store import FakeSessionStore
+from relay.wire import kinds
+from relay.wire.handshake import SubscribeOptions
+
+FIELDS_IN_VERSION_0_4 = 7
+SESSION_PRESENT = (CONNACK, 1, 0)
+SERVER_UNAVAILABLE = (CONNACK, 0, 3)
+INFOS = ({"name": "Änne", "tags": [1, None]}, "text", 7, 2**70, 1.5, True, [])
+
+
+def install_hook(core):
+    """Give a running core the subscribe hook, and return the agent that receives its requests."""
+    agent = FakeAgent()
+    core.hub.reconfigure(msgspec.structs.replace(core.hub.config, http_hooks=access_config().http_hooks))
+    install_http_hooks(core.hub, core.sessions, agent, agent)
+    return agent
+
+
+class RestartCase(ChannelAccessCase):
+    def setUp(self):
+        self.disk = FakeSessionStore()
+        self.restart()
+
+    def restart(self, at=0, **settings):
+        self.start(**{"channels": [], **settings})
+        self.disk = copy.deepcopy(self.disk)
+        self.core.set_clock(at)
+        self.core.hub.clock_watch.check()
+        self.mqtt = MqttNode(self.disk, core=self.core)
+
+    def log_in(self, permissions=None, **claims):
+        self.device = self.mqtt.client(user="ann", password=token("ann", permissions, **claims).encode(), clean=False)
+
+    def store_session(self, *filters, permissions=None, **approval):
+        self.log_in(permissions)
+        self.device.exchange(subscribe(1, *filters, options=1))
+        while self.node.agent.asked:
+            self.node.respond(**approval)
+        self.device.lose()
+
+    def downgrade_record(self):
+        """Rewrite the stored session as version 0.4 wrote it, with each ``info`` as JSON within the options."""
+        (record,) = self.disk.sessions.values()
+        fields = msgspec.msgpack.decode(record.parts[CORE_PART])
+        _, _, subscriptions, *_, infos = fields
+        for name, info in infos.items():
+            subscriptions[name] = {"info": msgspec.Raw(info), **subscriptions[name]}
+        record.parts[CORE_PART] = msgspec.msgpack.encode(fields[:FIELDS_IN_VERSION_0_4])
+
+    def publish(self, *topics):
+        sender = self.mqtt.connected("sender", user="bob", password=token("bob").encode())
+        for topic in topics:
+            sender.publish(topic, qos=1)
+
+    def assert_continues_with(self, *topics):
+        connack, *packets = self.device.receive()
+        self.assertEqual(connack, SESSION_PRESENT)
+        self.assertEqual(tuple(packet.topic for packet in packets), topics)
+
+    def member_info(self):
+        bob = self.connect("bob", channels=["private:1"])
+        (member,) = json.loads(bob.reply_to(bob.send(kinds.PRESENCE, "private.1")).body)["members"]
+        return member["info"]
+
+
+class RecordedReasonTests(RestartCase):
+    def test_hook_is_not_asked_again(self):
+        self.store_session("private/1", "$share/g/private/2", body="welcome")
+        self.restart()
+        self.publish("private/1", "private/2")
+        self.log_in()
+        self.assert_continues_with("private/1", "private/2")
+
+    def test_info_survives(self):
+        for info in INFOS:
+            self.setUp()
+            self.store_session("private/1", info=info)
+            self.publish("private/1")
+            self.restart()
+            self.log_in()
+            self.assert_continues_with("private/1")
+            self.assertEqual(self.member_info(), info)
+
+    def test_end_time_survives(self):
+        self.store_session("private/1", expires_in_s=100)
+        self.restart(at=98)
+        self.publish("private/1")
+        self.core.pass_time(3)
+        self.publish("private/1")
+        self.log_in()
+        self.assert_continues_with("private/1")
+
+    def test_approval_expires_while_the_node_is_down(self):
+        self.store_session("private/1", expires_in_s=100)
+        self.restart(at=101)
+        self.publish("private/1")
+        self.log_in()
+        self.assert_continues_with()
+
+    def test_restored_approval_ends_with_the_permission(self):
+        self.store_session("private/1", expires_in_s=100)
+        self.restart()
+        self.publish("private/1")
+        self.log_in({})
+        self.assert_continues_with()
+
+    def test_new_hook_ends_overlapping_patterns(self):
+        self.restart(http_hooks=[])
+        self.store_session("#", "$share/g/private/+")
+        self.publish("news", "private/1")
+        self.restart()
+        self.publish("private/1")
+        self.log_in()
+        self.assert_continues_with("news")
+
+    def test_messages_of_an_ended_pattern_stay_for_a_subscription_by_name(self):
+        self.restart(http_hooks=[])
+        self.store_session("#", "private/1")
+        self.publish("private/1", "private/2")
+        self.restart()
+        self.log_in()
+        self.node.respond()
+        self.assert_continues_with("private/1")
+
+    def subscriptions(self):
+        (session,) = self.core.hub.sessions.values()
+        return set(session.subscriptions)
+
+    def test_subscription_ends_with_its_channel_rule(self):
+        self.restart(channels=[{"pattern": "alerts", "subscribe_for": ["ann"]}])
+        self.store_session("news", permissions={"subscribe": ["news"]})
+        self.assertEqual(self.subscriptions(), {"alerts", "news"})
+        self.restart()
+        self.assertEqual(self.subscriptions(), {"news"})
+
+    def test_membership_survives_in_both_formats(self):
+        self.core.node.subscribe_user("default", "ann", "alerts")
+        self.store_session("news", permissions={"subscribe": ["news"]})
+        self.restart()
+        self.assertEqual(self.subscriptions(), {"alerts", "news"})
+        self.downgrade_record()
+        self.restart()
+        self.assertEqual(self.subscriptions(), {"alerts", "news"})
+
+
+class NewHookTests(RestartCase):
+    """The session subscribed to ``private/1`` before there was a hook."""
+
+    filter = "private/1"
+
+    def setUp(self):
+        super().setUp()
+        self.store_unapproved_session()
+        self.restart()
+        self.publish("private/1", "news")
+
+    def store_unapproved_session(self):
+        self.restart(http_hooks=[])
+        self.store_session(self.filter, "news")
+
+    def test_nothing_is_sent_before_the_answer(self):
+        self.log_in()
+        self.assertEqual(self.device.receive(), [])
+        self.assertEqual(self.node.last_request()["name"], "private.1")
+
+    def test_approval_delivers_everything(self):
+        self.log_in()
+        self.node.respond()
+        self.assert_continues_with("private/1", "news")
+
+    def test_rejection_ends_only_that_subscription(self):
+        self.log_in()
+        self.node.respond(403)
+        self.publish("private/1")
+        self.assert_continues_with("news")
+
+    def test_rejected_messages_do_not_return_after_a_restart(self):
+        self.log_in()
+        self.device.lose()
+        self.node.respond(403)
+        self.mqtt.turn()
+        self.restart()
+        self.log_in()
+        self.assert_continues_with("news")
+
+    def test_nothing_is_lost_while_the_hook_is_down(self):
+        self.log_in()
+        self.node.respond(500)
+        self.assertEqual(self.device.receive(), [SERVER_UNAVAILABLE])
+        self.log_in()
+        self.node.respond()
+        self.assert_continues_with("private/1", "news")
+
+    def test_second_restart_is_no_approval(self):
+        self.restart()
+        self.log_in()
+        self.node.respond(403)
+        self.assert_continues_with("news")
+
+    def test_hook_is_not_asked_without_the_permission(self):
+        self.log_in({"subscribe": ["news"]})
+        self.assert_continues_with("news")
+
+    def test_login_that_grants_the_channel_needs_no_approval(self):
+        self.log_in(channels=["private:1"])
+        self.assert_continues_with("private/1", "news")
+
+    def test_late_approval_does_not_undo_a_rejection(self):
+        self.log_in()
+        self.log_in()
+        self.node.respond(403)
+        self.node.respond()
+        self.publish("private/1")
+        self.assert_continues_with("news")
+
+    def test_session_that_arrives_during_the_login_is_not_continued(self):
+        self.patch(self.core.sessions, "find_continued", lambda *args: None)
+        self.log_in()
+        self.assertEqual(self.device.receive(), [SERVER_UNAVAILABLE])
+
+
+class NewHookForGroupTests(NewHookTests):
+    filter = "$share/g/private/1"
+
+
+class OldRecordTests(NewHookTests):
+    def store_unapproved_session(self):
+        self.store_session("private/1", "news")
+        self.downgrade_record()
+
+    def test_new_approval_sets_the_info(self):
+        self.log_in()
+        self.node.respond(info="new")
+        self.assertEqual(self.member_info(), "new")
+
+    def test_new_approval_sets_the_end_time(self):
+        self.log_in()
+        self.node.respond(expires_in_s=2)
+        self.core.pass_time(3)
+        self.publish("private/1")
+        self.assert_continues_with("private/1", "news")
+
+
+class OldExpiringRecordTests(OldRecordTests):
+    def store_unapproved_session(self):
+        self.store_session("private/1", "news", expires_in_s=5)
+        self.downgrade_record()
+
+    def test_messages_from_before_the_end_time_are_kept(self):
+        self.core.pass_time(6)
+        self.publish("private/1")
+        self.log_in()
+        self.assert_continues_with("private/1", "news")
+
+
+class DamagedRecordTests(RestartCase):
+    def test_json_in_the_options_is_recovered(self):
+        for info in INFOS:
+            self.setUp()
+            self.store_session("info", "äinfo1" * 9, "private/1", *"abcdefghijklmnop", "private/2", info=info)
+            self.publish("private/1")
+            self.downgrade_record()
+            self.restart()
+            self.log_in(channels=["private:1", "private:2"])
+            self.assert_continues_with("private/1")
+            self.assertEqual(self.member_info(), info)
+
+
+class PendingSubscriberTests(RestartCase):
+    def test_it_lacks_the_permissions_of_a_subscriber(self):
+        self.restart(http_hooks=[])
+        self.store_session("private/1", "news", permissions=READER | {"as_subscriber": {"publish": ["**"]}})
+        self.restart()
+        (session,) = self.core.hub.sessions.values()
+        self.assertTrue(session_may(session, "publish", "channel", "news"))
+        self.assertFalse(session_may(session, "publish", "channel", "private.1"))
+
+
+class MigrationTests(RaceTestCase):
+    def setUp(self):
+        super().setUp()
+        self.agents = {node: install_hook(core) for node, core in self.all.cores.items()}
+
+    def answer(self, node, status=200, **response):
+        self.agents[node].answer(status, json.dumps(response).encode())
+        self.all.settle(0.1)
+
+    def subscribe(self, **response):
+        self.ann.client.send(kinds.SUBSCRIBE, "private.1")
+        self.answer(1, **response)
+
+    def publish(self, body):
+        self.ask(self.bob, kinds.PUBLISH, "private.1", body)
+
+    def arrive_from_old_node(self):
+        self.patch(outgoing, "dump_reasons", lambda session: None)
+        self.subscribe()
+        self.ann.disconnect()
+        self.publish(b"queued")
+        self.start_resume(2)
+        self.all.settle(0.5)
+        self.assertEqual(self.ann.client.inbox, [])
+
+    def test_approval_keeps_its_end_time(self):
+        self.subscribe(expires_in_s=3)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
+        self.publish(b"before")
+        self.all.settle(4)
+        self.publish(b"after")
+        self.assertEqual(self.ann.bodies(), [b"before"])
+
+    def test_approval_keeps_its_info(self):
+        self.subscribe(info={"name": "Ann"})
+        self.ann.migrate_to(2)
+        (member,) = json.loads(self.ask(self.ann.client, kinds.PRESENCE, "private.1").body)["members"]
+        self.assertEqual(member["info"], {"name": "Ann"})
+
+    def test_channel_token_needs_no_approval(self):
+        self.subscribe_with_token(channel="private.1")
+        self.assertTrue(self.ann.migrate_to(2).resumed)
+        self.publish(b"after")
+        self.assertEqual(self.ann.bodies(), [b"after"])
+
+    def test_login_token_does_not_replace_a_new_hook(self):
+        self.subscribe_with_token(channel="")
+        self.ann.disconnect()
+        self.start_resume(2)
+        self.all.settle(0.5)
+        self.answer(2, 403)
+        self.publish(b"after")
+        self.assertEqual(self.ann.bodies(), [])
+
+    def subscribe_with_token(self, channel):
+        session = self.ann.client.connection.session
+        grant = SubscriptionGrant.of(attrs.evolve(session.identity, channel=channel), "private.1")
+        self.all.cores[1].router.channels.subscribe(session, "private.1", SubscribeOptions(), grant=grant)
+
+    def test_approval_keeps_its_user(self):
+        self.subscribe()
+        self.ann.migrate_to(2)
+        self.all.cores[2].node.bind(self.ann.client.connection.session, "banned")
+        self.publish(b"after")
+        self.assertEqual(self.ann.bodies(), [])
+
+    def test_session_from_an_old_node_is_rejected(self):
+        self.arrive_from_old_node()
+        self.answer(2, 403)
+        self.assertEqual(self.resumed(self.ann.client), [True])
+        self.assertEqual([message.kind for message in self.ann.read()], [kinds.UNSUBSCRIBE])
+
+    def test_session_from_an_old_node_waits_for_a_failing_hook(self):
+        self.arrive_from_old_node()
+        self.answer(2, 500)
+        self.assertEqual(self.ann.client.goodbye().reason, kinds.UNAVAILABLE)
+        self.start_resume(3)
+        self.all.settle(0.5)
+        self.answer(3)
+        self.assertEqual(self.ann.bodies(), [b"queued"])
+
+
+class AdoptionTests(Qos2Case):
+    """A node without the hook fails, and one with the hook continues its session from the journal."""
+
+    def continue_session(self, status):
+        for node in self.all.cores:
+            self.all.share_journal(node)
+        self.listen("private/1", "plain/a")
+        install_hook(self.all.cores[2])
+        agent = install_hook(self.all.cores[3])
+        self.all.kill(1)
+        self.send(b"private", topic="private/1")
+        self.send(b"open")
+
+        self.ann = MqttNode(core=self.all.cores[3]).client("ann", clean=False)
+        self.all.until(lambda: agent.asked)
+        self.all.run(0.5)
+        agent.answer(status)
+        connack, *packets = self.all.until(self.ann.receive)
+        self.assertEqual(connack, SESSION_PRESENT)
+        self.receive(packets + self.exchange(self.ann))
+
+    def test_approval(self):
+        self.continue_session(200)
+        self.assertEqual(self.delivered, [b"private", b"open"])
+
+    def test_rejection(self):
+        self.continue_session(403)
+        self.assertEqual(self.delivered, [b"open"])
