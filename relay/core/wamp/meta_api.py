@@ -2,7 +2,8 @@
 
 Results cover all clients of this node, whichever protocol they use. Queries need the ordinary ``call`` permission. To
 kill a session, or to remove a callee or subscriber, the caller needs a permission pattern that starts with ``wamp.``.
-The pattern ``**`` is not enough, because it is commonly granted to every client.
+The pattern ``**`` is not enough, because it is commonly granted to every client. Queries show only what
+the caller may see (``relay.core.wamp.meta_visibility``).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from relay.core.wamp.meta_objects import (
     sessions_of,
     subscriptions,
 )
+from relay.core.wamp.meta_visibility import Viewer
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.errors import ERROR
 from relay.dialects.wamp.match_table import PREFIX, WILDCARD, build_entry
@@ -67,7 +69,7 @@ def check_access(session: Session, name: str) -> None:
 
 @implementer(ILocalProvider)
 class MetaProcedure:
-    """Serves one meta procedure by calling ``answer`` with the caller's session and the WAMP arguments."""
+    """Serves one meta procedure by calling ``answer`` with the caller's ``Viewer`` and the WAMP arguments."""
 
     def __init__(self, answer: Callable[..., Answer]) -> None:
         self._answer = answer
@@ -81,7 +83,7 @@ class MetaProcedure:
             text = ": ".join(str(options[key]) for key in ("reason", "message") if options.get(key))
             keywords = {"text": text} if options else {}
 
-            result = self._answer(session, *values, **keywords)
+            result = self._answer(Viewer(session, "call", message.name), *values, **keywords)
             answer.reply(msgspec.json.encode(result), kinds.JSON)
         except errors.RelayError as error:
             answer.fail(error)
@@ -97,11 +99,11 @@ def add_procedures(hub: Hub, router: Router) -> None:
     """Register the meta procedures, their access check and the meta event topics."""
     hub.system_procedure_guards[NAMESPACE] = check_access
     handlers: dict[str, Callable[..., Answer]] = {
-        "session.count": lambda caller, roles=None: len(sessions_of(caller.realm, roles)),
+        "session.count": lambda caller, roles=None: len(_visible_sessions(caller, roles)),
         "session.list": lambda caller, roles=None: [
-            wamp_id_of(session.id) for session in sessions_of(caller.realm, roles)
+            wamp_id_of(session.id) for session in _visible_sessions(caller, roles)
         ],
-        "session.get": lambda caller, id_: session_details(session_of(caller.realm, id_)),
+        "session.get": _get_session,
         "session.kill": lambda caller, id_, text="": kill(caller, [session_of(caller.realm, id_)], text),
         "session.kill_by_authid": lambda caller, authid, text="": kill(
             caller,
@@ -132,28 +134,40 @@ def _object_procedures(
     members_name: str,
     revoke: Callable[[Session, MetaObject, str], bool],
 ) -> dict[str, Callable[..., Answer]]:
-    def get_object(caller: Session, id_: int) -> MetaObject:
+    def visible_objects(caller: Viewer) -> list[MetaObject]:
+        return [candidate for candidate in objects_of(caller.realm).values() if caller.sees_target(candidate.target)]
+
+    def find_object(caller: Viewer, id_: int) -> MetaObject | None:
         meta_object = objects_of(caller.realm).get(id_)
+        return meta_object if meta_object is not None and caller.sees_target(meta_object.target) else None
+
+    def require_found(meta_object: MetaObject | None) -> MetaObject:
         if meta_object is None:
             raise _WampError(f"no_such_{kind}")
         return meta_object
 
-    def list_ids(caller: Session) -> Answer:
-        meta_objects = objects_of(caller.realm).values()
+    def members(caller: Viewer, id_: int) -> list[Session]:
+        meta_object = require_found(find_object(caller, id_))
+        if not caller.sees_members(meta_object.target):
+            raise errors.Denied(f"no permission `presence` for channel {meta_object.target.name}")
+        return meta_object.sessions
+
+    def list_ids(caller: Viewer) -> Answer:
+        meta_objects = visible_objects(caller)
         return {
             policy: [meta_object.id for meta_object in meta_objects if meta_object.match == policy]
             for policy in MATCH_POLICIES
         }
 
-    def lookup(caller: Session, uri: str, options: dict[str, str] | None = None) -> Answer:
+    def lookup(caller: Viewer, uri: str, options: dict[str, str] | None = None) -> Answer:
         id_ = wamp_id_of(f"{(options or {}).get('match', EXACT)} {uri}")
-        return id_ if id_ in objects_of(caller.realm) else None
+        return None if find_object(caller, id_) is None else id_
 
-    def match(caller: Session, uri: str) -> Answer:
+    def match(caller: Viewer, uri: str) -> Answer:
         name = names.to_name(uri)
         matching = [
             candidate
-            for candidate in objects_of(caller.realm).values()
+            for candidate in visible_objects(caller)
             if build_entry(candidate.uri, candidate.match).matches(name)
         ]
         # Exact matches come first, then prefixes (longest first), then wildcards.
@@ -163,8 +177,8 @@ def _object_procedures(
             return None
         return ids if kind == "subscription" else ids[0]
 
-    def remove(caller: Session, id_: int, session: int, text: str = "") -> Answer:
-        meta_object = get_object(caller, id_)
+    def remove(caller: Viewer, id_: int, session: int, text: str = "") -> Answer:
+        meta_object = require_found(objects_of(caller.realm).get(id_))
         member = next((candidate for candidate in meta_object.sessions if wamp_id_of(candidate.id) == session), None)
         if member is None:
             raise _WampError("no_such_session")
@@ -174,13 +188,24 @@ def _object_procedures(
         f"{kind}.list": list_ids,
         f"{kind}.lookup": lookup,
         f"{kind}.match": match,
-        f"{kind}.get": lambda caller, id_: object_details(get_object(caller, id_)),
+        f"{kind}.get": lambda caller, id_: object_details(require_found(find_object(caller, id_))),
         f"{kind}.list_{members_name}s": lambda caller, id_: [
-            wamp_id_of(candidate.id) for candidate in get_object(caller, id_).sessions
+            wamp_id_of(candidate.id) for candidate in members(caller, id_)
         ],
-        f"{kind}.count_{members_name}s": lambda caller, id_: len(get_object(caller, id_).sessions),
+        f"{kind}.count_{members_name}s": lambda caller, id_: len(members(caller, id_)),
         f"{kind}.remove_{members_name}": remove,
     }
+
+
+def _visible_sessions(caller: Viewer, roles: Iterable[str] | None) -> list[Session]:
+    return list(filter(caller.sees_session, sessions_of(caller.realm, roles)))
+
+
+def _get_session(caller: Viewer, id_: int) -> Answer:
+    session = session_of(caller.realm, id_)
+    if not caller.sees_session(session) and not caller.sees_as_member(session):
+        raise _WampError("no_such_session")
+    return session_details(session, is_own=session is caller.session)
 
 
 def session_of(realm: Realm, id_: int) -> Session:
@@ -191,9 +216,9 @@ def session_of(realm: Realm, id_: int) -> Session:
     raise _WampError("no_such_session")
 
 
-def kill(caller: Session, sessions: Iterable[Session], text: str) -> int:
+def kill(caller: Viewer, sessions: Iterable[Session], text: str) -> int:
     """Close ``sessions``, except the caller's, and return how many were closed."""
-    others = [session for session in sessions if session is not caller]
+    others = [session for session in sessions if session is not caller.session]
     for session in others:
         session.close(kinds.KICKED, text)
     return len(others)

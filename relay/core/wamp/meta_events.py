@@ -17,6 +17,7 @@ from relay.core.authorization import require
 from relay.core.realm import Channel, Procedure
 from relay.core.sessions.rights import notify_revoked
 from relay.core.wamp.meta_objects import meta_object_of, object_details, session_details
+from relay.core.wamp.meta_visibility import Viewer
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import wamp_id_of
 from relay.errors import Denied
@@ -53,7 +54,7 @@ class MetaEventPublisher:
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
         self._subscribers: dict[str, dict[Session, None]] = {topic: {} for topic in TOPICS}
-        self._waiting: list[tuple[str, Session, list[Any]]] = []
+        self._waiting: list[tuple[str, Session, list[Any], Channel | Procedure | None]] = []
         for topic in self._subscribers:
             hub.system_channels[topic] = partial(self._subscribe, topic)
         hub.on_identity_changed.append(self._recheck)
@@ -103,26 +104,40 @@ class MetaEventPublisher:
         is_only_member = not _is_shared(session, target, prefix)
 
         if is_only_member and started:
-            self._queue_event(kind + object_event, session, [id_, object_details(meta_object)])
-        self._queue_event(kind + member_event, session, [id_, meta_object.id])
+            self._queue_event(kind + object_event, session, [id_, object_details(meta_object)], target)
+        self._queue_event(kind + member_event, session, [id_, meta_object.id], target)
         if is_only_member and not started:
-            self._queue_event(kind + object_event, session, [id_, meta_object.id])
+            self._queue_event(kind + object_event, session, [id_, meta_object.id], target)
 
-    def _queue_event(self, topic: str, session: Session, args: list[Any]) -> None:
+    def _queue_event(
+        self, topic: str, session: Session, args: list[Any], target: Channel | Procedure | None = None
+    ) -> None:
         if self._subscribers[topic]:
             if not self._waiting:
                 self._hub.clock.callLater(0, self._send)
-            self._waiting.append((topic, session, args))
+            self._waiting.append((topic, session, args, target))
 
     def _send(self) -> None:
         """Deliver the buffered events. A session does not receive its own join or leave event."""
         waiting = self._waiting
         self._waiting = []
-        for topic, session, args in waiting:
+        for topic, session, args, target in waiting:
             body, codec = payload.pack(msgspec.json.encode(args), b"")
             excluded = session if topic in (ON_JOIN, ON_LEAVE) else None
-            receivers = [subscriber for subscriber in self._subscribers[topic] if subscriber.realm is session.realm]
+            receivers = [
+                subscriber
+                for subscriber in self._subscribers[topic]
+                if _may_receive(subscriber, topic, session, target)
+            ]
             self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers, excluded)
+
+
+def _may_receive(subscriber: Session, topic: str, session: Session, target: Channel | Procedure | None) -> bool:
+    """Return whether ``subscriber`` may know that ``session`` joined or left ``target``, or else the realm."""
+    if subscriber.realm is not session.realm:
+        return False
+    viewer = Viewer(subscriber, "subscribe", topic)
+    return viewer.sees_session(session) if target is None else viewer.sees_members(target)
 
 
 def _is_shared(session: Session, target: Channel | Procedure, prefix: str) -> bool:

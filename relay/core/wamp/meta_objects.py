@@ -95,15 +95,18 @@ def object_details(meta_object: MetaObject) -> Answer:
     }
 
 
-def session_details(session: Session) -> Answer:
-    """Return the details of a session, as ``wamp.session.get`` reports them."""
+def session_details(session: Session, *, is_own: bool = False) -> Answer:
+    """Return the details of a session, as ``wamp.session.get`` reports them to itself or to others."""
+    # An auth webhook's data is meant for that client alone, unlike the ``extra`` of a WAMP authenticator.
+    is_private = session.identity.source.startswith("http:") and not is_own
+    extra = None if is_private else session.identity.extra
     return {
         "session": wamp_id_of(session.id),
         "authid": authid_of(session.user, session.id),
         "authrole": session.identity.known_as,
         "authmethod": session.identity.method,
         "authprovider": "relay",
-        "authextra": session.identity.extra or {},
+        "authextra": extra or {},
         "transport": {"type": session.peer.transport if session.peer is not None else "detached"},
     }
 
