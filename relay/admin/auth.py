@@ -38,8 +38,9 @@ from relay.admin.rest.csrf import is_cross_origin
 from relay.admin.schema.base import Permission
 from relay.config.api import Api, ApiCertificate, ApiKey, Role
 from relay.config.auth import EVERYTHING, Permit
-from relay.core.auth.grant import check_login, permit_from_lists
+from relay.core.auth.grant import permit_from_lists
 from relay.core.auth.sources import source_name
+from relay.core.auth.verification import IdentifyToken, Purpose, verify_bearer_token
 from relay.core.identity import Identity
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, permissions_for
@@ -135,7 +136,7 @@ class ApiKeyAuthenticator:
         wheel: TimerWheel,
         unconfigured: bool = False,
         on_rejected: Callable[[str, str], object] = lambda address, reason: None,
-        identify: Callable[[str, str], Identity | Awaitable[Identity]] = reject_token,
+        identify: IdentifyToken = reject_token,
         wall: Callable[[], float] = time.time,
         peer_requests: PeerRequests | None = None,
     ) -> None:
@@ -334,8 +335,8 @@ class ApiKeyAuthenticator:
     async def _revalidate(self, caller: Caller) -> None:
         """Raise ``RelayError`` unless the caller's credentials still give it the same access."""
         if caller.token:
-            result = self._verify_token(caller.token, caller.realm)
-            identity = result if isinstance(result, Identity) else await result
+            verified = await verify_bearer_token(self._verify_token, caller.token, caller.realm)
+            identity = verified.identity_for(Purpose.HTTP_API)
             if (
                 _permissions_of(identity) != caller.permissions
                 or identity.permissions.permit != caller.name_permissions.permit
@@ -442,9 +443,8 @@ class ApiKeyAuthenticator:
         If ``until`` is given, the caller's access expires at that time instead of at the token's expiry time.
         """
         try:
-            result = self._verify_token(token, realm)
-            identity = result if isinstance(result, Identity) else await result
-            check_login(identity)
+            verified = await verify_bearer_token(self._verify_token, token, realm)
+            identity = verified.identity_for(Purpose.HTTP_API)
         except RelayError as error:
             return await self._refuse(address, str(error))
 

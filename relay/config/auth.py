@@ -358,6 +358,13 @@ class Procedures(Section, frozen=True, kw_only=True):
     cached_max: Annotated[
         Positive, Meta(description="authorizer results with `cache` that are kept for each session")
     ] = 1000
+    methods: Annotated[
+        tuple[Literal["ticket", "wampcra", "cryptosign", "scram", "SCRAM-SHA-256", "anonymous"], ...],
+        Meta(
+            description="logins that the authenticator is asked about; `ticket` includes the passwords of all "
+            "protocols, and `anonymous` lets it decide about the clients that anonymous access admits"
+        ),
+    ] = ("ticket", "wampcra", "cryptosign", "scram", "SCRAM-SHA-256")
 
 
 class Auth(Section, frozen=True, kw_only=True):

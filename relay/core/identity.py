@@ -41,6 +41,7 @@ class Identity:
             sets it, so that a logout also applies to the logins that were in progress.
         has_configured_authrole: Whether ``authrole`` came from the configuration, and so changes with it.
         needs_new_credential: Whether the client was told to authenticate again, so that no hook may extend the session.
+        dropped_user: The user that the client logged in as, if it has dropped its name with an empty ``bind``.
     """
 
     user: str
@@ -67,6 +68,7 @@ class Identity:
     authenticated_at: float | None = None
     has_configured_authrole: bool = False
     needs_new_credential: bool = False
+    dropped_user: str = ""
 
     @property
     def owner(self) -> str:
@@ -77,6 +79,11 @@ class Identity:
         return self.user if self.subject is None else self.subject
 
     @property
+    def acting_user(self) -> str:
+        """The user to decide about. Unlike ``user``, the client cannot clear it while keeping its permissions."""
+        return self.user or self.dropped_user
+
+    @property
     def known_as(self) -> str:
         """The role shown to WAMP clients."""
-        return self.authrole or ("user" if self.user else "anonymous")
+        return self.authrole or ("user" if self.acting_user else "anonymous")

@@ -191,6 +191,14 @@ class SharedEncoding:
         return len(self.message.body)
 
 
+class TokenClaims(Protocol):
+    """The claims that a protocol has read from a token without verifying it."""
+
+    @property
+    def channel(self) -> str:
+        """The channel of a subscription token, or "" for any other token."""
+
+
 class DialectProtocol:
     """Translates between one client's wire protocol and the core's messages.
 
@@ -295,6 +303,10 @@ class DialectProtocol:
         Returns:
             The state to keep with the session, or None if the session ends with its connection.
         """
+        return None
+
+    def claims_in_use(self, token: str) -> TokenClaims | None:
+        """Return the claims of ``token`` if the protocol itself acts on any. The core then demands a genuine token."""
         return None
 
     def challenge(self, question: Any) -> None:

@@ -27,6 +27,10 @@ class HasIdentity(Protocol):
     def known_as(self) -> str:
         """The session's role. If none was assigned, it is ``user`` after a login and ``anonymous`` otherwise."""
 
+    @property
+    def dropped_user(self) -> str:
+        """The name that the client has dropped with an empty ``bind``, if any."""
+
 
 class Subscriber(Protocol):
     """The part of a session that audience filters use."""
@@ -76,6 +80,8 @@ class AudienceList(msgspec.Struct, array_like=True, frozen=True):
             is_listed = number_of(session.id) in self.values
         elif self.what == USER:
             is_listed = session.user in self.values or authid_of(session.user, session.id) in self.values
+            if not self.wanted and not session.user:
+                is_listed |= session.identity.dropped_user in self.values
         elif self.what == KNOWN:
             is_listed = _IS_LOGGED_IN_BY_ROLE.get(session.identity.known_as) in self.values
         elif self.what == ROLE:

@@ -1,6 +1,7 @@
 """Authentication: determines a client's identity from its hello frame.
 
-chain                   tries plugins and authenticators in order; the entry point
+verification            decides what an answer proves, and for which purpose; the entry point
+chain                   tries plugins and authenticators in order
 anonymous               clients without credentials
 static, passwords       configured users with scrypt password hashes
 password_pool           schedules password checks and remembers their results
@@ -10,6 +11,7 @@ jwt_keys                the keys that verify them
 callout                 an HTTP webhook that authenticates clients
 wamp                    challenge-response logins for WAMP and MQTT
 dynamic                 Crossbar.io-style dynamic authenticators and authorizers
+principal               checks the credential that a dynamic authenticator returns
 grant                   validates an issuer's claims and builds an ``Identity``
 sources                 which configuration entry vouches for an identity
 revocations             the persistent list of revoked tokens

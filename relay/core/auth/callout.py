@@ -2,7 +2,8 @@
 
     POST url   {version, realm, user, device, token, password, client, info,
                 address, transport, dialect, listener, certificate}
-    200        accepted: {user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?}
+    200        accepted: {user, realm?, device?, permissions?, subscriptions?, expires_in_s?, token_id?, meta?,
+                          authrole?, token_channel?}
     401, 403   rejected: a text body, or JSON {message}, is passed on to the client
 
 Any other status, a timeout, or an oversized or malformed response results in ``auth_unavailable``.
@@ -23,6 +24,7 @@ from zope.interface import implementer
 from relay.config.auth import CallOut
 from relay.core.auth.grant import (
     Declined,
+    Decoy,
     Grant,
     TokenCheck,
     check_issuer_patterns,
@@ -82,7 +84,8 @@ class CallOutAuthenticator:
         """Send ``hello`` to the webhook."""
         if self.pending >= self._config.pending_max:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
-        header_source = None if isinstance(hello, TokenCheck) else peer
+        is_login = hello.is_login if isinstance(hello, Decoy) else not isinstance(hello, TokenCheck)
+        header_source = peer if is_login else None
         return self._request_identity(self._encode_request(hello, peer), header_source)
 
     async def _request_identity(self, body: bytes, peer: IPeer | None) -> Identity:

@@ -34,8 +34,8 @@ from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator, ForeignCallOutAuthenticator
 from relay.core.auth.dynamic import NAME as PROCEDURE
-from relay.core.auth.dynamic import ProcedureAuthenticator, ProcedureCaller
-from relay.core.auth.grant import Declined
+from relay.core.auth.dynamic import GuestAuthenticator, ProcedureAuthenticator, ProcedureCaller, decides_about_guests
+from relay.core.auth.grant import Declined, Decoy
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.jwt_keys import KeysUnavailable
 from relay.core.auth.password_pool import PasswordCheckPool
@@ -186,6 +186,7 @@ class AuthenticatorChain:
         self.failures = 0
 
         self._chain: list[IAuthenticator] = [plugin for plugin in plugins if getattr(plugin, "authenticate", None)]
+        self._plugin_count = len(self._chain)
         has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
         procedures = config.procedures if config.procedures is not None and config.procedures.authenticator else None
         wamp = WampAuthenticator(config.wamp, unix_time, exclusive=procedures is None)
@@ -197,17 +198,21 @@ class AuthenticatorChain:
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
         by_name = _build_authenticators(config, reactor, agent, passwords, unix_time, hook_format)
         is_anonymous_default = allows_anonymous(config, sole_source)
-        anonymous = AnonymousAuthenticator(
+        anonymous: IAuthenticator = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=is_anonymous_default),
             public=config.allow_anonymous,
             reserved=wamp.names | {user.name for user in config.static} | {user.name for user in config.keys},
             listeners=listeners,
             has_credentials=has_credentials,
         )
+        if procedures is not None and caller is not None:
+            procedure = ProcedureAuthenticator(procedures, caller, unix_time, passwords)
+            by_name[PROCEDURE].append(procedure)
+            if decides_about_guests(config):
+                # It takes the place of anonymous access, so that no ``auth.order`` lets a guest bypass it.
+                anonymous = GuestAuthenticator(anonymous, procedure)
         by_name[ANONYMOUS] = [anonymous] if is_anonymous_default else []
         by_name[IF_ALONE] = by_name[ANONYMOUS]
-        if procedures is not None and caller is not None:
-            by_name[PROCEDURE].append(ProcedureAuthenticator(procedures, caller, unix_time))
 
         self._append_in_order(config.order, by_name)
         if not is_anonymous_default and any(map(_enables_anonymous, listeners)):
@@ -260,17 +265,6 @@ class AuthenticatorChain:
                     return self._finalize(authenticator, identity, attempt, None)
         raise attempt.rejection("no token issuer is configured (auth.jwt)")
 
-    def refresh(self, token: str, identity: Identity, peer: IPeer) -> Identity | Awaitable[Identity]:
-        """Renew ``identity`` with a token for the same user and realm. Raises the same errors as ``identify``."""
-        if not token:
-            raise Unauthenticated("a new token is needed")
-
-        hello = Hello(token=token, realm=identity.realm, device=identity.device)
-        result = self.identify(hello, peer, identity.realm)
-        if isinstance(result, Identity):
-            return _check_same_user(result, identity)
-        return self._finish_refresh(result, identity)
-
     def revalidate(self, identity: Identity) -> Identity:
         """Check an identity that was authenticated earlier, and return it with its current permissions.
 
@@ -292,9 +286,6 @@ class AuthenticatorChain:
             if isinstance(authenticator, JwtAuthenticator):
                 authenticator.stop()
 
-    async def _finish_refresh(self, pending_identity: Awaitable[Identity], identity: Identity) -> Identity:
-        return _check_same_user(await pending_identity, identity)
-
     def _try_from(self, first: int, attempt: _Attempt, peer: IPeer) -> Identity | Awaitable[Identity]:
         """Try the authenticators from index ``first`` onwards.
 
@@ -304,6 +295,8 @@ class AuthenticatorChain:
         for index in range(first, len(self._chain)):
             if isinstance(attempt.declined, KeysUnavailable) and not isinstance(self._chain[index], JwtAuthenticator):
                 continue
+            if isinstance(attempt.hello, Decoy) and not self._is_addressee(index, attempt.hello):
+                continue  # Its refusal would be mistaken for that of the authenticator in question.
             try:
                 result = self._chain[index].authenticate(attempt.hello, peer)
             except (Declined, KeysUnavailable) as error:
@@ -321,6 +314,13 @@ class AuthenticatorChain:
         if attempt.hello.password or attempt.hello.token:
             raise attempt.rejection(f"this kind of login is not accepted (auth.order){self._accepted_credentials}")
         raise attempt.rejection(f"a token or password is needed{self._accepted_credentials}")
+
+    def _is_addressee(self, index: int, decoy: Decoy) -> bool:
+        """Return whether ``decoy`` is meant for an authenticator. Plugins have no source that tells them apart."""
+        kind, _, name = decoy.source.partition(":")
+        if kind != "http":
+            return index < self._plugin_count
+        return isinstance(self._chain[index], CallOutAuthenticator) and self._chain[index].name == name
 
     def _start_waiting(
         self, pending_identity: Awaitable[Identity | None], index: int, attempt: _Attempt, peer: IPeer
@@ -436,9 +436,3 @@ def _add_named_authenticator(
     by_name[kind].append(authenticator)
     if name != kind:
         by_name[name] = [authenticator]
-
-
-def _check_same_user(renewed: Identity, previous: Identity) -> Identity:
-    if (renewed.realm, renewed.user) != (previous.realm, previous.user):
-        raise Unauthenticated("the new token belongs to another user")
-    return renewed

@@ -9,7 +9,6 @@ login or request is rejected.
 
 from __future__ import annotations
 
-import hmac
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -20,19 +19,20 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.config.auth import EVERYTHING, Auth, Procedures
-from relay.core.auth.grant import Grant, check_permit, identity_of
-from relay.core.auth.wamp import WampAuthenticator, WampCredentials, challenge_request, public_key_of
+from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
+from relay.core.auth.password_pool import PasswordCheckPool
+from relay.core.auth.principal import Principal
+from relay.core.auth.wamp import WampAuthenticator, challenge_request, public_key_of
 from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.internal_session import SEQ, InternalSession
 from relay.core.wamp.meta_objects import session_details, uri_and_match
-from relay.dialects.challenge_auth import CRYPTOSIGN, SaltedPassword
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import EXACT, name_of
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire import kinds
-from relay.wire._masked_repr import masked_repr
+from relay.wire.audience import authid_of
 from relay.wire.contracts import DISCLOSE
 from relay.wire.handshake import Hello
 from relay.wire.message import Message
@@ -44,26 +44,9 @@ if TYPE_CHECKING:
 
 NAME: Final = "procedure"
 TICKET: Final = "ticket"
+ANONYMOUS: Final = "anonymous"
 WAMP_ACTIONS: Final = {"presence": "subscribe", "push": "call", "broadcast": "call"}
 """The actions that are sent to the authorizer under a WAMP name. All other actions keep their relay name."""
-
-
-class Principal(msgspec.Struct):
-    """The result of an authenticator procedure. A procedure may instead return just the role as a string."""
-
-    role: str = ""
-    authid: str | None = None
-    realm: str | None = None
-    extra: Any = None
-    secret: str | None = None
-    salt: str | None = None
-    iterations: int = 1000
-    keylen: int = 32
-    ticket: str | None = None
-    authorized_keys: tuple[str, ...] | None = None
-
-    def __repr__(self) -> str:
-        return masked_repr(self, "secret", "ticket")
 
 
 class AuthorizerResult(msgspec.Struct):
@@ -112,11 +95,18 @@ class ProcedureAuthenticator:
 
     name = NAME
 
-    def __init__(self, settings: Procedures, caller: ProcedureCaller, unix_time: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        settings: Procedures,
+        caller: ProcedureCaller,
+        unix_time: Callable[[], float],
+        passwords: PasswordCheckPool,
+    ) -> None:
         for role in settings.roles:
             check_permit(role.permissions, f"auth.procedures.roles, {role.name!r}")
         self._settings = settings
         self._caller = caller
+        self._passwords = passwords
         self._roles = {role.name: role.permissions for role in settings.roles}
         self._challenger = WampAuthenticator((), unix_time)
 
@@ -128,32 +118,36 @@ class ProcedureAuthenticator:
         requested = challenge_request(hello)
         if requested is not None:
             method, extra = requested
+            self._check_method(method)
             return self._authenticate_by_challenge(hello, peer, method, extra)
 
         ticket = hello.password or hello.token
-        return self._authenticate_by_ticket(hello, peer, ticket) if hello.user and ticket else None
+        if not hello.user or not ticket:
+            return None
+        self._check_method(TICKET)
+        return self._authenticate_by_ticket(hello, peer, ticket)
+
+    async def authenticate_guest(self, hello: Hello, peer: IPeer) -> Identity:
+        """Ask the procedure about a client without credentials."""
+        principal, identity = await self._call_authenticator(hello, peer, {"authmethod": ANONYMOUS, "authextra": {}})
+        if principal.expects_credential:
+            raise errors.Unauthenticated("the authenticator expects a credential, and the client has sent none")
+        return identity
+
+    def _check_method(self, method: str) -> None:
+        if method not in self._settings.methods:
+            raise Declined(f"logins by {method} are not accepted (auth.procedures.methods)")
 
     async def _authenticate_by_challenge(
         self, hello: Hello, peer: IPeer, method: str, extra: dict[str, Any]
     ) -> Identity:
         principal, identity = await self._call_authenticator(hello, peer, {"authmethod": method, "authextra": extra})
-        salted = None
-        if principal.secret and principal.salt:
-            salted = SaltedPassword(principal.iterations, principal.keylen, principal.salt, principal.secret)
-        keys = principal.authorized_keys
-        if keys is None and method == CRYPTOSIGN:
-            keys = (public_key_of(extra),)  # the procedure has already approved this key
-
-        public_keys = frozenset(key.lower() for key in keys or ())
-        credentials = WampCredentials(identity, secret=principal.secret or "", salted=salted, keys=public_keys)
+        credentials = principal.challenge_credentials(identity, public_key_of(extra))
         return await self._challenger.challenge_client(method, credentials, hello.user, extra, peer)
 
     async def _authenticate_by_ticket(self, hello: Hello, peer: IPeer, ticket: str) -> Identity:
         principal, identity = await self._call_authenticator(hello, peer, {"authmethod": TICKET, "ticket": ticket})
-        if principal.ticket is None and (principal.secret is not None or principal.authorized_keys is not None):
-            # The procedure has only looked the user up, and expects the node to check another kind of credential.
-            raise errors.Unauthenticated("this user cannot log in with a ticket or password")
-        if principal.ticket is not None and not hmac.compare_digest(principal.ticket.encode(), ticket.encode()):
+        if not await principal.accepts_ticket(ticket, self._passwords, peer.address):
             raise errors.Unauthenticated("wrong ticket")
         return identity
 
@@ -180,6 +174,29 @@ class ProcedureAuthenticator:
         except errors.BadName as error:
             raise errors.Unauthenticated(f"{settings.authenticator}: {error}") from None
         return principal, attrs.evolve(identity, authrole=principal.role, extra=principal.extra)
+
+
+@implementer(IAuthenticator)
+class GuestAuthenticator:
+    """Lets the authenticator procedure decide about the clients that ``anonymous`` would admit."""
+
+    name = ANONYMOUS
+
+    def __init__(self, anonymous: IAuthenticator, procedure: ProcedureAuthenticator) -> None:
+        self.anonymous = anonymous
+        self._procedure = procedure
+
+    def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
+        """Call the procedure, unless the client has credentials or anonymous access is closed to it."""
+        if self.anonymous.authenticate(hello, peer) is None:
+            return None
+        return self._procedure.authenticate_guest(hello, peer)
+
+
+def decides_about_guests(auth: Auth) -> bool:
+    """Return whether clients without credentials need the approval of the authenticator procedure."""
+    settings = auth.procedures
+    return settings is not None and bool(settings.authenticator) and ANONYMOUS in settings.methods
 
 
 def authorizer_for(auth: Auth, role: str) -> Procedures | None:
@@ -271,7 +288,8 @@ class ProcedureAuthorizer:
         if query in cached:
             return cached[query]
 
-        details = session_details(session) | {"realm": session.realm.name}
+        authid = authid_of(session.identity.acting_user, session.id)
+        details = session_details(session) | {"realm": session.realm.name, "authid": authid}
         args = [details, query.uri, query.action, dict(query.options)]
         try:
             response = await self._caller.call(settings, settings.authorizer, args, bool | AuthorizerResult)

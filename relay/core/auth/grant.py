@@ -51,10 +51,23 @@ class TokenCheck(Hello, frozen=True):
     """
 
 
+class Decoy(Hello, frozen=True):
+    """Asks an authenticator about a wrongly signed copy of a token that it has just accepted.
+
+    Attributes:
+        source: The ``Identity.source`` of its answer.
+        is_login: Whether the original came with a login, and so with the connection's cookies and headers.
+    """
+
+    source: str = ""
+    is_login: bool = False
+
+
 class Grant(msgspec.Struct, frozen=True):
     """The session details that a token or an auth webhook provides.
 
     If ``user`` is empty, the session has no user. If ``realm`` is empty, the session is in the default realm.
+    ``token_channel`` marks the credential as a subscription token for that channel.
     """
 
     user: str | int
@@ -66,6 +79,7 @@ class Grant(msgspec.Struct, frozen=True):
     token_id: str = ""
     meta: Any = None
     authrole: str = ""
+    token_channel: str = ""
 
 
 def check_user(text: str, label: str = "user") -> None:
@@ -78,12 +92,6 @@ def check_user(text: str, label: str = "user") -> None:
         raise BadName(f"the {label} must have 1 to {NAME_BYTES_MAX} bytes, without control characters")
 
 
-def check_login(identity: Identity) -> None:
-    """Raise ``Unauthenticated`` if ``identity`` comes from a subscription token."""
-    if identity.channel:
-        raise Unauthenticated("a subscription token cannot be used to log in; this token has a `channel` claim")
-
-
 def identity_of(
     grant: Grant,
     *,
@@ -92,7 +100,6 @@ def identity_of(
     expires_at: float | None = None,
     issued_at: float | None = None,
     valid_until: float | None = None,
-    channel: str = "",
     user_subscriptions: tuple[str, ...] = (),
     authrole: str = "",
 ) -> Identity:
@@ -104,7 +111,6 @@ def identity_of(
         issued_at: When the credential was issued, in Unix seconds.
         valid_until: The Unix time after which the token is certainly rejected, or None if that is unknown. It can
             differ from ``expires_at``, which applies only to this session.
-        channel: The channel of a subscription token.
         user_subscriptions: Further channels to join if the grant has a user. They may contain ``{user}``.
         authrole: The role to use if the grant specifies none.
 
@@ -134,7 +140,7 @@ def identity_of(
         issued_at=issued_at,
         own_permissions=grant.permissions is not None,
         valid_until=valid_until,
-        channel=channel,
+        channel=grant.token_channel,
         meta=grant.meta,
         authrole=grant.authrole or authrole,
         has_configured_authrole=bool(authrole) and not grant.authrole,

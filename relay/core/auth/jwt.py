@@ -307,6 +307,7 @@ class JwtAuthenticator:
             device=_read_claim(claims, "device", str, ""),
             permissions=None if permissions is None else convert_value(permissions, Permit, config.permissions_claim),
             subscriptions=_read_claim(claims, config.subscriptions_claim, tuple[str, ...], ()),
+            token_channel=_read_claim(claims, "channel", str, ""),
             token_id=_read_claim(claims, "jti", str, ""),
             meta=claims.get(config.meta_claim) if config.meta_claim else None,
             authrole=_read_claim(claims, config.authrole_claim, str, "") if config.authrole_claim else "",
@@ -326,7 +327,6 @@ class JwtAuthenticator:
             expires_at=expires_at,
             issued_at=issued_at,
             valid_until=valid_until,
-            channel=_read_claim(claims, "channel", str, ""),
         )
         if config.granted_channels_claims:
             identity = attrs.evolve(identity, granted_channels=_read_channels(claims, config.granted_channels_claims))

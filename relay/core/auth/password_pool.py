@@ -27,7 +27,7 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 
-from relay.core.auth.passwords import StoredHash
+from relay.core.auth.passwords import CheckableHash
 
 VERIFIED_MAX: Final = 250_000
 """The number of correct passwords to remember. Wrong passwords have their own table, so they never evict these."""
@@ -44,7 +44,7 @@ V = TypeVar("V")
 class _Check:
     """A queued or running check. Among the checks from one network, the lowest ``position`` runs first."""
 
-    stored: StoredHash
+    stored: CheckableHash
     password: str = attrs.field(repr=False)
     fingerprint: bytes = attrs.field(repr=False)
     network: str
@@ -75,11 +75,11 @@ class PasswordCheckPool:
         self._next_position = itertools.count()
         self._checks: dict[bytes, _Check] = {}
         self._by_network: OrderedDict[str, set[_Check]] = OrderedDict()
-        self._verified: OrderedDict[StoredHash, _Verified] = OrderedDict()
+        self._verified: OrderedDict[CheckableHash, _Verified] = OrderedDict()
         self._known_wrong: OrderedDict[bytes, None] = OrderedDict()
         self._abandoned_positions: OrderedDict[bytes, int] = OrderedDict()
 
-    def is_verified(self, stored: StoredHash, password: str, address: str) -> bool:
+    def is_verified(self, stored: CheckableHash, password: str, address: str) -> bool:
         """Return True if ``password`` is known to be correct. False means that it has to be checked.
 
         A remembered password gets an immediate reply. An attacker could therefore tell that a guess is wrong from the
@@ -104,7 +104,7 @@ class PasswordCheckPool:
                 del self._verified[stored]
         return False
 
-    def __call__(self, stored: StoredHash, password: str, address: str) -> Deferred[bool]:
+    def __call__(self, stored: CheckableHash, password: str, address: str) -> Deferred[bool]:
         """Check ``password`` against the stored hash. The result can be cancelled."""
         fingerprint = self._fingerprint(stored, password)
         if fingerprint in self._known_wrong:
@@ -122,7 +122,7 @@ class PasswordCheckPool:
         self._start_checks()
         return waiter
 
-    def _fingerprint(self, stored: StoredHash, password: str) -> bytes:
+    def _fingerprint(self, stored: CheckableHash, password: str) -> bytes:
         return hmac.digest(self._key, f"{stored.line()}\n{password}".encode("utf-8", "surrogatepass"), "sha256")
 
     def _abandon(self, check: _Check, waiter: Deferred[bool]) -> None:

@@ -31,6 +31,8 @@ from typing import Final
 
 import attrs
 
+from relay.dialects.challenge_auth import salted_key
+
 # 32 MiB and three passes: the cost that OWASP's password cheat sheet gives for servers that hash several at once.
 N_DEFAULT: Final = 2**15
 R_DEFAULT: Final = 8
@@ -124,7 +126,27 @@ class GeneratedHash:
         return GeneratedHash(_decoy_digest(user, len(self.digest)))
 
 
+@attrs.frozen
+class SaltedSecret:
+    """A salted WAMP-CRA secret, as an authenticator procedure returns it."""
+
+    iterations: int
+    keylen: int
+    salt: str = attrs.field(repr=False)
+    key: str = attrs.field(repr=False)
+
+    def line(self) -> str:
+        """Format the secret as in ``auth.wamp``."""
+        return f"pbkdf2${self.iterations}${self.keylen}${self.salt}${self.key}"
+
+    def verify(self, password: str) -> bool:
+        """Check ``password``. This can be slow, so never call it in the reactor thread."""
+        derived = salted_key(password, self.salt, self.iterations, self.keylen)
+        return hmac.compare_digest(derived.encode(), self.key.encode())
+
+
 StoredHash = PasswordHash | MosquittoHash | GeneratedHash
+CheckableHash = StoredHash | SaltedSecret
 
 
 def generate_password() -> tuple[str, GeneratedHash]:

@@ -22,7 +22,7 @@ from zope.interface import implementer
 from relay.config.auth import EVERYTHING, Auth, Permit
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator
-from relay.core.auth.dynamic import ProcedureAuthenticator
+from relay.core.auth.dynamic import GuestAuthenticator, ProcedureAuthenticator
 from relay.core.auth.grant import KeyReplaced
 from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
@@ -36,6 +36,8 @@ from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
 
 ANONYMOUS: Final = "anonymous"
+APPROVED_GUEST: Final = "anonymous-approved"
+"""The kind of source for the anonymous clients that an authenticator procedure has approved."""
 JWT: Final = "jwt"
 ANY_ROLE: Final = "procedure"
 """The source recorded for identities from an authenticator procedure, if the procedure may assign any role."""
@@ -96,6 +98,10 @@ class CredentialSources:
         self._by_user: dict[tuple[str, str, str], str] = {}
         self._by_key: dict[str, str] = {}
         self._anonymous: IAuthenticator | None = None
+        self._anonymous_kind = ANONYMOUS
+        roles = () if config.procedures is None else config.procedures.roles
+        listed_roles = {f"{ANY_ROLE}:{role.name}": Entry(role.permissions) for role in roles}
+        self._roles = listed_roles or {ANY_ROLE: Entry(EVERYTHING)}
         self._has_issuer = any(isinstance(authenticator, JwtAuthenticator) for authenticator in chain)
         for authenticator in chain:
             self._add_sources(config, authenticator)
@@ -105,8 +111,8 @@ class CredentialSources:
         source = self._by_authenticator.get(id(authenticator))
         if source is not None:
             return source
-        if authenticator is self._anonymous and peer is not None:
-            return sys.intern(f"{ANONYMOUS}:{'local' if peer.local else 'remote'}:{peer.listener}")
+        if isinstance(authenticator, AnonymousAuthenticator | GuestAuthenticator) and peer is not None:
+            return sys.intern(f"{self._anonymous_kind}:{'local' if peer.local else 'remote'}:{peer.listener}")
         if isinstance(authenticator, KeyAuthenticator) and peer is not None:
             return self._by_key[peer.key]
         if isinstance(authenticator, StaticAuthenticator | WampAuthenticator):
@@ -152,17 +158,26 @@ class CredentialSources:
             return self._entries[ANY_ROLE]
         if kind == JWT and self._has_issuer:
             raise KeyReplaced("the key that signed the token was replaced or removed (auth.jwt)")
-        if kind != ANONYMOUS:
+        if kind != self._anonymous_kind:
             raise Unauthenticated("the credentials were changed or removed in the server's configuration")
 
         # There was no credential to verify, so the login can simply be repeated.
         locality, _, listener = detail.partition(":")
         origin = cast("IPeer", _AnonymousOrigin(locality == "local", listener))
-        hello = Hello(user=identity.owner, realm=identity.realm)
+        claimed_user = identity.owner if kind == ANONYMOUS else ""  # The procedure may have assigned the name.
+        hello = Hello(user=claimed_user, realm=identity.realm)
         renewed = None if self._anonymous is None else self._anonymous.authenticate(hello, origin)
         if not isinstance(renewed, Identity):
             raise Unauthenticated("anonymous sessions are no longer allowed")
+        if kind == APPROVED_GUEST:
+            return self._entry_of_role(identity.authrole)
         return Entry(renewed.permissions.permit, authrole=renewed.authrole, guest_authrole=renewed.authrole)
+
+    def _entry_of_role(self, role: str) -> Entry:
+        entry = self._roles.get(f"{ANY_ROLE}:{role}") or self._roles.get(ANY_ROLE)
+        if entry is None:
+            raise Unauthenticated(f"the role {role!r} was removed (auth.procedures.roles)")
+        return entry
 
     def _add_sources(self, config: Auth, authenticator: IAuthenticator) -> None:
         name = authenticator.name
@@ -195,9 +210,11 @@ class CredentialSources:
                 source = source_name(name, holder.realm, holder.name, holder.key)
                 self._by_key[holder.key] = source
                 self._entries[source] = Entry(holder.permissions, holder.subscriptions, authrole=holder.authrole)
-        elif isinstance(authenticator, ProcedureAuthenticator) and config.procedures is not None:
-            roles = {f"{ANY_ROLE}:{role.name}": Entry(role.permissions) for role in config.procedures.roles}
-            self._entries |= roles or {ANY_ROLE: Entry(EVERYTHING)}
+        elif isinstance(authenticator, ProcedureAuthenticator):
+            self._entries |= self._roles
+        elif isinstance(authenticator, GuestAuthenticator):
+            self._anonymous = authenticator.anonymous
+            self._anonymous_kind = APPROVED_GUEST
         elif isinstance(authenticator, AnonymousAuthenticator):
             self._anonymous = authenticator
         elif isinstance(authenticator, ConfiguredAuthenticator):

@@ -227,7 +227,10 @@ class WampAuthenticator:
 
 def challenge_request(hello: Hello) -> tuple[str, Extra] | None:
     """Return the method and details of a challenge-response login, or None for any other login."""
-    if not isinstance(hello, Login) or not isinstance(hello.info, dict):
+    # Some protocols pass their client's data on as ``info``, but none of those sends the placeholder.
+    if not isinstance(hello, Login) or hello.password != challenge_auth.CHALLENGE_PLACEHOLDER:
+        return None
+    if not isinstance(hello.info, dict):
         return None
     requested = hello.info.get("wamp")
     if not isinstance(requested, dict):

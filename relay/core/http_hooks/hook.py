@@ -47,7 +47,7 @@ class HookClient:
         request = HookRequest(
             event=self.settings.event,
             name=name,
-            user=identity.user,
+            user=identity.acting_user,
             realm=session.realm.name,
             session=session.id,
             address="" if peer is None else peer.address,

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import attrs
 import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -18,10 +17,10 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.auth.grant import TokenCheck
+from relay.core.auth.verification import Identify, Purpose, Verdict, verify
 from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import grant_for
 from relay.core.fastpath.route_cache import create_fast_path
-from relay.core.identity import Identity
 from relay.core.sessions.connection import AUTHENTICATING, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.sessions.drain import Drain, GradualDisconnect
 from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
@@ -30,7 +29,7 @@ from relay.interfaces import IAdmission, IConnection, IPeer
 from relay.util.addresses import AddressCounter, NetworkFilter
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds
-from relay.wire.handshake import BindOptions, Hello, RefreshOptions, SubscribeOptions, read, write
+from relay.wire.handshake import BindOptions, RefreshOptions, SubscribeOptions, read, write
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -41,8 +40,11 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.gate")
 
-Identify = Callable[[Hello, IPeer], Identity | Awaitable[Identity]]
-"""Authenticates a hello. Raises ``RelayError``, either directly or from the awaitable."""
+TOKEN_PURPOSES: Final = {
+    kinds.REFRESH: Purpose.REFRESH,
+    kinds.BIND: Purpose.BIND,
+    kinds.SUBSCRIBE: Purpose.SUBSCRIPTION,
+}
 
 GOODBYES_PER_S: Final = 500
 """The number of clients that a stopping node disconnects per second, unless ``timing.drain_s`` is set.
@@ -220,7 +222,9 @@ class ConnectionAdmission:
             return
         if options.user:
             authorize(session, "bind", "user", options.user)
-        self.sessions.bind(session, options.user)
+            self.sessions.bind(session, options.user)
+        else:
+            self.sessions.drop_user(session)
         self._reply_with_identity(session, message)
 
     def _refresh(self, session: Session, message: Message) -> None:
@@ -235,31 +239,26 @@ class ConnectionAdmission:
             raise errors.Unavailable("the session has no connection")
 
         hello = TokenCheck(realm=session.realm.name, token=token, device=session.device)
-        result = self.identify(hello, session.peer)
-        if isinstance(result, Identity):
+        result = verify(self.identify, hello, session.peer, TOKEN_PURPOSES[message.kind])
+        if isinstance(result, Verdict):
             self._apply_token(session, message, result)
             return
 
         async def wait() -> None:
-            identity = await result
+            verdict = await result
             if not session.ended:
-                self._apply_token(session, message, identity)
+                self._apply_token(session, message, verdict)
 
         def do_nothing(session: Session, message: Message) -> None:
             """Do nothing, because ``wait`` finishes the request."""
 
         self.router.suspend(session, message, wait(), do_nothing)
 
-    def _apply_token(self, session: Session, message: Message, identity: Identity) -> None:
+    def _apply_token(self, session: Session, message: Message, verdict: Verdict) -> None:
+        identity = verdict.identity_for(TOKEN_PURPOSES[message.kind])
         if message.kind == kinds.SUBSCRIBE:
             options = msgspec.structs.replace(read(message, SubscribeOptions), token="")
             beyond = message.get(kinds.BEYOND, "")
-            if beyond is True and not identity.channel:
-                if not identity.user:
-                    # An authenticator that ignores tokens also answers "guest", so that answer proves nothing.
-                    raise errors.Denied("no authenticator has verified the subscription token")
-                # The Centrifuge adapter found the claim in a token that an auth webhook or a plugin has verified.
-                identity = attrs.evolve(identity, channel=message.name)
             grant = grant_for(session, self.sessions.rights.revalidate(identity), message.name)
             prefix = "" if beyond is True else beyond
             self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix, message.fields)

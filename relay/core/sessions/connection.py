@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
+from relay.core.auth.verification import Purpose, Verdict, verify
 from relay.core.channel_access import pending_approvals
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.identity import Identity
@@ -387,25 +388,23 @@ class Connection(TimerEntry):
 
     def _identify(self, hello: Hello) -> None:
         """Authenticate the client."""
-        machine = self.peer.machine
-        adapter_identity: Identity | None = None if machine is None else machine.identity
         try:
-            result = adapter_identity or self._admission.identify(hello, self.peer)
+            result = verify(self._admission.identify, hello, self.peer, Purpose.LOGIN)
+            if isinstance(result, Verdict):
+                self._start_session(result.identity_for(Purpose.LOGIN), hello)
+                return
         except errors.RelayError as error:
             self.refuse(error)
-            return
-        if isinstance(result, Identity):
-            self._start_session(result, hello)
             return
 
         self.peer.pause("auth")
 
         async def wait() -> None:
-            identity = await result
+            verdict = await result
             self._authenticating = None
             self.peer.resume("auth")
             if self.state == AUTHENTICATING:
-                self._start_session(identity, hello)
+                self._start_session(verdict.identity_for(Purpose.LOGIN), hello)
 
         self._authenticating = Deferred.fromCoroutine(wait())
         self._authenticating.addErrback(self._authentication_failed)

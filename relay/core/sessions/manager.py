@@ -24,11 +24,12 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
-from relay.core.auth.grant import check_login, check_user
+from relay.core.auth.grant import check_user
 from relay.core.channel_access import pending_approvals
 from relay.core.channels.memberships import Memberships
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.permissions import OWN_NAME
 from relay.core.realm import Realm
 from relay.core.realm_limits import check_session_count
 from relay.core.sessions.persistence import SessionPersistence
@@ -88,7 +89,8 @@ class SessionManager:
     def begin(self, identity: Identity, connection: Connection, hello: Hello, remote_sessions: int = 0) -> Session:
         """Start a session, or continue the device's existing one, and send the welcome. Raises ``RelayError``."""
         hub = self._hub
-        identity = self._revalidate_login(identity)
+        # A reload, revocation or logout may have arrived during any of the login's waits. Nothing waits after this.
+        identity = self.rights.revalidate(identity)
         device = identity.device or hello.device
         if device:
             check_user(device, "device")
@@ -492,30 +494,35 @@ class SessionManager:
 
     # --- identity -------------------------------------------------------------------------------------------------
 
-    def bind(self, session: Session, user: str) -> None:
+    def bind(self, session: Session, user: str, dropped_user: str = "") -> None:
         """Bind a session to ``user``, or unbind it if that is "". Its permission patterns stay the same."""
         if user:
             check_user(user)
         previous = session.identity
         permissions = previous.permissions.bound_to(user)
         self.replace_identity(
-            session, attrs.evolve(previous, user=user, permissions=permissions, subject=previous.owner)
+            session,
+            attrs.evolve(
+                previous, user=user, permissions=permissions, subject=previous.owner, dropped_user=dropped_user
+            ),
         )
+
+    def drop_user(self, session: Session) -> None:
+        """Unbind a session at its client's request, which must not free it from the restrictions on its user."""
+        if not session.user:
+            return
+        identity = session.identity
+        denied = identity.permissions.permit.deny
+        if identity.owner and denied and any(OWN_NAME in pattern for pattern in (*denied.publish, *denied.subscribe)):
+            raise errors.Denied("the session cannot drop its user, because `deny` in its permissions contains {user}")
+        self.bind(session, "", dropped_user=identity.owner)
 
     def rebind(self, session: Session, identity: Identity) -> None:
         """Continue a session with a new credential.
 
         Raises ``Unauthenticated``, or any error that ``replace_identity`` raises.
         """
-        self.replace_identity(session, self._revalidate_login(identity))
-
-    def _revalidate_login(self, identity: Identity) -> Identity:
-        """Check an identity again just before a session adopts it.
-
-        The configuration may have been reloaded, or the token revoked, since the client was authenticated.
-        """
-        check_login(identity)
-        return self.rights.revalidate(identity)
+        self.replace_identity(session, self.rights.revalidate(identity))
 
     def replace_identity(self, session: Session, identity: Identity) -> None:
         """Give a session another identity in the same realm.

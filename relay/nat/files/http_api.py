@@ -22,7 +22,7 @@ from typing import Final
 from urllib.parse import quote
 
 from relay import errors
-from relay.core.auth.grant import check_login
+from relay.core.auth.verification import IdentifyToken, Purpose, verify_bearer_token
 from relay.core.identity import Identity
 from relay.http.message import NO_STORE, Handler, Headers, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
@@ -73,7 +73,7 @@ class FileHttpApi:
     def __init__(
         self,
         repository: FileRepository,
-        identify: Callable[[str, str], Awaitable[Identity]],
+        identify: IdentifyToken,
         cors_headers: Callable[[Request], Headers],
         approve: Callable[[Identity, str], Awaitable[None]],
     ) -> None:
@@ -124,9 +124,9 @@ class FileHttpApi:
         scheme, _, token = (request.get(b"authorization") or b"").partition(b" ")
         if scheme.lower() != b"bearer":
             raise errors.Unauthenticated("a client's token is needed: Authorization: Bearer TOKEN")
-        identity = await self._identify(token.strip().decode("ascii", "replace"), request.client.realm)
-        check_login(identity)
-        return identity
+        text = token.strip().decode("ascii", "replace")
+        verified = await verify_bearer_token(self._identify, text, request.client.realm)
+        return verified.identity_for(Purpose.HTTP_API)
 
     async def _options(self, request: Request) -> Response:
         headers = [

@@ -24,7 +24,7 @@ from relay.compat.centrifuge.protocol.namespaces import rejection_code
 from relay.compat.centrifuge.protocol.pushes import EncodedPush, JsonPush, ProtobufPush, publication, push
 from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
 from relay.compat.centrifuge.protocol.requests import CommandHandler
-from relay.compat.centrifuge.protocol.tokens import ServerSideSubscription, read_unverified_claims
+from relay.compat.centrifuge.protocol.tokens import Claims, ServerSideSubscription, read_unverified_claims
 from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
 from relay.errors import (
     ApplicationError,
@@ -123,6 +123,11 @@ class CentrifugeProtocol(DialectProtocol):
         self._requests.pending.clear()
         self._requests.subscriptions.clear()
         self._requests.claims = read_unverified_claims("")
+
+    def claims_in_use(self, token: str) -> Claims | None:
+        """Return the token's claims if they open channels, or tell other clients who this one is."""
+        claims = read_unverified_claims(token)
+        return claims if claims.channel or claims.channels or claims.subs or claims.info is not None else None
 
     def _connect(self, id_: int, request: commands.Connect) -> Iterator[Message]:
         self.state = CONNECTING

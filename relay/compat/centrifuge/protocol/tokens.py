@@ -1,6 +1,6 @@
 """Reads Centrifuge's claims, such as channels and client info, from a JSON Web Token.
 
-Nothing is verified here. The core receives the same token, and the claims take effect only if it accepts the token.
+Nothing is verified here. The core receives the same token, and the claims take effect only if it verifies it.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """

@@ -63,7 +63,7 @@ class BackendTests(SynchronousTestCase):
         self.assertEqual(self.client().with_ticket("ann", "open sesame")[2]["authrole"], "frontend")
         for user, ticket, why in (
             ("joe", "wrong", "wrong ticket"),
-            ("peter", "wrong", "this user cannot log in with a ticket or password"),
+            ("peter", "wrong", "wrong ticket"),
             ("bob", "x", "could not authenticate bob"),
             ("eve", "secret!!!", "there is no role 'nosuch' (auth.procedures.roles)"),
         ):

@@ -383,35 +383,6 @@ class OrderTests(AuthTestCase):
             self.assertRaises(ConfigError, self.authentication, config)
 
 
-class RefreshTests(AuthTestCase):
-    def test_refresh_for_same_user_is_accepted(self):
-        before = fakes_app.identity("ann", "tenant")
-        plugin = ScriptedAuthenticator("a", fakes_app.identity("ann"))
-        identity = self.authentication(None, plugin).refresh("new", before, self.peer)
-        assert isinstance(identity, Identity)
-        self.assertEqual((identity.user, identity.realm), ("ann", "tenant"))
-        self.assertEqual((plugin.asked[0].token, plugin.asked[0].realm), ("new", "tenant"))
-
-    def test_refresh_for_other_user_is_rejected(self):
-        for other in (fakes_app.identity("bob", "tenant"), fakes_app.identity("ann", "other")):
-            before = fakes_app.identity("ann", "tenant")
-            authentication = self.authentication(None, ScriptedAuthenticator("a", other))
-            self.assertRaises(Unauthenticated, authentication.refresh, "new", before, self.peer)
-
-            gate: Deferred[Any] = Deferred()
-            coroutine: Any = self.authentication(None, ScriptedAuthenticator("a", gate)).refresh(
-                "new", before, self.peer
-            )
-            waiting = Deferred.fromCoroutine(coroutine)
-            gate.callback(other)
-            self.failureResultOf(waiting, Unauthenticated)
-
-    def test_refresh_never_becomes_anonymous(self):
-        before = fakes_app.identity("", "default")
-        for token in ("junk", ""):
-            self.assertRaises(Unauthenticated, self.authentication().refresh, token, before, self.peer)
-
-
 class InterfaceTests(SynchronousTestCase):
     def test_authenticators_provide_their_interfaces(self):
         verifyObject(IAuthenticator, AnonymousAuthenticator(Anonymous(), False, ()))

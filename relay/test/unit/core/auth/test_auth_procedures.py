@@ -1,0 +1,232 @@
+"""Tests for authenticator and authorizer procedures, which a scripted WAMP client provides."""
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.auth import Anonymous, Auth, Procedures
+from relay.dialects.challenge_auth import cra_signature, salted_key
+from relay.test.support.fixtures.centrifuge import CentrifugeClient
+from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.logins import JWT, LoginNode, identity_of, succeeds
+from relay.test.support.fixtures.majula_web import WebCase
+from relay.test.support.fixtures.wamp import ROLES, WampClient
+from relay.test.support.samples.wamp_codes import (
+    AUTHENTICATE,
+    CHALLENGE,
+    ERROR,
+    HELLO,
+    INVOCATION,
+    PUBLISH,
+    SUBSCRIBE,
+    WELCOME,
+    YIELD,
+)
+from relay.wire import kinds
+
+KEYS = {"right": Ed25519PrivateKey.generate(), "wrong": Ed25519PrivateKey.generate()}
+PUBLIC_KEYS = {name: key.public_key().public_bytes_raw().hex() for name, key in KEYS.items()}
+USERS = [{"name": "service", "secret": "right"}, {"name": "intern", "secret": "right", "authrole": "intern"}]
+REFUSE = object()
+
+
+def answer_challenge(method, password, details):
+    if method == "ticket":
+        return password
+    if method == "cryptosign":
+        return KEYS[password].sign(bytes.fromhex(details["challenge"])).hex() + details["challenge"]
+    if "salt" in details:
+        password = salted_key(password, details["salt"], details["iterations"], details["keylen"])
+    return cra_signature(password, details["challenge"])
+
+
+class ProcedureTestCase(SynchronousTestCase):
+    def start(self, result, auth=None, **procedures):
+        """Start a node whose procedures return ``result``."""
+        self.result = result
+        self.calls = []
+        self.settings = {"authenticator": "app.decide", **procedures}
+        self.node = LoginNode(self.mktemp(), wamp=USERS, procedures=self.settings, **(auth or {}))
+        self.service = WampClient(self.node)
+        self.service = self.log_in("wampcra", "right", "service")
+        self.service.register("app.decide")
+
+    def serve(self):
+        for _, request, _, _, args, *_ in self.service.receive():
+            self.calls.append(args)
+            if self.result is REFUSE:
+                self.service.send(ERROR, INVOCATION, request, {}, "app.refused")
+            else:
+                self.service.send(YIELD, request, {}, [self.result])
+
+    def log_in(self, method, password="right", user="ann"):
+        """Return a WAMP client that has joined, or None if it was refused."""
+        client = WampClient(self.node)
+        extra = {"pubkey": PUBLIC_KEYS.get(password)}
+        client.send(HELLO, "default", {"roles": ROLES, "authmethods": [method], "authid": user, "authextra": extra})
+        self.serve()
+        ((code, _, details),) = client.receive()
+        if code == CHALLENGE:
+            client.send(AUTHENTICATE, answer_challenge(method, password, details), {})
+            self.serve()
+            messages = client.receive()
+            if client.closed:
+                return None
+            ((code, _, details),) = messages
+        return client if code == WELCOME else None
+
+
+class ReturnedCredentialTests(ProcedureTestCase):
+    def assert_admits(self, credential, expected_methods, **procedures):
+        self.start({"role": "staff", **credential}, **procedures)
+        attempts = [(method, password) for method in ("ticket", "wampcra", "cryptosign") for password in KEYS]
+        admitted = [attempt for attempt in attempts if self.log_in(*attempt)]
+        self.assertEqual(admitted, [(method, "right") for method in expected_methods])
+
+    def test_secret(self):
+        self.assert_admits({"secret": "right"}, ["ticket", "wampcra"])
+
+    def test_salted_secret(self):
+        key = salted_key("right", "salt", 10, 32)
+        self.assert_admits({"secret": key, "salt": "salt", "iterations": 10}, ["ticket", "wampcra"])
+        self.assertIsNone(self.log_in("ticket", key))
+
+    def test_ticket(self):
+        self.assert_admits({"ticket": "right"}, ["ticket"])
+
+    def test_pubkey(self):
+        self.assert_admits({"pubkey": PUBLIC_KEYS["right"].upper()}, ["cryptosign"])
+
+    def test_authorized_keys_override_pubkey(self):
+        self.assert_admits({"authorized_keys": [PUBLIC_KEYS["right"]], "pubkey": PUBLIC_KEYS["wrong"]}, ["cryptosign"])
+        self.assert_admits({"authorized_keys": [], "pubkey": PUBLIC_KEYS["wrong"]}, [])
+
+    def test_scram_key(self):
+        self.assert_admits({"stored-key": "00"}, [])
+
+    def test_empty_credential_matches_nothing(self):
+        for name in ("secret", "ticket", "pubkey"):
+            self.assert_admits({name: None}, [])
+            self.assert_admits({name: ""}, [])
+
+    def test_unlisted_method_is_refused(self):
+        for method in ("ticket", "wampcra"):
+            self.assert_admits({"secret": "right"}, [method], methods=[method])
+
+    def test_unlisted_role_is_refused(self):
+        self.assert_admits({"secret": "right"}, [], roles=[{"name": "other"}])
+
+    def test_role_alone_approves_only_what_the_procedure_was_shown(self):
+        self.start("staff")
+        self.assertIsNotNone(self.log_in("ticket"))
+        self.assertIsNotNone(self.log_in("cryptosign"))
+        self.assertIsNone(self.log_in("wampcra", ""))
+
+    def test_error_or_unusable_result_is_refused(self):
+        for result in (REFUSE, None, False, {"authid": "a\nb"}):
+            self.start(result)
+            self.assertIsNone(self.log_in("ticket"))
+
+    def test_ticket_needs_a_user_and_a_password(self):
+        self.start("staff")
+        self.assertIsNone(self.log_in("ticket", password=""))
+        self.assertIsNone(self.log_in("ticket", user=""))
+
+    def test_centrifuge_data_cannot_pose_as_a_challenge_request(self):
+        self.start("staff")
+        CentrifugeClient(self.node).send({"id": 1, "connect": {"data": {"wamp": {"method": "wampcra", "extra": {}}}}})
+        self.serve()
+        self.assertEqual(self.calls, [])
+
+
+class GuestTests(ProcedureTestCase):
+    def visit(self, result, methods=("anonymous",), **auth):
+        roles = [{"name": "visitor", "permissions": {"subscribe": ["news"]}}]
+        self.start(result, {"allow_anonymous": True, **auth}, methods=methods, roles=roles)
+        client = self.node.start_login()
+        self.serve()
+        return client
+
+    def test_procedure_assigns_name_role_and_permissions(self):
+        client = self.visit({"role": "visitor", "authid": "v1"})
+        self.assertEqual((identity_of(client).user, identity_of(client).known_as), ("v1", "visitor"))
+        self.assertTrue(succeeds(client, kinds.SUBSCRIBE, "news"))
+        self.assertFalse(succeeds(client, kinds.SUBSCRIBE, "other"))
+
+    def test_no_order_bypasses_the_procedure(self):
+        for order in (["anonymous"], ["anonymous", "procedure"], ["procedure", "anonymous-if-alone"]):
+            self.assertEqual(self.visit(REFUSE, order=order).peer.closed, kinds.UNAUTHORIZED)
+            self.assertIsNone(self.log_in("anonymous"))
+
+    def test_returned_credential_is_required(self):
+        self.assertEqual(self.visit({"role": "visitor", "secret": "s"}).peer.closed, kinds.UNAUTHORIZED)
+
+    def test_needs_anonymous_access(self):
+        self.assertEqual(self.visit("visitor", allow_anonymous=False).peer.closed, kinds.UNAUTHORIZED)
+
+    def test_unverified_token_is_not_a_guest(self):
+        self.visit("visitor")
+        self.assertEqual(self.node.start_login(token="junk").peer.closed, kinds.UNAUTHORIZED)
+
+    def test_procedure_is_not_asked_by_default(self):
+        self.start(REFUSE, {"allow_anonymous": True})
+        self.assertIsNotNone(self.log_in("anonymous"))
+
+    def test_reload_closes_guests_that_were_never_approved(self):
+        client = self.visit("visitor", methods=["ticket"])
+        self.node.reconfigure(procedures=self.settings | {"methods": ["anonymous"]})
+        self.assertEqual(client.peer.closed, kinds.REVOKED)
+
+    def test_reload_closes_guests_whose_role_is_removed(self):
+        client = self.visit("visitor")
+        self.node.reconfigure(procedures=self.settings | {"roles": [{"name": "other"}]})
+        self.assertEqual(client.peer.closed, kinds.REVOKED)
+
+    def test_reload_closes_guests_with_anonymous_access(self):
+        client = self.visit("visitor")
+        self.node.reconfigure(allow_anonymous=False)
+        self.assertEqual(client.peer.closed, kinds.REVOKED)
+
+
+class ConfiguredRoleTests(ProcedureTestCase):
+    def test_authorizer_is_asked_about_a_configured_user(self):
+        self.start(False, authorizer="app.decide", authorized_roles=["intern"])
+        client = self.log_in("wampcra", user="intern")
+        client.send(SUBSCRIBE, 1, {}, "salaries")
+        self.serve()
+        self.assertEqual([message[0] for message in client.receive()], [ERROR])
+
+    def test_authorizer_is_told_a_dropped_name(self):
+        auth = {"jwt": [JWT | {"authrole": "intern"}]}
+        self.start(False, auth, authorizer="app.decide", authorized_roles=["intern"])
+        client = self.node.core.connect(token=token("ann"))
+        self.assertTrue(succeeds(client, kinds.BIND))
+        client.send(kinds.SUBSCRIBE, "salaries")
+        self.serve()
+        self.assertEqual([session["authid"] for session, *_ in self.calls], ["ann"])
+
+    def test_audience_matches_a_configured_role(self):
+        self.start(REFUSE)
+        client = self.log_in("wampcra", user="intern")
+        client.subscribe("news")
+        for option, expected in (("exclude_authrole", 0), ("eligible_authrole", 1)):
+            self.service.send(PUBLISH, 9, {option: ["intern"]}, "news")
+            self.assertEqual(len(client.receive()), expected)
+
+
+class SessionlessGuestTests(WebCase):
+    """Majula's HTTP API serves local guests without a session, so no procedure can be asked about them."""
+
+    def publish_status(self, **procedures):
+        anonymous = Anonymous(authrole="visitor")
+        self.use(auth=Auth(allow_anonymous=True, anonymous=anonymous, procedures=Procedures(**procedures)))
+        status, _ = self.ask("/majula/pub", {"topic": "news", "msg": "hi"})
+        return status
+
+    def test_accepted_if_no_procedure_is_responsible(self):
+        self.assertEqual(self.publish_status(authenticator="app.decide"), 200)
+
+    def test_refused_if_the_authenticator_decides_about_guests(self):
+        self.assertEqual(self.publish_status(authenticator="app.decide", methods=("anonymous",)), 401)
+
+    def test_refused_if_the_authorizer_covers_their_role(self):
+        self.assertEqual(self.publish_status(authorizer="app.decide", authorized_roles=("visitor",)), 403)
