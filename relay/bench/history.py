@@ -30,7 +30,6 @@ from relay.bench.measurement import Measurement
 from relay.config import ChannelRule, Config
 from relay.config.auth import EVERYTHING
 from relay.config.history import ChannelHistory
-from relay.core.channels.histories import HistoryManager
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -38,6 +37,7 @@ from relay.core.router import Router
 from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.outbox import Flusher
+from relay.core.stores import Stores, local_histories
 from relay.hooks import Hooks
 from relay.interfaces import IPeer
 from relay.store.memory.store import MemoryStore
@@ -115,12 +115,11 @@ class Node:
         config = Config(channels=rules)
         clock = Clock()
         flusher = Flusher(lambda function: clock.callLater(0, function))
-        self.hub = Hub(config, clock, flusher, Hooks(clock), time.time)
-        self.hub.resolve_collaborators()
         store = MemoryStore(config.store, lambda: int(time.time() * 1000), os.urandom)
-        self.router = Router(
-            self.hub, random.random, lambda behind: HistoryManager(self.hub, behind, lambda: store.history)
-        )
+        stores = Stores(histories=local_histories(lambda: store.history, lambda: store.history))
+        self.hub = Hub(config, clock, flusher, Hooks(clock), time.time, stores=stores)
+        self.hub.resolve_collaborators()
+        self.router = Router(self.hub, random.random)
         self.sessions = SessionManager(self.hub, self.router, "bench", "b", os.urandom)
         self.gate = ConnectionAdmission(self.hub, self.router, self.sessions, self._identify)
         self.receive = self.guest("publisher").receive

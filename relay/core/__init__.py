@@ -20,6 +20,7 @@ Packages:
 Modules:
 
     hub, collaborators            state shared by the whole core, and message delivery
+    stores                        the stores, and what the core may assume about them
     realm                         one tenant's users, channels and procedures
     router, frame_order           dispatch of incoming frames, in order
     identity, permissions         who a session is and what it may do

@@ -40,6 +40,7 @@ from relay.core.sessions.outbox import (
     Flusher,
 )
 from relay.core.sessions.session import Session, buffered_bytes
+from relay.core.stores import Stores
 from relay.interfaces import ILocalProvider
 from relay.util.clock_watch import ClockWatch
 from relay.util.timer_wheel import TimerWheel
@@ -165,6 +166,7 @@ class Hub:
         "sessions",
         "shared_tables",
         "signaling",
+        "stores",
         "system_channels",
         "system_procedure_guards",
         "unix_time",
@@ -179,8 +181,10 @@ class Hub:
         hooks: Hooks,
         wall: Callable[[], float],
         collaborators: Callable[[], HubCollaborators] = HubCollaborators,
+        stores: Stores | None = None,
     ) -> None:
         self.config = config
+        self.stores = stores or Stores()
         self.clock = clock
         self.wheel = TimerWheel(clock)
         self.scheduler = self.wheel.scheduler

@@ -45,7 +45,6 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
-    from relay.interfaces import IPresence
 
 log = Logger()
 
@@ -54,27 +53,16 @@ FrameHandler = Callable[["Session", Message], None]
 
 
 class Router:
-    """Routes the frames of all sessions. ``route`` never raises an exception because of client input.
+    """Routes the frames of all sessions. ``route`` never raises an exception because of client input."""
 
-    Args:
-        histories: Creates the history manager, given the frame sequencer.
-        seen: Stores users' last-seen times.
-    """
-
-    def __init__(
-        self,
-        hub: Hub,
-        random: Callable[[], float],
-        histories: Callable[[FrameSequencer], HistoryManager],
-        seen: IPresence | None = None,
-    ) -> None:
+    def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
         self._hub = hub
         self.suspended: dict[Session, deque[Message]] = {}
         """The sessions that are waiting for an asynchronous hook, each with the frames that it has sent since."""
         self._after_hooks: dict[Session, Callable[[], None]] = {}
         self.sequencer = FrameSequencer(hub, self._store_for, self.suspended)
-        self.histories = histories(self.sequencer)
-        self.presence = Presence(hub, seen)
+        self.histories = HistoryManager(hub, self.sequencer)
+        self.presence = Presence(hub, hub.stores.last_seen)
         read_slots = RecoveryLimiter(hub)
         self.last_values = self.histories.last_values
         self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots, self.sequencer)

@@ -4,6 +4,8 @@
 services' base class and their container, and ``docs/internals/architecture.md`` describes their order.
 
 Modules:
+    deployment, single_process: Choose the services and stores that depend on how the node is deployed.
+    sharing: Connects queues and sessions to other processes, for all deployments.
     storage, core, auth, handlers, rooms, admission, admin, listeners: Each defines one service.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.

@@ -12,7 +12,7 @@ from relay.admin.auth import SOURCE, ApiKeyAuthenticator
 from relay.admin.fanout.coordinator import FanoutCoordinator
 from relay.admin.fanout.remote_requests import RemoteRequestHandler
 from relay.admin.handlers.channels import ChannelOperations
-from relay.admin.handlers.cluster import ClusterBackend, ClusterOperations
+from relay.admin.handlers.cluster import ClusterOperations
 from relay.admin.handlers.config import ConfigOperations
 from relay.admin.handlers.drain import DrainOperations
 from relay.admin.handlers.loggers import LoggerOperations
@@ -69,18 +69,23 @@ class AdminService(NodeService):
         requester = RouterRequester(core.hub)
         self._core = core
 
-        cluster = _cluster_backend(node)
-        has_workers = node.worker is not None
+        cluster = node.deployment.cluster_backend(node)
+        has_workers = False
         first_worker_node = 0
+        worker_metrics = None
         if node.worker is not None:
+            from relay.node.workers.metrics import MetricsAggregator
+
+            has_workers = True
             first_worker_node = node.worker.primary_process
+            worker_metrics = MetricsAggregator(node, lambda: self.metrics.families()).collect_all
         self._fanout = FanoutCoordinator(
             hub,
             config.api,
             lambda: () if cluster is None else cluster.members(),
             first_worker_node,
             lambda: 0 if cluster is None else cluster.leader(),
-            config.cluster is not None or config.store.kind == "redis",
+            node.deployment.groups_workers,
         )
         dispatcher.set_remote_dispatcher(self._fanout)
         self._remote_requests = RemoteRequestHandler(dispatcher, has_workers)
@@ -140,12 +145,7 @@ class AdminService(NodeService):
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
 
-        worker_metrics = None
-        if node.worker is not None:
-            from relay.node.workers import metrics
-
-            worker_metrics = metrics.MetricsAggregator(node, lambda: self.metrics.families()).collect_all
-        self.metrics = MetricsEndpoint(
+        self.metrics: MetricsEndpoint = MetricsEndpoint(
             gate, self._listener_counts, node[StorageService].stores.statistics, worker_metrics
         )
         for collector in node.collectors():
@@ -192,35 +192,3 @@ def _room_manager(node: NodeServices) -> RoomManager | None:
     from relay.node.rooms import RoomService
 
     return node[RoomService].manager
-
-
-def _cluster_backend(node: NodeServices) -> ClusterBackend | None:
-    """Return the backend for cluster operations, or None on a standalone node.
-
-    Only the module of the backend in use is imported.
-    """
-    if node.config.cluster is not None and not node.owns_data:
-        from relay.node.workers.shared_state import SharedStateService
-
-        return node[SharedStateService].member
-    if node.config.cluster is not None:
-        from relay.node.cluster.service import ClusterNodeService
-
-        return node[ClusterNodeService]
-    if node.config.bus is not None:
-        from relay.node.bridges.bus import BusService
-
-        return node[BusService]
-    if node.config.redis is not None:
-        from relay.node.redis.messaging import RedisService
-
-        return node[RedisService]
-    if node.config.mesh is not None:
-        from relay.node.cluster.mesh import MeshService
-
-        return node[MeshService].member
-    if node.worker is not None:
-        from relay.node.workers.links import WorkerLinkService
-
-        return node[WorkerLinkService].member
-    return None

@@ -158,9 +158,9 @@ def redis_user_directory(node: NodeServices) -> RedisUserDirectory | None:
     """Return the directory for ``redis.users``, or None if that section is absent."""
     if node.config.redis is None:
         return None
-    from relay.node.redis.messaging import RedisService
+    from relay.node.redis.users import RedisUserService
 
-    return node[RedisService].users
+    return node[RedisUserService].users
 
 
 def _default_realms(config: Config) -> dict[str, str]:

@@ -12,7 +12,7 @@ import math
 import os
 import random
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -20,11 +20,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher
 from relay.app import Application
-from relay.cluster.clock import ClusterClock
 from relay.config import Config
-from relay.config.types import WHOLE_MAX
-from relay.core.channels.histories import HistoryManager
-from relay.core.frame_order import FrameSequencer
 from relay.core.hub import Hub
 from relay.core.node_api import NodeApi
 from relay.core.router import Router
@@ -36,18 +32,14 @@ from relay.core.system_topics import SystemTopics
 from relay.core.wamp import meta_api
 from relay.errors import ConfigError
 from relay.hooks import Hooks
-from relay.interfaces import IHistory, IPresence, IQueueStore
 from relay.interfaces.problems import Problem
-from relay.node.data_layout import is_replicated
 from relay.node.plugins import load_plugins
 from relay.node.process.malloc_trim import HeapTrimmer, load_trim_function
 from relay.node.service import TICK_S, NodeService, NodeServices
-from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
 from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
-from relay.util.monotonic_clock import monotonic_with_suspend
 from relay.util.platforms import runnable_seconds
 from relay.util.scheduler import Scheduler
 from relay.util.version import installed_version
@@ -76,13 +68,10 @@ class CoreService(NodeService):
         config = node.config
         reactor = node.reactor
         self._reactor = reactor
-        self._storage = node[StorageService]
         self._agent: IAgent | None = None
         self._runnable_s = math.inf  # The work of starting up does not count as saturation.
         self._next_tick_at: float | None = None
         self._heap = HeapTrimmer(load_trim_function())
-        self._owns_data = node.owns_data
-        self._shared_bytes_max = 0 if node.worker is None else WHOLE_MAX
 
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers)
@@ -94,41 +83,18 @@ class CoreService(NodeService):
             backlog=FlushBacklog(self._flush_scheduler, self._input_delay_s),
         )
 
-        section = config.cluster if node.owns_data else None
-        self.cluster_clock = None if section is None else ClusterClock(section.node, time.time, monotonic_with_suspend)
-        self._has_peers = config.cluster is not None and not config.cluster.alone
+        owner = bytes.fromhex(self.node_id) + node.process.number.to_bytes(1, "big") + os.urandom(INCARNATION_BYTES)
+        prefix = self.prefix = base64.urlsafe_b64encode(owner).decode()
+        stores = node.deployment.create_stores(node, node.process.choose_run_id(prefix), self.node_id)
+
+        self.cluster_clock = node.deployment.cluster_clock
+        self.is_time_trusted = node.deployment.is_time_trusted
         wall = time.time if self.cluster_clock is None else self.cluster_clock.now
-        hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators)
-        self._process_count = 1 if node.worker is None else node.worker.count
+        hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators, stores)
+        self._process_count = node.process.count
         self._set_memory_budget(config)
 
-        worker = 0 if node.worker is None else node.worker.number
-        owner = bytes.fromhex(self.node_id) + worker.to_bytes(1, "big") + os.urandom(INCARNATION_BYTES)
-        prefix = self.prefix = base64.urlsafe_b64encode(owner).decode()
-        start = prefix
-        if node.worker is not None:
-            if not node.worker.start:
-                node.worker.start = prefix
-            start = node.worker.start
-        epoch_source = start if config.store.kind == "memory" else self.node_id
-        has_workers = node.worker is not None
-        if is_replicated(config) or config.store.kind == "redis":
-            # Epochs must be the same on all nodes.
-            epoch_source = ""
-            start = ""
-            has_workers = True
-
-        def histories(sequencer: FrameSequencer) -> HistoryManager:
-            redis = _redis_history_getter(node)
-            if config.store.kind == "redis":
-                memory = durable = redis = _redis_state_history_getter(node)
-            else:
-                memory = _memory_history_getter(node)
-                durable = _durable_history_getter(node)
-            return HistoryManager(hub, sequencer, memory, durable, epoch_source, start, redis, has_workers)
-
-        self._queue_store_getter = _queue_store_getter(node)
-        self.router = Router(hub, random.random, histories, _last_seen_store(node))
+        self.router = Router(hub, random.random)
         self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
         self.dispatcher = AdminDispatcher(reactor)
 
@@ -146,13 +112,6 @@ class CoreService(NodeService):
         }
         hub.system_channels[SYSTEM] = SystemTopics(hub, installed_version, statistics).subscribe
         self.listener_contexts: dict[str, ListenerContext] = {}
-
-    def is_time_trusted(self) -> bool:
-        """Return whether ``Hub.unix_time`` may be used to discard things that have expired.
-
-        In a cluster of several nodes, this is False until the cluster's time is known. Only the first worker learns it.
-        """
-        return not self._has_peers or (self.cluster_clock is not None and self.cluster_clock.is_trusted())
 
     def provide(self, instance: object) -> None:
         """Expose an internal object's procedures to clients.
@@ -176,12 +135,13 @@ class CoreService(NodeService):
         super().startService()
         self.hub.start()
         self.hub.clock_watch.start()
-        if self._owns_data:
-            self.router.queues.open(self._queue_store_getter(), self.router.queues.schedules.start)
-        if self._storage.last_values is not None and self.router.last_values.store is None:
-            self.router.last_values.load(self._storage.last_values, self._shared_bytes_max)
-        if self._storage.sessions is not None and self.sessions.persistence.replicated is None:
-            self.sessions.persistence.load(self._storage.sessions)
+        stores = self.hub.stores
+        if stores.queues is not None:
+            self.router.queues.open(stores.queues(), self.router.queues.schedules.start)
+        if stores.last_values is not None:
+            self.router.last_values.load(stores.last_values, stores.last_value_bytes_max)
+        if stores.sessions is not None:
+            self.sessions.persistence.load(stores.sessions)
 
     def drain(self) -> Deferred[None] | None:
         """Tell the nodes that keep their own histories not to expect further publications."""
@@ -242,57 +202,6 @@ class CoreService(NodeService):
         self.hub.overload.record_input_delay(self._input_delay_s(), period_s, self._runnable_s - previous_runnable_s)
 
 
-def _runs_raft(node: NodeServices) -> bool:
-    """Return whether this process runs the Raft groups that replicate the cluster's shards (slots)."""
-    return node.owns_data and is_replicated(node.config)
-
-
-def _memory_history_getter(node: NodeServices) -> Callable[[], IHistory]:
-    """Return a function that returns the in-memory history store.
-
-    Depending on the configuration, that store belongs to this process, to all workers of the node, or to the whole
-    cluster.
-    """
-    if _runs_raft(node):
-        from relay.node.cluster.service import ClusterNodeService
-
-        return lambda: node[ClusterNodeService].memory()
-    if node.worker is None:
-        return lambda: node[StorageService].stores.history_memory
-    from relay.node.workers.shared_state import SharedStateService
-
-    return lambda: node[SharedStateService].history("memory")
-
-
-def _durable_history_getter(node: NodeServices) -> Callable[[], IHistory]:
-    """Return a function that returns the durable history store.
-
-    The lookup is deferred because the cluster service is created after this one.
-    """
-    if node.worker is not None and not _runs_raft(node):
-        from relay.node.workers.shared_state import SharedStateService
-
-        return lambda: node[SharedStateService].history("durable")
-    if not _runs_raft(node):
-        return lambda: node[StorageService].stores.history_durable
-    from relay.node.cluster.service import ClusterNodeService
-
-    return lambda: node[ClusterNodeService].history()
-
-
-def _queue_store_getter(node: NodeServices) -> Callable[[], IQueueStore]:
-    """Return a getter for the queue store: this node's, the cluster's or the one in Redis."""
-    if node.config.store.kind == "redis":
-        from relay.node.redis.state import RedisStateService
-
-        return lambda: node[RedisStateService].queues
-    if not _runs_raft(node):
-        return lambda: node[StorageService].queues
-    from relay.node.cluster.service import ClusterNodeService
-
-    return lambda: node[ClusterNodeService].queues()
-
-
 def _memory_bytes() -> int:
     """Return the process's resident memory size."""
     from relay.admin.metrics import resident_bytes
@@ -305,31 +214,6 @@ def _peak_memory_bytes() -> int:
     from relay.admin.metrics import peak_resident_bytes
 
     return max(peak_resident_bytes(), _memory_bytes())  # the kernel updates the peak less often
-
-
-def _redis_history_getter(node: NodeServices) -> Callable[[], IHistory | None]:
-    """Return a getter for the store of histories with ``kind: redis``."""
-    if node.config.redis is None:
-        return lambda: None
-    from relay.node.redis.storage import RedisStorageService
-
-    return lambda: node[RedisStorageService].history
-
-
-def _redis_state_history_getter(node: NodeServices) -> Callable[[], IHistory]:
-    """Return a getter for the store of all histories on a node with ``store.kind: redis``."""
-    from relay.node.redis.state import RedisStateService
-
-    return lambda: node[RedisStateService].history
-
-
-def _last_seen_store(node: NodeServices) -> IPresence | None:
-    """Return the store that records when users were last seen."""
-    if node.config.redis is None:
-        return node[StorageService].presence
-    from relay.node.redis.storage import RedisStorageService
-
-    return node[RedisStorageService].presence
 
 
 def node_id_of_prefix(prefix: str) -> str:

@@ -40,15 +40,16 @@ def is_replicated(config: Config) -> bool:
 
 def has_other_nodes(config: Config) -> bool:
     """Return whether the node is configured to work with other nodes."""
-    is_in_cluster = config.cluster is not None and not config.cluster.alone
-    return is_in_cluster or config.store.kind == "redis" or has_separate_stores(config)
+    if config.cluster is not None:
+        return not config.cluster.alone
+    return any(section is not None for section in (config.redis, config.mesh, config.bus))
 
 
 def has_separate_stores(config: Config) -> bool:
     """Return whether the node exchanges messages with other nodes, but shares no store with them."""
     if config.cluster is not None or config.store.kind == "redis":
         return False
-    return any(section is not None for section in (config.redis, config.mesh, config.bus))
+    return has_other_nodes(config)
 
 
 def check_data_directory(config: Config) -> None:

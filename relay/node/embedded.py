@@ -26,6 +26,7 @@ from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
 from relay.node.checks.preflight import with_port_overrides
+from relay.node.deployment import choose_deployment
 from relay.node.listeners import ListenersService
 from relay.node.process.logs import LogLevelFilter
 from relay.node.reloading import plan_node_reload, reject_emptied_file
@@ -188,13 +189,13 @@ class RelayService(MultiService):
 
     def _build(self) -> NodeServices:
         if self.parts is None:
-            worker = self._worker_identity()
+            deployment = choose_deployment(self.config, self._worker_identity())
             parts = NodeServices(
                 self.config,
                 self.reactor,
-                service_classes(self.config, worker),
+                service_classes(self.config, deployment),
                 file=self,
-                worker=worker,
+                deployment=deployment,
                 levels=self._levels,
                 plugin_failed=self._plugin_failed,
                 without_config_file=self._has_defaults_only(),

@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import asdict
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
-from twisted.logger import Logger
+from twisted.logger import Logger, LogPublisher
 
 from relay.admin.metrics import resident_bytes
 from relay.admin.schema.node import NodeProblem
@@ -50,6 +50,8 @@ class HealthService(NodeService):
         self._first_seen_s: dict[str, float] = {}  # when each current kind of problem was first seen
         self._has_disconnected_clients = False
         self._default_name = f"{socket.gethostname()}-{node[CoreService].node_id[:NAME_ID_DIGITS]}"
+        # Every worker sees the same problems, so only one logs them.
+        self._log = log if node.owns_data else Logger(observer=LogPublisher())
         self._workers = None
         if node.worker is not None:
             from relay.node.workers.health import WorkerHealthService
@@ -69,11 +71,9 @@ class HealthService(NodeService):
         if self._node.is_draining or self._admission.draining.is_active or self._node.config.offline:
             return "draining"
 
-        worker = self._node.worker
         remote_nodes = self._hub.remote_nodes
-        is_waiting_for_workers = worker is not None and not worker.complete
         is_waiting_for_nodes = remote_nodes is not None and not remote_nodes.startup.is_finished
-        if is_waiting_for_workers or is_waiting_for_nodes:
+        if self._node.process.is_waiting_for_workers() or is_waiting_for_nodes:
             return "starting"
 
         if any(problem.unready and problem.kind not in exclude for problem in self.current_problems()):
@@ -86,9 +86,8 @@ class HealthService(NodeService):
 
     def summary(self) -> NodeHealth:
         """Describe the node for ``cluster.status``."""
-        # Without a cluster or Redis, the admin API shows each worker as a node of its own.
         worker_reports = []
-        if self._workers is not None and (self._node.config.cluster or self._node.config.redis) is not None:
+        if self._workers is not None and self._node.deployment.groups_workers:
             worker_reports = list(self._workers.reports.values())
 
         free, total = disk_space(self._node.config.data)
@@ -127,14 +126,12 @@ class HealthService(NodeService):
             self._admission.draining.disconnect_clients(DISCONNECT_OVER_S, NO_MAJORITY)
 
     def _problem_started(self, problem: Problem) -> None:
-        if self._node.owns_data:
-            log.warn("problem ({kind}): {message}", kind=problem.kind, message=problem.message)
+        self._log.warn("problem ({kind}): {message}", kind=problem.kind, message=problem.message)
         if problem.kind == "removed" and not self._node.is_draining:
             self._admission.draining.start(DISCONNECT_OVER_S)
 
     def _problem_ended(self, kind: str) -> None:
-        if self._node.owns_data:
-            log.info("problem ({kind}) has ended", kind=kind)
+        self._log.info("problem ({kind}) has ended", kind=kind)
         if kind == "removed":  # The node was added back.
             self._admission.draining.cancel()
         elif kind == "majority":

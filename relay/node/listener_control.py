@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
@@ -111,15 +110,7 @@ class ListenerControl:
         self._draining_contexts: dict[str, ListenerContext] = {}
         """The contexts of stopped listeners that still have connections."""
         self.overrides = ListenerOverrides()
-        self._notify_workers: Callable[[tuple[str, float]], object] = _ignore
-        if node.worker is not None:
-            from relay.node.workers.links import WorkerLinkService
-
-            work = node[WorkerLinkService].rpc
-            work.register(
-                "send away", tuple[str, float], lambda worker, content, answer: self._disconnect_clients(*content)
-            )
-            self._notify_workers = partial(work.notify_all, node.worker.count, "send away")
+        node.process.on_notice(node, "send away", tuple[str, float], self._disconnect_clients)
 
     def all_listeners(self) -> dict[str, Listener]:
         """Return all listeners by label, including the stopped ones and those on standby."""
@@ -216,7 +207,7 @@ class ListenerControl:
                 listener_context.http.stop()
             if listener_context.grpc is not None:
                 listener_context.grpc.stop()
-            self._notify_workers((name, over_s))
+            self._node.process.notify_others(self._node, "send away", name, over_s)
             # Wait briefly, so that the operator gets the response even if connected to this listener.
             self._node.reactor.callLater(DISCONNECT_DELAY_S, self._disconnect_clients, name, over_s)
         return self._state(name, listener)
@@ -280,7 +271,3 @@ def _check_added_listener(new_config: Config, config: Config) -> None:
     for problem in problems(new_config):
         if problem not in existing_problems:
             raise Conflict(problem.replace(prefix, "settings."))
-
-
-def _ignore(notification: object) -> None:
-    """Do nothing, because there are no other workers to notify."""

@@ -176,7 +176,7 @@ class ListenersService(NodeService, MultiService):
             config.slow,
             root,
             gate.addresses,
-            self._shared_socket,
+            self._node.process.shared_socket,
             self._grpc,
             demuxes=direct.demuxes,
             turn=lambda: direct.turn,
@@ -197,10 +197,7 @@ class ListenersService(NodeService, MultiService):
             context.http = self._create_admin_server(context)
         if PROXY in listener.protocols:
             context.http = self._node[ProxyService].ensure_runtime(config).create_acceptor(context, service.contexts)
-        if self._node.worker is not None:
-            from relay.node.workers.datagram_handoff import install_handoff
-
-            install_handoff(context, self._node)
+        self._node.process.prepare_listener(self._node, context)
         if not {"relay", "websocket"}.isdisjoint(listener.protocols) and listener.transport == "stream":
             context.tunnel_handshake = self._node[TunnelService].create_handshake
 
@@ -271,10 +268,6 @@ class ListenersService(NodeService, MultiService):
             if udp_endpoint is not None:
                 return udp_endpoint
         return None
-
-    def _shared_socket(self, listener: Listener) -> socket | None:
-        """Return this worker's shared socket for the listener, if there is one."""
-        return None if self._node.worker is None else self._node.worker.sockets.local_socket(listener)
 
     def _health_response(self) -> tuple[int, object]:
         return 200, {"status": "ok", "node": self._core.node_id}

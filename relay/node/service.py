@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
     from relay.admin.handlers.config import ConfigFile
     from relay.interfaces.storage import IHistoryCatalog
-    from relay.node.workers.identity import WorkerIdentity
+    from relay.node.deployment import Deployment
 
 log = Logger(namespace="relay.parts")
 
@@ -93,6 +93,9 @@ class NodeService(Service):
         """Finish outstanding work before shutdown. If this returns a Deferred, shutdown waits until it fires."""
 
 
+ServiceClasses = tuple[type[NodeService], ...]
+
+
 def _default_name(service_class: type[NodeService]) -> str:
     """Derive a service's name from its class: ``RedisStorageService`` is called ``redis-storage``."""
     return re.sub(r"(?<=.)(?=[A-Z])", "-", service_class.__name__.removesuffix("Service")).lower()
@@ -104,6 +107,8 @@ class NodeServices(MultiService):
     Attributes:
         config_file: The configuration file, for reloads.
         without_config_file: Whether the node was started without a configuration file.
+        deployment: How the node is deployed. The default is that of ``config``, in a single process.
+        process: What this process does within the node.
         worker: This process's worker identity, or None in a single-process node.
         log_levels: The log level filter.
         plugin_failed: Stops the node because a plugin could not start.
@@ -115,26 +120,35 @@ class NodeServices(MultiService):
         reactor: IReactor,
         service_classes: Iterable[type[NodeService]],
         file: ConfigFile | None = None,
-        worker: WorkerIdentity | None = None,
+        deployment: Deployment | None = None,
         levels: LogLevelFilter | None = None,
         plugin_failed: Callable[[], object] = lambda: None,
         without_config_file: bool = False,
     ) -> None:
+        from relay.node.deployment import choose_deployment  # That module imports this one.
+
         MultiService.__init__(self)
         self.config = config
         self.reactor = reactor
         self.config_file = file
-        self.worker = worker
+        self.deployment = deployment or choose_deployment(config)
+        self.process = self.deployment.process
+        self.worker = self.process.worker
         self.log_levels = levels or LogLevelFilter(config.log)
         self.plugin_failed = plugin_failed
         self.without_config_file = without_config_file
-        self.owns_data = worker is None or not worker.number
+        self.owns_data = self.process.owns_data
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.is_draining = False
 
-        self._by_class: dict[type[NodeService], NodeService] = {}
+        self._services: list[NodeService] = []
+        self._by_class: dict[type, NodeService] = {}
         for service_class in service_classes:
-            service = self._by_class[service_class] = service_class(self)
+            service = service_class(self)
+            self._services.append(service)
+            self._by_class[service_class] = service
+            for base in service_class.__mro__:  # A deployment may replace a service with a subclass.
+                self._by_class.setdefault(base, service)
             service.name = service.name or _default_name(service_class)
             service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
@@ -151,29 +165,27 @@ class NodeServices(MultiService):
     def collaborators(self) -> HubCollaborators:
         """Ask every service for the objects that it provides to the core's ``Hub``, and return them together."""
         collected = HubCollaborators()
-        for service in self._by_class.values():
+        for service in self._services:
             collected = service.collaborators(collected)
         return collected
 
     def collectors(self) -> list[Collector]:
         """Return the metrics collectors of the services created so far."""
-        return [collector for service in self._by_class.values() for collector in service.collectors]
+        return [collector for service in self._services for collector in service.collectors]
 
     def problems(self) -> list[Problem]:
         """Return the current problems of this process's running services."""
-        return [problem for service in self._by_class.values() if service.running for problem in service.problems()]
+        return [problem for service in self._services if service.running for problem in service.problems()]
 
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the history stores of this process's running services."""
-        return [
-            catalog for service in self._by_class.values() if service.running for catalog in service.history_catalogs()
-        ]
+        return [catalog for service in self._services if service.running for catalog in service.history_catalogs()]
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""
         reconfigured: list[NodeService] = []
         try:
-            for service in self._by_class.values():
+            for service in self._services:
                 service.reconfigure(config)
                 reconfigured.append(service)
         except ConfigError:
@@ -191,13 +203,12 @@ class NodeServices(MultiService):
         The services that come after ``source`` are reconfigured with it.
         """
         self.config = config
-        services = list(self._by_class.values())
-        for service in services[services.index(source) + 1 :]:
+        for service in self._services[self._services.index(source) + 1 :]:
             service.reconfigure(config)
 
     def tick(self, now_s: float) -> None:
         """Run every service's periodic work."""
-        for service in self._by_class.values():
+        for service in self._services:
             service.tick(now_s)
 
     def drain(self) -> Deferred[None]:
@@ -212,7 +223,7 @@ class NodeServices(MultiService):
 
     async def _call_in_reverse(self, method: str) -> None:
         """Call ``method`` on each service in reverse order, waiting for each. Log failures and continue."""
-        for service in reversed(self._by_class.values()):
+        for service in reversed(self._services):
             try:
                 waiting = getattr(service, method)()
                 if waiting is not None:

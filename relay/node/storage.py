@@ -10,7 +10,6 @@ from typing import Final
 import msgspec
 from twisted.internet.defer import Deferred
 
-from relay.core.outbox_store import OutboxStore
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.data_layout import check_data_directory
@@ -33,16 +32,14 @@ class StorageService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         config = node.config
         check_data_directory(config)
-        store = config.store
-        is_in_redis = store.kind == "redis"
-        if is_in_redis or not node.owns_data:
-            store = msgspec.structs.replace(store, kind="memory")  # a placeholder: the data is elsewhere
+        store = msgspec.structs.replace(config.store, kind=node.deployment.local_store_kind)
         self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=monotonic_with_suspend)
         if any(rule.history is not None and rule.history.kind == "durable" for rule in config.channels):
             _ = self.stores.history_durable
 
         self._data = config.data
-        self._in_cluster = node.owns_data and config.cluster is not None
+        self.shares_disk = False
+        """Whether another service writes to the data directory, so that its free space always matters."""
         self._store_full = False
         self._disk_space = 0, 0
         self._evictions = 0
@@ -52,22 +49,12 @@ class StorageService(NodeService):
         self.presence = self.stores.presence
         self.sessions = self.stores.sessions
         self.last_values = self.stores.last_values if config.last_values.kind == "durable" else None
-        if not node.owns_data and not is_in_redis:
-            self._use_remote_stores(node, config.last_values.kind == "durable")
-
-    def _use_remote_stores(self, node: NodeServices, last_values: bool) -> None:
-        """Access the stores through RPC to the primary worker, which owns the data directory."""
-        from relay.node.workers.links import WorkerLinkService
-        from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore
-
-        self.presence = RemotePresenceStore(lambda: node[WorkerLinkService].rpc)
-        self.last_values = RemoteLastValues(lambda: node[WorkerLinkService].rpc) if last_values else None
 
     def tick(self, now_s: float) -> None:
         """Check whether the disk or the in-memory store is full."""
         statistics = self.stores.statistics()
         self._store_full = bool(statistics.get("full"))
-        if self._in_cluster or "full" in statistics:  # Otherwise this process stores nothing on disk.
+        if self.shares_disk or "full" in statistics:  # Otherwise this process stores nothing on disk.
             self._disk_space = disk_space(self._data)
 
         if self.stores.evictions > self._evictions:
@@ -107,15 +94,6 @@ class StorageService(NodeService):
         """Flush pending writes and close the stores."""
         super().stopService()
         return self.stores.stop()
-
-
-def outbox_store(node: NodeServices) -> OutboxStore:
-    """Return the store for the undelivered events of webhooks and broker sinks."""
-    if node.config.store.kind != "redis":
-        return node[StorageService].queues
-    from relay.node.redis.state import RedisStateService
-
-    return node[RedisStateService].outboxes
 
 
 def disk_space(directory: str) -> tuple[int, int]:

@@ -169,24 +169,20 @@ class SlotSessions:
         """The sessions held here that may not be replicated yet."""
         self._batches: deque[_Batch] = deque()
         self._core: ISessionHolder | None = None
-        self._orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
+        self.orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
         slots.on_foreign_entry.append(self._foreign_entry_applied)
         exchange.add_peer_callbacks(lambda node: None, self._node_ready)
 
-    def serve(self, core: ISessionHolder) -> OrphanAdopter:
-        """Report adopted and lost sessions to ``core``.
-
-        Return the ``OrphanAdopter``, which takes over the sessions of lost holders. The caller must start it.
-        """
+    def serve(self, core: ISessionHolder) -> None:
+        """Report adopted and lost sessions to ``core``. Start ``orphans`` to adopt those of lost holders."""
         self._core = core
-        return self._orphans
 
     # --- ISharedSessions --------------------------------------------------------------------------------------------
 
     @property
     def troubled(self) -> bool:
         """Whether there may be orphaned sessions."""
-        return self._orphans.may_have_orphans
+        return self.orphans.may_have_orphans
 
     def claim(
         self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
@@ -196,7 +192,7 @@ class SlotSessions:
         ``abandoned`` is the number of a session that no process is serving any more, or 0. If that is the device's
         session, it is adopted even if its recorded holder is reachable.
         """
-        self._orphans.claim(device, done, abandoned)
+        self.orphans.claim(device, done, abandoned)
 
     def take(self) -> Sequence[StoredSession]:
         """Return the sessions in the old local store, with new numbers.
@@ -274,7 +270,7 @@ class SlotSessions:
         if not self._exchange.remote_nodes.all_support(SESSIONS):
             raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
 
-        if self._orphans.any_stored:
+        if self.orphans.any_stored:
             return  # the node that stored the first session has already checked
         status = slot.group.status()
         for node in (*status.voters, *status.learners):

@@ -38,6 +38,7 @@ from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
 from relay.core.journal.entries import JOURNAL_REALM
+from relay.core.stores import Stores
 from relay.interfaces import IEventHistory, IHistory, IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryResult, Publication, Retention
 from relay.wire import kinds
@@ -69,20 +70,19 @@ class HistoryPolicy:
         "decodes_plain",
         "durable",
         "fast_append",
-        "is_in_redis",
         "is_shared",
         "options",
         "retention",
         "rule",
         "run_store",
         "store",
+        "store_tracks_positions",
         "ttl_ms",
     )
 
-    def __init__(
-        self, rule: ChannelRule, options: ChannelHistory, out_of_process: bool = False, all_in_redis: bool = False
-    ) -> None:
-        self.is_in_redis = all_in_redis or options.kind == "redis"
+    def __init__(self, rule: ChannelRule, options: ChannelHistory, stores: Stores) -> None:
+        store = stores.history(options.kind)
+        self.store_tracks_positions = store.tracks_positions
         self.rule = rule
         self.options = options
         self.decodes_plain = Shortcut.DECODE_PLAIN in allowed_shortcuts(rule)
@@ -94,7 +94,7 @@ class HistoryPolicy:
         """
         self.run_store: IRunHistory | None = None
         """The store if it can write several publications as one record, and otherwise None."""
-        self.durable = out_of_process or options.kind != "memory"
+        self.durable = store.is_asynchronous
         """Whether the store writes asynchronously, so that delivery has to wait until a write has finished."""
         self.is_shared = False
         """Whether all nodes share one history.
@@ -107,7 +107,7 @@ class HistoryPolicy:
     @property
     def is_tracked(self) -> bool:
         """Whether ``Continuity`` tracks the positions of the channel's subscribers."""
-        return self.is_shared and not self.is_in_redis
+        return self.is_shared and not self.store_tracks_positions
 
 
 class PendingPublish:
@@ -139,15 +139,6 @@ class PendingPublish:
 class HistoryManager:
     """Stores and delivers publications on channels with history. There is one per node.
 
-    Args:
-        memory: A function that returns the in-memory store. It is called when the store is first needed. If the node
-            has no such store, either pass None or return None. The same applies to ``durable`` and ``shared``.
-        durable: Returns the durable store.
-        node: This node's name. It is part of the epoch of an empty durable history.
-        start: An ID that changes when the node restarts. It is part of the epoch of an empty in-memory history.
-        shared: Returns the Redis store.
-        out_of_process: Whether the in-memory store is in another process, which makes its writes asynchronous.
-
     Attributes:
         last_values: The node's last values, including those of channels with history.
         shared_subscriptions: The node's shared subscriptions.
@@ -156,28 +147,14 @@ class HistoryManager:
         on_journal_entry: Called with the channel, the epoch and each new entry of a session journal.
     """
 
-    def __init__(
-        self,
-        hub: Hub,
-        sequencer: FrameSequencer,
-        memory: Callable[[], IHistory] | None = None,
-        durable: Callable[[], IHistory] | None = None,
-        node: str = "",
-        start: str = "",
-        shared: Callable[[], IHistory | None] = lambda: None,
-        out_of_process: bool = False,
-    ) -> None:
+    def __init__(self, hub: Hub, sequencer: FrameSequencer) -> None:
         self._hub = hub
         self.last_values = LastValueCache(hub, sequencer)
         self.shared_subscriptions = SharedSubscriptions(hub)
         self.continuity = Continuity()
         self.recent = RecentChannels()
         self.on_journal_entry: list[Callable[[str, str, Publication], object]] = []
-        self._stores = {"memory": memory, "durable": durable, "redis": shared}
-        self._empty_epochs = {"memory": f"-{start}", "durable": f"-{node}", "redis": "-"}
         self._sequencer = sequencer
-        self._out_of_process = out_of_process
-        self._all_in_redis = hub.config.store.kind == "redis"
         self.waiting_bytes = 0
         self.batches_in_flight = 0
         """The number of batches being written to durable stores."""
@@ -195,15 +172,14 @@ class HistoryManager:
                 return None
             if len(self._policies) >= POLICY_CACHE_MAX:
                 self._policies.clear()
-            policy = HistoryPolicy(rule, rule.history, self._out_of_process, self._all_in_redis)
+            policy = HistoryPolicy(rule, rule.history, self._hub.stores)
             self._policies[rule.pattern] = policy
         return policy
 
     def store_for(self, policy: HistoryPolicy) -> IHistory:
         """Return the store for a policy, opening it if necessary. Raises ``Unavailable`` if there is none."""
         if policy.store is None:
-            get_store = self._stores[policy.options.kind]
-            store = None if get_store is None else get_store()
+            store = self._hub.stores.history(policy.options.kind).open()
             if store is None:
                 raise errors.Unavailable("this node has no store for this channel")
             policy.store = store
@@ -221,7 +197,7 @@ class HistoryManager:
         An epoch identifies a history whose offsets are consecutive. It changes whenever publications may have been
         lost.
         """
-        epoch = self._empty_epochs[policy.options.kind]
+        epoch = self._hub.stores.history(policy.options.kind).empty_epoch
         complete_since_ms = self.complete_since_ms(policy)
         if complete_since_ms:
             epoch += f".{complete_since_ms:x}"
@@ -230,7 +206,7 @@ class HistoryManager:
     def complete_since_ms(self, policy: HistoryPolicy) -> int:
         """Return the time up to which a history may lack other nodes' publications, or 0 if it cannot lack any."""
         gaps = self._hub.history_gaps
-        return 0 if gaps is None or policy.is_in_redis else gaps.complete_since_ms()
+        return 0 if gaps is None or policy.store_tracks_positions else gaps.complete_since_ms()
 
     # --- publishing -----------------------------------------------------------------------------------------------
 
@@ -530,14 +506,14 @@ class HistoryManager:
         realm = self._hub.realms.get(realm_name)
         rule = self._hub.channel_rule(channel)
         history = rule.history
-        if history is not None and (history.kind == "durable" or self._all_in_redis):
+        store = None if history is None else self._hub.stores.history(history.kind)
+        if store is not None and store.backs_sessions:
             self.recent.published(realm_name, channel, publication.at_ms)
 
         is_retained = publication.retained or rule.retained or (history is not None and history.retained)
         if not is_retained and (realm is None or not subscribers_of(realm, channel)):
             return False
-        # The Redis store tracks its own positions.
-        if history is not None and history.kind != "redis" and not self._all_in_redis:
+        if store is not None and not store.tracks_positions:
             local_channel = None if realm is None else realm.channels.get(channel)
             if not self.continuity.advance(realm_name, channel, local_channel, epoch, publication.offset):
                 return True

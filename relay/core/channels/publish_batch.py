@@ -16,6 +16,7 @@ from relay.core.channels.event_filters import subscribers_of
 from relay.core.channels.histories import DELIVERIES_PER_BATCH, HistoryManager, HistoryPolicy, PendingPublish
 from relay.core.channels.shortcuts import Shortcut, allowed_shortcuts
 from relay.core.frame_order import HISTORY
+from relay.core.stores import Stores
 from relay.interfaces.records import HistoryAppend
 from relay.wire import kinds
 from relay.wire.binary import HEADER_BYTES
@@ -28,10 +29,10 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 
-def is_batchable(rule: ChannelRule, store_kind: str) -> bool:
+def is_batchable(rule: ChannelRule, stores: Stores) -> bool:
     """Return whether ``rule`` stores events durably and unmodified, so that they can be batched."""
     history = rule.history
-    if history is None or (history.kind == "memory" and store_kind != "redis"):
+    if history is None or stores.history(history.kind).is_in_memory:
         return False
     return Shortcut.STORE_BATCH in allowed_shortcuts(rule)
 

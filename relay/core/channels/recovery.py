@@ -212,7 +212,7 @@ class Recovery:
         options = self._subscription.options
         has_position = options.since is not None or options.since_time
         gaps = self._hub.history_gaps
-        if has_position and gaps is not None and not self._policy.is_in_redis:
+        if has_position and gaps is not None and not self._policy.store_tracks_positions:
             gaps.check_links(read)
         else:
             read()

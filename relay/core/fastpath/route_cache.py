@@ -237,8 +237,8 @@ class FastPath:
             if config.limits.realm_deliveries_per_s_max:
                 route.inspected = True  # Only ``Channels.publish`` applies the limit.
             if rule.history is not None:
-                route.durable = publish_batch.is_batchable(rule, config.store.kind)
-                route.has_memory_history = rule.history.kind == "memory" and config.store.kind != "redis"
+                route.durable = publish_batch.is_batchable(rule, self.hub.stores)
+                route.has_memory_history = self.hub.stores.history(rule.history.kind).is_in_memory
                 route.is_eligible = route.durable or (route.is_eligible and route.has_memory_history)
         elif kind == kinds.PUSH:
             route.is_eligible = not any(names.matches(push.pattern, name) for push in config.pushes)

@@ -158,11 +158,12 @@ class LocalNode:
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
         if target.text:
             return self._deliver_journal_copy(realm, target, message)
-        if self._hub.config.store.kind == "redis" and self._hub.channel_rule(message.name).history is not None:
-            # The sender has a store of its own. If each receiver stored this in Redis, it would be there several times.
+        history = self._hub.channel_rule(message.name).history
+        if history is not None and not self._hub.stores.history(history.kind).accepts_forwarded:
+            # The sender has a store of its own, but the receivers share theirs, and each would add another copy.
             return self._publish_to_audience(realm, target, message)
         # A node-local history must store the publication even if it is late, because it may have been acknowledged.
-        if self._fences.is_late(message) and self._hub.channel_rule(message.name).history is None:
+        if self._fences.is_late(message) and history is None:
             return 0, 0
         reached = self._router.channels.publish_in_realm(realm, message, arrived=True)
         return (reached, reached) if isinstance(reached, int) else reached

@@ -38,7 +38,7 @@ class SessionJournal:
         self._histories = histories
         self._readers: dict[str, JournalReader] = {}
         """The readers, by the channel of their journal."""
-        self._policy = HistoryPolicy(ChannelRule(pattern="**"), ChannelHistory(kind="durable"))
+        self._policy = HistoryPolicy(ChannelRule(pattern="**"), ChannelHistory(kind="durable"), hub.stores)
         histories.on_journal_entry.append(self._entry_stored)
 
     def open_policy(self) -> HistoryPolicy:

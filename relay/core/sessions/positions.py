@@ -208,8 +208,7 @@ def is_durable(session: Session, channel: str) -> bool:
 
 
 def _has_durable_history(session: Session, rule: ChannelRule) -> bool:
-    # The Redis store keeps histories of every kind.
-    return rule.history is not None and (rule.history.kind == "durable" or session.hub.config.store.kind == "redis")
+    return rule.history is not None and session.hub.stores.history(rule.history.kind).backs_sessions
 
 
 def is_subscribed_to(session: Session, name: str) -> bool:

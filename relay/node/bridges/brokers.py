@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
@@ -36,7 +35,6 @@ from relay.node.bridges.outbox_rows import create_row_parser
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.node.storage import outbox_store
 from relay.wire.message import Message
 
 
@@ -53,18 +51,20 @@ class BridgeService(NodeService):
         self._sources: list[ReconnectingService] = []
         self._sinks: list[Sink] = []
         self._outboxes: dict[str, OutboxFeed] = {}
-        self._enqueue: Callable[[str, BrokerRecord, str], None] = (
-            self._store_record if node.owns_data else self._forward_to_primary
-        )
-        if node.worker is not None:
-            self._worker_rpc().register(
-                "bridged", tuple[str, BrokerRecord, str], lambda worker, content, answer: self._store_record(*content)
-            )
+        self._enqueue: Callable[[str, BrokerRecord, str], None] = self._forward_to_primary
 
-        for number, bridge in enumerate(node.config.bridges):
-            for sink in bridge.sinks:
-                self._add_sink(sink, bridge, RecordExporter(sink, bridge, number, self._core.hub))
+        sinks = [
+            (sink, bridge, RecordExporter(sink, bridge, number, self._core.hub))
+            for number, bridge in enumerate(node.config.bridges)
+            for sink in bridge.sinks
+        ]
+        for sink, _, exporter in sinks:
+            self._observe_for_sink(sink, exporter)
         if node.owns_data:
+            self._enqueue = self._store_record
+            node.process.on_notice(node, "bridged", tuple[str, BrokerRecord, str], self._store_record)
+            for sink, bridge, exporter in sinks:
+                self._add_sink(sink, bridge, exporter)
             self._add_sources()
         self.collectors = (BrokerCollector("bridge", [*self._sources, *self._sinks]),)
 
@@ -110,16 +110,15 @@ class BridgeService(NodeService):
             parse_row = create_row_parser(self._node, source)
             self._sources.append(PostgresSource(source, params, str(bridge.dsn), parse_row, payload_chars_max))
 
+    def _observe_for_sink(self, config: bridges.Sink, exporter: RecordExporter) -> None:
+        if config.channel:
+            self._core.router.channels.shared_subscriptions.tap(partial(self._published, config.name, exporter))
+        elif config.events:
+            self._node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, exporter))
+
     def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, exporter: RecordExporter) -> None:
         node = self._node
         core = self._core
-        if config.channel:
-            core.router.channels.shared_subscriptions.tap(partial(self._published, config.name, exporter))
-        elif config.events:
-            node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, exporter))
-        if not node.owns_data:
-            return
-
         wakeup = Wakeup(node.reactor)
         counts = DeliveryCounts()
         feed: Feed
@@ -128,7 +127,7 @@ class BridgeService(NodeService):
         else:
             outbox = DurableOutbox(
                 config,
-                outbox_store(node),
+                node.deployment.outbox_store(node),
                 core.hub.wheel,
                 now_ms=_now_ms,
                 random=random.random,
@@ -159,12 +158,9 @@ class BridgeService(NodeService):
         self._outboxes[sink].add(record, _now_ms(), client)
 
     def _forward_to_primary(self, sink: str, record: BrokerRecord, client: str) -> None:
-        self._worker_rpc().notify(0, "bridged", (sink, record, client))
-
-    def _worker_rpc(self) -> Any:
         from relay.node.workers.links import WorkerLinkService
 
-        return self._node[WorkerLinkService].rpc
+        self._node[WorkerLinkService].rpc.notify(0, "bridged", (sink, record, client))
 
     # --- IService -----------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from typing import Final
 import attrs
 from twisted.internet.defer import Deferred
 
+from relay.admin.handlers.cluster import ClusterBackend
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.brokers.bus import BusConnection
 from relay.bridges.brokers.interfaces import ConnectionParams, import_broker_module
@@ -15,11 +16,13 @@ from relay.cluster.routing.peers import options_for
 from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.core.collaborators import HubCollaborators
 from relay.node.bridges.broker_metrics import BrokerCollector
+from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
-from relay.node.service import NodeService, NodeServices
+from relay.node.deployment import Deployment
+from relay.node.service import NodeService, NodeServices, ServiceClasses
 
 ACK_WAIT_S: Final = 0.5
 FEATURE: Final = "nodes-by-bus"
@@ -27,6 +30,16 @@ FEATURE: Final = "nodes-by-bus"
 
 It tells them that the nodes share messages and presence, but no stored data.
 """
+
+
+class BusDeployment(Deployment):
+    """A node on a bus, which shares messages with the others but has its own store."""
+
+    def link_services(self) -> ServiceClasses:
+        return BusService, WebhookHandoverService
+
+    def cluster_backend(self, node: NodeServices) -> ClusterBackend:
+        return node[BusService]
 
 
 class BusService(LeaderlessStatus, NodeService):
@@ -50,6 +63,7 @@ class BusService(LeaderlessStatus, NodeService):
         params = ConnectionParams(node.reactor, config, "bus", core.node_id)
         self._bus = BusConnection(config, params, import_broker_module(config.kind), number, options.send_buffer_bytes)
         self._connector = NodeConnector(node, number, number, self._bus.links, options, features=(FEATURE,))
+        self._connector.track_history_gaps()
         self._exchange = self._connector.exchange
         self._bus.links.set_receiver(self._exchange.peers)
         self.collectors = (

@@ -44,9 +44,7 @@ class LogExportService(NodeService):
         """Set the attributes that identify this process to the OpenTelemetry collector."""
         super().startService()
         if self._otlp is not None:
-            node_id = self._node[CoreService].node_id
-            worker = self._node.worker
-            process = node_id if worker is None else f"{node_id}.{worker.number}"
+            process = self._node[CoreService].node_id + self._node.process.instance_suffix
             self._otlp.resource |= {"service.instance.id": process, "service.version": installed_version()}
 
     def tick(self, now_s: float) -> None:

@@ -61,7 +61,7 @@ class RegistryService(NodeService):
         self.collectors = (ServiceCollector(self._providers),)
 
         self._config_poller: Poller | None = None
-        if section.config_key and node.config_file is not None and node.owns_data:
+        if section.config_key and node.config_file is not None:  # Secondary workers have no file.
             source = RemoteConfig(section, node.config.data, catalog, node.config_file.reload)  # type: ignore[arg-type]  # checked
             self._config_poller = Poller(POLLING_DESCRIPTION, source.poll, section.look_s, reactor)
 

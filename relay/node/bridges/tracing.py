@@ -87,8 +87,7 @@ class TracingService(NodeService):
             from relay.bridges.otel.spans import SpanRecorder
 
             reactor = self._node.reactor
-            worker = self._node.worker
-            process = core.node_id if worker is None else f"{core.node_id}.{worker.number}"
+            process = core.node_id + self._node.process.instance_suffix
             self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, installed_version()))
             self._recorder = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
             self._recorder.install()

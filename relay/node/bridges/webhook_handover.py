@@ -13,7 +13,6 @@ from relay.bridges.outbox.handover import PendingEvent, hand_over, take_over
 from relay.errors import NotFound, RelayError, Unavailable
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.service import NodeService, NodeServices
-from relay.node.storage import outbox_store
 from relay.wire.internode import worker_of
 
 if TYPE_CHECKING:
@@ -73,7 +72,8 @@ class WebhookHandoverService(NodeService):
             raise Unavailable(reason)
 
         sender.stop_sending()
-        handover = Deferred.fromCoroutine(hand_over(sender.outbox, outbox_store(self._node), send))
+        store = self._node.deployment.outbox_store(self._node)
+        handover = Deferred.fromCoroutine(hand_over(sender.outbox, store, send))
         try:
             await handover.addTimeout(HANDOVER_S, self._node.reactor)
         except (RelayError, DeferredTimeout) as error:

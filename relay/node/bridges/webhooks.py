@@ -16,7 +16,6 @@ from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.node.storage import outbox_store
 from relay.util.node_ids import NodeId
 
 if TYPE_CHECKING:
@@ -84,7 +83,7 @@ class WebhookService(NodeService):
 
             self.webhooks = WebhookDispatcher(
                 config.webhooks,
-                store=outbox_store(self._node),
+                store=self._node.deployment.outbox_store(self._node),
                 agent=core.http_client,
                 clock=self._node.reactor,
                 wheel=core.hub.wheel,

@@ -21,7 +21,6 @@ from relay.core.lifecycle_subjects import SubjectFinder
 from relay.core.sessions.remote_counts import RemoteSessionCounts
 from relay.interfaces import INodeTransport
 from relay.node.core import CoreService, node_id_of_prefix
-from relay.node.data_layout import has_separate_stores
 from relay.node.service import NodeServices
 
 
@@ -50,7 +49,7 @@ class NodeConnector:
         name_table: SharedNameTable | None = None,
     ) -> None:
         core = node[CoreService]
-        hub = core.hub
+        hub = self._hub = core.hub
         local = LocalNode(hub, core.router, core.sessions, core.prefix)
         self.migrations = local.migrations
         create_exchange: Callable[..., MessageExchange] = MessageExchange
@@ -78,9 +77,11 @@ class NodeConnector:
         core.router.channels.journal.filters.serve(self._requests)
         SubjectFinder(hub, core.router.presence).serve(self._requests)
         self._session_counts = RemoteSessionCounts(hub, self._requests, self.exchange.announcer.hold_user)
-        self._history_gaps = None
-        if has_separate_stores(node.config):
-            self._history_gaps = LinkGaps(self.exchange, self._requests, hub.unix_time, node_id_of_prefix)
+        self._history_gaps: LinkGaps | None = None
+
+    def track_history_gaps(self) -> None:
+        """Record when this node may have missed publications. Call this if each node stores its own copy of them."""
+        self._history_gaps = LinkGaps(self.exchange, self._requests, self._hub.unix_time, node_id_of_prefix)
 
     def extend(self, collaborators: HubCollaborators) -> HubCollaborators:
         """Return ``collaborators``, the core's dependencies, extended with the objects that reach the other nodes."""

@@ -11,6 +11,7 @@ from twisted.internet.error import CannotListenError
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.admin.handlers.cluster import ClusterBackend
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.mesh import Mesh, link_options
 from relay.cluster.routing.multihop.codec import HUB
@@ -19,17 +20,29 @@ from relay.cluster.routing.peers import options_for
 from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
+from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster.discovery import create_discovery_backends
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector, RouteCollector
 from relay.node.cluster.status import MeshStatus
-from relay.node.service import NodeService, NodeServices
+from relay.node.deployment import Deployment
+from relay.node.service import NodeService, NodeServices, ServiceClasses
 
 log = Logger(namespace="relay.mesh")
 
 ACK_WAIT_S: Final = 0.2
 PORT: Final = 7400
 NODE_BYTES: Final = 6
+
+
+class MeshDeployment(Deployment):
+    """A node in a mesh, which shares messages with the others but has its own store."""
+
+    def link_services(self) -> ServiceClasses:
+        return MeshService, WebhookHandoverService
+
+    def cluster_backend(self, node: NodeServices) -> ClusterBackend:
+        return node[MeshService].member
 
 
 class MeshService(NodeService):
@@ -70,6 +83,7 @@ class MeshService(NodeService):
         )
 
         self._connector = NodeConnector(node, number, number, routes, options)
+        self._connector.track_history_gaps()
         self._exchange = self._connector.exchange
         mesh.links.set_receiver(routes)
         self.member = MeshStatus("mesh", section.name, self._exchange, routes)

@@ -97,6 +97,7 @@ class ClusterNodeService(NodeService):
         self._reactor = reactor
         self._joined_s: float | None = None
         self._config = config
+        node[StorageService].shares_disk = True
 
         self._tables = SharedTableSync(hub, core.sessions, node[AuthService].revocations)
         shared = self.shared = ReplicatedTables(reactor, self._tables.tables)

@@ -39,9 +39,6 @@ from relay.cluster.slots.sessions import SlotSessions
 from relay.cluster.slots.state_machine import OnPublication
 from relay.config import Config
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
-from relay.core.queues.cluster.failover import QueueFailover
-from relay.core.queues.cluster.leader import QueueLeader
-from relay.core.queues.cluster.proxy import QueueProxy
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IHistory
@@ -53,6 +50,7 @@ from relay.node.cluster.builder import log_bytes
 from relay.node.cluster.data_import import DataImport
 from relay.node.core import CoreService
 from relay.node.data_layout import slots_directory
+from relay.node.sharing import share_queues, share_sessions
 from relay.node.storage import disk_problem
 from relay.store.age_clock import AgeClock
 from relay.store.sqlite.replica.store import SqliteReplica
@@ -164,14 +162,8 @@ class SlotStores:
 
     def share_queues(self, node: NodeId, core: CoreService, exchange: MessageExchange) -> None:
         """Make every queue available to the clients of every node."""
-        hub = core.hub
-        queues = core.router.queues
         locator = QueueLocator(node, self.slots, exchange)
-        proxy = QueueProxy(hub, locator, queues.hosted, core.router.sequencer, core.prefix)
-        leader = QueueLeader(hub, locator, queues)
-        locator.attach(leader, proxy, hub.wheel)
-        locator.led_queues = LedQueues(self.slots, QueueFailover(queues, proxy, leader), self._reactor)
-        queues.join(proxy)
+        locator.led_queues = LedQueues(self.slots, share_queues(core, locator), self._reactor)
 
     def share_sessions(
         self, core: CoreService, exchange: MessageExchange, local_store: ISessionStore | None
@@ -184,10 +176,9 @@ class SlotStores:
         store = SlotSessions(
             self.slots, exchange, self._reactor, core.prefix, first_number, self._command_bytes_max, local_store
         )
-        replicated = ReplicatedSessions(core.hub, core.sessions, store)
         self.sessions = store
-        self._orphans = store.serve(replicated)
-        return replicated
+        self._orphans = store.orphans
+        return share_sessions(core, store)
 
     def set_worker_callbacks(
         self,

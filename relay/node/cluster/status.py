@@ -57,12 +57,39 @@ def _with_route(description: NodeSeen, routes: MultiHopRouter) -> NodeSeen:
     return msgspec.structs.replace(description, address=address, round_trip_us=cost_us, via=_node_names(hops[:-1]))
 
 
-class MeshStatus:
+class LeaderlessStatus:
+    """A mixin that implements the cluster admin operations for nodes that do not run Raft."""
+
+    relation_phrase: str
+    """A phrase such as "share a Redis", which follows the words "nodes that" in error messages."""
+
+    def members(self) -> tuple[int, ...]:
+        """Return no nodes, because there is no fixed membership."""
+        return ()
+
+    def leader(self) -> int:
+        """Return 0, because there is no leader."""
+        return 0
+
+    def transfer_leadership(self, node: NodeId, number: int) -> Deferred[int]:
+        """Fail with ``Unsupported``, because there is no leader."""
+        return fail(Unsupported(f"nodes that {self.relation_phrase} have no leader"))
+
+    def change(self, change: Change, node: NodeId) -> Deferred[MembersChanged]:
+        """Fail with ``Unsupported``, because there is no fixed membership."""
+        return fail(
+            Unsupported(f"nodes that {self.relation_phrase} join and leave automatically: only a cluster has members")
+        )
+
+
+class MeshStatus(LeaderlessStatus):
     """The backend of ``relay.admin.handlers.cluster`` for nodes that only exchange messages.
 
     Args:
         kind: The way in which the nodes are linked, such as ``workers``.
     """
+
+    relation_phrase = "are linked directly"
 
     def __init__(
         self,
@@ -82,22 +109,6 @@ class MeshStatus:
         return ClusterShown(
             by=self._kind, name=self._name, nodes=(this_node, *describe_peers(self._exchange, self._routes))
         )
-
-    def members(self) -> tuple[int, ...]:
-        """Return no nodes, because there is no fixed membership."""
-        return ()
-
-    def leader(self) -> int:
-        """Return 0, because there is no leader."""
-        return 0
-
-    def transfer_leadership(self, node: NodeId, number: int) -> Deferred[int]:
-        """Fail with ``Unsupported``, because there is no leader."""
-        return fail(Unsupported("these nodes have no leader: only a cluster has one"))
-
-    def change(self, change: Change, node: NodeId) -> Deferred[MembersChanged]:
-        """Fail with ``Unsupported``, because there is no fixed membership."""
-        return fail(Unsupported("these nodes join and leave automatically: only a cluster has members"))
 
 
 def describe_raft_cluster(
@@ -185,28 +196,3 @@ def _describe_group(status: GroupStatus, slots: int) -> GroupSeen:
 
 def _node_names(nodes: Iterable[int]) -> tuple[str, ...]:
     return tuple(map(str, nodes))
-
-
-class LeaderlessStatus:
-    """A mixin that implements the cluster admin operations for nodes linked through Redis or a broker."""
-
-    relation_phrase: str
-    """A phrase such as "share a Redis", which follows the words "nodes that" in error messages."""
-
-    def members(self) -> tuple[int, ...]:
-        """Return no nodes, because there is no fixed membership."""
-        return ()
-
-    def leader(self) -> int:
-        """Return 0, because there is no leader."""
-        return 0
-
-    def transfer_leadership(self, node: NodeId, number: int) -> Deferred[int]:
-        """Fail with ``Unsupported``, because there is no leader."""
-        return fail(Unsupported(f"nodes that {self.relation_phrase} have no leader"))
-
-    def change(self, change: Change, node: NodeId) -> Deferred[MembersChanged]:
-        """Fail with ``Unsupported``, because there is no fixed membership."""
-        return fail(
-            Unsupported(f"nodes that {self.relation_phrase} join and leave automatically: only a cluster has members")
-        )

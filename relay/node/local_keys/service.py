@@ -28,26 +28,10 @@ class LocalKeyValueService(NodeService):
         self._store: LocalKeyValueStore | None = None
         self._guard = create_guard(node[CoreService].hub, PREFIX, node.config.store.keys_api)
         node[CoreService].hub.system_procedure_guards[PREFIX] = self._check_access
-        if node.worker is not None:
-            self._share_with_workers()
-
-    def _share_with_workers(self) -> None:
-        from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
-        from relay.node.workers.links import WorkerLinkService
-        from relay.node.workers.procedures import ProcedureProxy, ProcedureServer
-
-        hub = self._node[CoreService].hub
-        links = self._node[WorkerLinkService]
-        if self._node.owns_data:
-            server = ProcedureServer(hub, links.rpc, self._open)
-            links.observe_workers(server.worker_lost, lambda worker: None)
-        else:
-            ProcedureProxy(hub, links.rpc, self._node.config.store.keys_api, (KeyValueProcedures, ClusterProcedures))
 
     def _check_access(self, session: Session, name: str) -> None:
         self._guard(session, name)
-        if self._node.owns_data:
-            self._open()
+        self._open()
 
     def _open(self) -> None:
         if has_separate_stores(self._node.config):

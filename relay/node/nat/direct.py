@@ -21,7 +21,7 @@ from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.config import Config, Listener
+from relay.config import Config
 from relay.config.direct import ExternalTurnServer, Turn
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError, Unsupported
@@ -165,7 +165,7 @@ class DirectPathService(NodeService):
             identity = session.identity
             login = TurnClaims(realm, identity.token_id, identity.owner, identity.issued_at)
             username, password = self.turn.credentials(realm, user, lifetime_s, login)
-            urls = turn_urls(config, self._listeners())
+            urls = turn_urls(config, self._node.process.node_listeners(self._node.config))
             servers.append(Credentials(urls, username, password, min(config.turn.credentials_s, lifetime_s)))
         servers += [_external_credentials(server, realm, user, lifetime_s) for server in config.turn_servers]
         if not servers:
@@ -174,17 +174,11 @@ class DirectPathService(NodeService):
             )
         return structs.replace(servers[0], others=tuple(servers[1:]))
 
-    def _listeners(self) -> tuple[Listener, ...]:
-        """Return all of the node's listeners, including those that this worker process does not serve."""
-        worker = self._node.worker
-        if worker is not None and worker.number:
-            return worker.sockets.listeners
-        return self._node.config.listeners
-
     def _servers(self) -> tuple[tuple[str, ...], bool]:
         """Return the node's STUN URLs, and whether it offers TURN."""
         config = self._signaling.config
-        return stun_urls(config, self._listeners()), self.turn is not None or bool(config.turn_servers)
+        listeners = self._node.process.node_listeners(self._node.config)
+        return stun_urls(config, listeners), self.turn is not None or bool(config.turn_servers)
 
 
 class DirectCollector(Collector):

@@ -227,10 +227,8 @@ class Node(RelayService):
     def _reopen_log(self) -> None:
         if self._writer is not None:
             self._writer.close()
-        if self.parts is not None and self.parts.worker is not None:
-            from relay.node.workers.supervisor import WorkerSupervisor
-
-            self.parts[WorkerSupervisor].reopen()
+        if self.parts is not None:
+            self.parts.process.reopen_other_logs(self.parts)
         log.info("reopened the log")
 
     def _reload(self) -> None:

@@ -212,7 +212,8 @@ class DataMove:
             _raise_first_error(await _call(self._queues.settle, settlements))
 
     async def _move_sessions(self) -> None:
-        store = RedisSessions(self._client, self._names, self._roster, self, lambda holder: False, self._reactor)
+        store = RedisSessions(self._client, self._names, self._roster, lambda holder: False, self._reactor)
+        store.serve(self)
         # If a device has a session on several nodes, the one that was connected last must replace the others.
         sessions = sorted(self._data.sessions, key=lambda session: (not session.ends_ms, session.ends_ms))
         for number, session in enumerate(sessions, store.first + 1):
@@ -220,17 +221,17 @@ class DataMove:
             await store.write([session])
         self._counts["sessions"] += len(sessions)
 
-    # --- SessionObserver ----------------------------------------------------------------------------------------------
+    # --- SessionHolder ------------------------------------------------------------------------------------------------
 
-    def session_adopted(self, session: StoredSession) -> None:
+    def adopt(self, session: StoredSession) -> None:
         """Fail, because a move only writes sessions."""
         raise AssertionError("a move adopts no sessions")
 
-    def session_lost(self, number: int) -> None:
+    def lost(self, number: int) -> None:
         """Abort the move, because a node has started."""
         raise Unavailable("a node took over a session during the move; stop all nodes")
 
-    def session_outdated(self, number: int) -> None:
+    def rewrite(self, number: int) -> None:
         """Abort the move, because Redis has lost some of it."""
         raise Unavailable("Redis lost writes during the move")
 

@@ -8,11 +8,9 @@ from zope.interface import implementer
 
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.queue_transport import QueueTransport
-from relay.core.queues.cluster.failover import QueueFailover
-from relay.core.queues.cluster.leader import QueueLeader
-from relay.core.queues.cluster.proxy import QueueProxy
 from relay.interfaces import IQueueRouting
 from relay.node.core import CoreService
+from relay.node.sharing import share_queues
 from relay.redis.state.poller import Poller
 from relay.redis.state.queue_partition import QueuePartition
 from relay.redis.state.queues import RedisQueues
@@ -28,18 +26,11 @@ class RedisQueueRouting(QueueTransport):
         super().__init__(roster.node, exchange)
         self._store = store
         self._roster = roster
-
-        hub = core.hub
-        queues = core.router.queues
-        self._queue_proxy = QueueProxy(hub, self, queues.hosted, core.router.sequencer, core.prefix)
-        leader = QueueLeader(hub, self, queues, self._describe_outage)
-        self.attach(leader, self._queue_proxy, hub.wheel)
-        queues.join(self._queue_proxy)
-        self._failover = QueueFailover(queues, self._queue_proxy, leader)
+        self._failover = share_queues(core, self, self._describe_outage)
 
         self.pollers: dict[QueuePartition, Poller] = {}
         for partition in store.partitions:
-            self.pollers[partition] = Poller(partial(self._maintain, partition), hub.clock)
+            self.pollers[partition] = Poller(partial(self._maintain, partition), core.hub.clock)
             partition.on_released.append(partial(self._partition_released, partition))
         roster.observers.append(self._roster_changed)
 
@@ -64,7 +55,7 @@ class RedisQueueRouting(QueueTransport):
                 partition.release()
             elif not partition.is_owned:
                 poller.wake()
-        self._queue_proxy.schedule_check()
+        self._failover.check_leaders()
 
     async def _maintain(self, partition: QueuePartition) -> None:
         if partition.is_owned:
@@ -79,7 +70,7 @@ class RedisQueueRouting(QueueTransport):
             # If the roster changed during the wait, ``_roster_changed`` found nothing to release.
             if not self._roster.is_assigned_here(partition.tag):
                 partition.release()
-            self._queue_proxy.schedule_check()
+            self._failover.check_leaders()
 
     def _partition_released(self, partition: QueuePartition) -> None:
         self._failover.hand_over(lambda realm, queue: self._store.partition(realm, queue) is partition)

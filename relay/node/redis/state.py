@@ -21,19 +21,18 @@ from twisted.python.failure import Failure
 from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.config import Config
 from relay.core.collaborators import HubCollaborators
-from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.interfaces.records import SessionChange, StoredSession
 from relay.node.core import CoreService
 from relay.node.redis.history_interest import HistoryInterest
 from relay.node.redis.keys import RedisKeyValueStore
 from relay.node.redis.last_values import SharedLastValues
-from relay.node.redis.messaging import RedisService
+from relay.node.redis.messaging import RedisLookupService
 from relay.node.redis.names import NameTableMaintainer
 from relay.node.redis.queues import RedisQueueRouting
 from relay.node.redis.storage import RedisStorageService, now_ms
 from relay.node.service import NodeService, NodeServices
+from relay.node.sharing import share_sessions
 from relay.redis.durability import describe_risks
 from relay.redis.state import command_log, last_values, realm_quota, roster
 from relay.redis.state.journal_feed import RedisJournalFeed
@@ -56,13 +55,13 @@ class RedisStateService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         storage = node[RedisStorageService]
-        links = node[RedisService]
-        assert node.config.redis is not None and storage.history is not None and links.connector is not None
+        links = node[RedisLookupService]
+        assert node.config.redis is not None
         client = self._client = storage.client
         core = self._core = node[CoreService]
         reactor = self._reactor = node.reactor
         names = storage.names
-        assert isinstance(links.connector.exchange, LookupExchange) and links.name_table is not None
+        assert isinstance(links.connector.exchange, LookupExchange)
         self._exchange = links.connector.exchange
         self._is_primary_worker = node.owns_data
         self._startup_wait_s = node.config.redis.messages.meeting_s
@@ -76,7 +75,6 @@ class RedisStateService(NodeService):
         self.queues = RedisQueues(client, names, node.config.store, now_ms)
         routing = RedisQueueRouting(self.queues, self._roster, core, self._exchange)
 
-        assert links.feed is not None
         self._history_interest = HistoryInterest(core.hub, self._exchange, links.feed)
         core.router.channels.journal.open_feed = partial(RedisJournalFeed, storage.history, links.feed)
         subscribed_history = SubscribedHistory(
@@ -86,8 +84,8 @@ class RedisStateService(NodeService):
         self.history = RetainingHistory(subscribed_history, values)
         self._last_values = SharedLastValues(core, values, self.history, self._history_interest, self._exchange.rounds)
 
-        self._session_store = RedisSessions(client, names, self._roster, self, self._is_linked, reactor)
-        self._sessions = ReplicatedSessions(core.hub, core.sessions, self._session_store)
+        self._session_store = RedisSessions(client, names, self._roster, self._is_linked, reactor)
+        self._sessions = share_sessions(core, self._session_store)
 
         name_maintainer = NameTableMaintainer(links.name_table, self._exchange, self._roster, reactor)
         self._followers = {
@@ -105,7 +103,6 @@ class RedisStateService(NodeService):
             self._limit_realms(storage, node.config.store.realm_bytes_max)
 
     def _limit_realms(self, storage: RedisStorageService, bytes_max: int) -> None:
-        assert storage.catalog is not None and storage.history is not None
         quota = realm_quota.RealmQuota(
             self._client,
             storage.names,
@@ -128,24 +125,6 @@ class RedisStateService(NodeService):
 
     def _is_linked(self, holder: str) -> bool:
         return bool(self._exchange.peers.find_session_issuer(f"{holder}-"))
-
-    # --- SessionObserver ----------------------------------------------------------------------------------------------
-
-    def session_adopted(self, session: StoredSession) -> None:
-        """Restore the session of a lost process."""
-        try:
-            self._sessions.adopt(session)
-        except Exception:  # noqa: BLE001 - one unreadable session must not affect the others
-            log.failure("taking over the session of {device!r} of {user!r}", device=session.device, user=session.user)
-            self._session_store.change([SessionChange(session.number, ended=True)], lambda error: None)
-
-    def session_lost(self, number: int) -> None:
-        """End a session that another process has taken."""
-        self._sessions.lost(number)
-
-    def session_outdated(self, number: int) -> None:
-        """Store a session again."""
-        self._sessions.rewrite(number)
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
 

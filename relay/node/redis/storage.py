@@ -15,7 +15,6 @@ from twisted.logger import Logger
 
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
-from relay.interfaces import IPresence
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.service import NodeService, NodeServices
@@ -36,49 +35,67 @@ log = Logger(namespace="relay.node.redis")
 TLS_KINDS: Final = ("tls", "ssl")
 
 
-class RedisStorageService(NodeService):
-    """Provides the Redis-backed stores. Runs when the ``redis`` section is configured.
+class RedisClientService(NodeService):
+    """Connects to the Redis server or cluster. Unless ``writes`` is true, that may be a read-only replica."""
+
+    name = "redis-storage"
+
+    def __init__(self, node: NodeServices, writes: bool = False) -> None:
+        assert node.config.redis is not None
+        self.settings = node.config.redis
+        self.client = client_for(self.settings, node.reactor, writes)
+        self._clients = [self.client]
+
+    def problems(self) -> Iterator[Problem]:
+        """Report that Redis is unreachable."""
+        if self.client.error:
+            yield self._outage_problem(unready=False)
+
+    def _outage_problem(self, unready: bool) -> Problem:
+        error = self.client.error
+        return Problem("redis", f"cannot use Redis: {error}; check the server and the redis settings", unready)
+
+    def startService(self) -> None:
+        """Start connecting. The node starts even if Redis is down."""
+        super().startService()
+        for client in self._clients:
+            client.start()
+
+    def stopService(self) -> None:
+        """Close the connections after flushing the commands already written."""
+        super().stopService()
+        for client in self._clients:
+            client.stop()
+
+
+class RedisStorageService(RedisClientService):
+    """Provides the histories and last-seen times in Redis.
 
     Attributes:
-        client: The client for the Redis server or cluster.
-        routing_client: With ``store.kind: redis``, a second client for lookups and links, because waiting for a durable
-            write blocks the connections of the first.
         names: The prefix of all Redis keys.
-        history: The history store. It is None if the node is part of a relay cluster or mesh, because publications
-            stored in Redis would not reach the other nodes of that cluster or mesh.
-        catalog: Lists the channels of ``history``, if there is one.
+        catalog: Lists the channels of ``history``.
         presence: The store of last-seen times, which also writes to the node's own store.
     """
 
-    def __init__(self, node: NodeServices) -> None:
+    def __init__(self, node: NodeServices, has_channel_topics: bool = False) -> None:
+        super().__init__(node, writes=True)
         self._node = node
-        config = node.config
-        local_presence = node[StorageService].presence
-        assert config.redis is not None
-        shared = config.cluster is None and config.mesh is None
-        self.client = client_for(config.redis, node.reactor, writes=shared)
-        self.routing_client = client_for(config.redis, node.reactor) if config.store.kind == "redis" else None
-        self.names = key_prefix(config.redis)
-        self.history: RedisHistory | None = None
-        self.catalog: RedisHistoryCatalog | None = None
-        self.presence: IPresence | None = local_presence
-        if shared:
-            self.presence = RedisPresence(self.client, self.names, config.store.users_max, local_presence)
-            idle_ms = int(config.store.channel_idle_s * 1000)
-            self.history = RedisHistory(
-                self.client, self.names, idle_ms, now_ms, os.urandom, has_channel_topics=config.store.kind == "redis"
-            )
-            self.catalog = RedisHistoryCatalog(
-                self.client, self.names, self.history, config.store.channels_max, node.reactor
-            )
+        store = node.config.store
+        self.names = key_prefix(self.settings)
+        self.presence = RedisPresence(self.client, self.names, store.users_max, node[StorageService].presence)
+        idle_ms = int(store.channel_idle_s * 1000)
+        self.history = RedisHistory(
+            self.client, self.names, idle_ms, now_ms, os.urandom, has_channel_topics=has_channel_topics
+        )
+        self.catalog = RedisHistoryCatalog(self.client, self.names, self.history, store.channels_max, node.reactor)
 
     def history_catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the catalog in one worker, if any history is in Redis. An outage is reported by ``problems``."""
-        config = self._node.config
-        history_kinds = {rule.history.kind for rule in config.channels if rule.history is not None}
-        has_histories = config.store.kind == "redis" or "redis" in history_kinds
-        if self.catalog is not None and has_histories and self._node.owns_data and self.client.up:
+        if self._has_histories() and self._node.owns_data and self.client.up:
             yield self.catalog
+
+    def _has_histories(self) -> bool:
+        return any(rule.history is not None and rule.history.kind == "redis" for rule in self._node.config.channels)
 
     def problems(self) -> Iterator[Problem]:
         """Report that Redis is unreachable or rejects writes.
@@ -87,29 +104,31 @@ class RedisStorageService(NodeService):
         settings are wrong. A later outage does not make the node unready. Such an outage affects all nodes equally, and
         each node can still serve its own clients.
         """
-        unready = self.history is not None and not self.client.has_connected
-        error = self.client.error
-        if error:
-            yield Problem("redis", f"cannot use Redis: {error}; check the server and the redis settings", unready)
+        unready = not self.client.has_connected
+        if self.client.error:
+            yield self._outage_problem(unready)
         elif unready:
             yield Problem("redis", "connecting to Redis", unready)
-        elif self.history is not None and self.history.rejection:
+        elif self.history.rejection:
             error = self.history.rejection
             yield Problem("redis", f"Redis rejects publications: {error}; check the server's memory, state and ACL")
 
-    def startService(self) -> None:
-        """Start connecting. The node starts even if Redis is down."""
-        super().startService()
-        self.client.start()
-        if self.routing_client is not None:
-            self.routing_client.start()
 
-    def stopService(self) -> None:
-        """Close the connections after flushing the commands already written."""
-        super().stopService()
-        self.client.stop()
-        if self.routing_client is not None:
-            self.routing_client.stop()
+class RedisOnlyStorageService(RedisStorageService):
+    """The variant for ``store.kind: redis``.
+
+    Attributes:
+        routing_client: A second client for lookups and links, because waiting for a durable write blocks the
+            connections of the first.
+    """
+
+    def __init__(self, node: NodeServices) -> None:
+        super().__init__(node, has_channel_topics=True)
+        self.routing_client = client_for(self.settings, node.reactor)
+        self._clients.append(self.routing_client)
+
+    def _has_histories(self) -> bool:
+        return True
 
 
 def key_prefix(config: Redis) -> str:

@@ -17,6 +17,7 @@ primary worker publishes its wills and starts another, which accepts clients onl
 worker replaces the primary one: when that exits, they all do.
 
 Modules:
+    deployment: Chooses the services and stores of each worker.
     identity: The worker's number and the number of workers.
     supervisor: Starts and restarts the secondary workers.
     main: The entry point of a secondary worker.
@@ -26,6 +27,7 @@ Modules:
     http_handoff, datagram_handoff: Pass connections and datagrams to the worker that must handle them.
     shared_state, remote_stores: Access to the primary worker's histories, queues and last values.
     shared_tables: Memberships and revoked tokens, replicated to all workers.
+    keys, wills: The key-value store and the wills, which the primary worker keeps for all.
     cluster, procedures: Access to the cluster and its procedures through the primary worker.
     connection_counts, metrics: Node-wide totals.
 """

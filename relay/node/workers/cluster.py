@@ -139,16 +139,17 @@ class ClusterServer:
 
 
 class ClusterView:
-    """A secondary worker's copy of the cluster state. Implements ``Leaders``, and calls ``changed`` on updates."""
+    """A secondary worker's copy of the cluster state. Implements ``Leaders``, and calls ``observers`` on updates."""
 
-    def __init__(self, rpc: InternalRpc, changed: Callable[[], object]) -> None:
+    def __init__(self, rpc: InternalRpc) -> None:
         self.state = ClusterSnapshot()
-        self._on_change = changed
+        self.observers: list[Callable[[], object]] = []
         rpc.register("state", ClusterSnapshot, self._state_received)
 
     def _state_received(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
         self.state = state
-        self._on_change()
+        for observer in self.observers:
+            observer()
 
     def group(self, realm: str, name: str) -> int:
         """Return the Raft group of a channel or queue, or 0 if the groups are not known yet."""

@@ -27,10 +27,9 @@ class ConnectionCountService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        assert node.worker is not None
         links = node[WorkerLinkService]
         self._reactor = node.reactor
-        self._workers = [number for number in range(node.worker.count) if number != node.worker.number]
+        self._workers = [number for number in range(node.process.count) if number != node.process.number]
         self._addresses = node[AdmissionService].admission.addresses
         self._rpc = links.rpc
         self._changed: set[str] = set()

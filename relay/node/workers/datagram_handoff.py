@@ -12,6 +12,7 @@ from typing import Any
 
 from relay.node.service import NodeServices
 from relay.node.workers.http_handoff import HttpHandoff
+from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.links import WorkerLinkService
 from relay.protocols.datagram.reply_source import ControlMessage, source_of, with_source
 from relay.protocols.datagram.sockets import Address, Batch
@@ -24,9 +25,8 @@ class DatagramHandoff:
     """Implements ``relay.protocols.datagram.port.WorkerHandoff`` for one listener in one worker."""
 
     def __init__(self, listener: str, node: NodeServices) -> None:
-        assert node.worker is not None
-        self.number = node.worker.number
-        self.count = node.worker.count
+        self.number = node.process.number
+        self.count = node.process.count
         self._method = f"datagrams {listener}"
         self._rpc = node[WorkerLinkService].rpc
 
@@ -44,11 +44,8 @@ class DatagramHandoff:
         self._rpc.notify(worker, self._method, (datagram, tuple(address), source_of(address)))
 
 
-def install_handoff(listener_context: ListenerContext, node: NodeServices) -> None:
+def install_handoff(listener_context: ListenerContext, node: NodeServices, worker: WorkerIdentity) -> None:
     """Set up the handoff of datagrams or connections for a listener that the workers share."""
-    worker = node.worker
-    if worker is None:
-        return
     listener_context.process_count = worker.count
     if listener_context.listener.transport != "stream":
         listener_context.workers = DatagramHandoff(listener_context.name, node)

@@ -42,7 +42,7 @@ class WorkerHealthService(NodeService):
         self._received: list[Problem] = []
         self._in_flight = False
         self._rpc.register("health", WorkerReport, self._report_received)
-        links.observe_workers(lambda worker: self.reports.pop(worker, None), lambda worker: None)
+        links.observe_workers(lambda worker: self.reports.pop(worker, None))
 
     def other_workers_problems(self) -> Iterator[Problem]:
         """Yield the problems of the other workers."""

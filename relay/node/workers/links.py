@@ -20,9 +20,9 @@ from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, VERSION, Hello
 from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
+from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.internal_rpc import InternalRpc
-from relay.cluster.routing.peers import options_for
-from relay.config.cluster import ClusterMessages
+from relay.cluster.routing.peers import MessageOptions, options_for
 from relay.core.collaborators import HubCollaborators
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.node.auth import AuthService
@@ -45,8 +45,19 @@ PAGES_BYTES: Final = 16 << 20
 ADDRESS: Final = "unix:{}/{}"
 
 
+def _noop(*args: object) -> None:
+    """Ignore a callback."""
+
+
 class WorkerLinkService(NodeService):
-    """Links this worker to all the others. On the links, worker ``n`` has node number ``n + 1``."""
+    """Links this worker to all the others. On the links, worker ``n`` has node number ``n + 1``.
+
+    In a cluster or on Redis, a subclass adds these links to an exchange that also reaches other nodes.
+    """
+
+    name = "worker-link"
+    _owns_exchange = True
+    """Whether this service runs the message exchange, rather than the service that links the nodes."""
 
     def __init__(self, node: NodeServices) -> None:
         assert node.worker is not None
@@ -57,12 +68,9 @@ class WorkerLinkService(NodeService):
         self._node = node.worker.number + 1
         self._boot = int.from_bytes(os.urandom(BOOT_BYTES), "big") + 1
 
-        section = node.config.cluster
-        messages = ClusterMessages() if section is None else section.messages
-        if node.config.redis is not None:
-            messages = node.config.redis.messages
+        messages = node.deployment.message_settings
         options = options_for(messages, ACK_WAIT_S, 2 * node.config.limits.frame_bytes_max + PAGES_BYTES)
-        links = self._links = _Transport(
+        self._links = _Transport(
             node.reactor,
             b"",
             self._build_hello,
@@ -82,22 +90,7 @@ class WorkerLinkService(NodeService):
 
         table_sync = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
         self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.rpc)
-        self._owns_exchange = node.config.redis is None and (section is None or not node.owns_data)
-        """Whether this service created the message exchange.
-
-        It is False with Redis, and for worker 0 of a cluster node. They use the exchange of another service.
-        """
-        self._begin_sync: Callable[[], object] = _noop
-        if node.config.redis is not None:
-            self._join_redis(node)
-        elif section is None:
-            self.connector = NodeConnector(node, self._node, self._boot, links, options, self.tables)
-            self.exchange = self.connector.exchange
-            self.rpc = InternalRpc(self.exchange)
-            self.tables.serve(self.rpc)
-            links.set_receiver(self.exchange.peers)
-        else:
-            self._join_cluster(node)
+        self._connect(node, options)
 
         self._on_lost: list[Callable[[int], object]] = [self.rpc.process_lost]
         self._on_ready: list[Callable[[int], object]] = [self.rpc.process_ready, self.tables.send_all_rows]
@@ -111,58 +104,26 @@ class WorkerLinkService(NodeService):
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return self.connector.extend(found) if self._owns_exchange else found
 
-    def _join_redis(self, node: NodeServices) -> None:
-        """Add the links to the exchange through which this worker reaches the other nodes."""
-        from relay.node.redis.messaging import RedisService
+    def _connect(self, node: NodeServices, options: MessageOptions) -> None:
+        """Set ``connector``, ``exchange`` and ``rpc``, and give the links their receiver."""
+        self.connector = NodeConnector(node, self._node, self._boot, self._links, options, self.tables)
+        self.exchange: MessageExchange = self.connector.exchange
+        self.rpc: InternalRpc = InternalRpc(self.exchange)
+        self.tables.serve(self.rpc)
+        self._links.set_receiver(self.exchange.peers)
 
-        redis = node[RedisService]
-        assert redis.connector is not None and redis.worker_transport is not None
-        self.connector = redis.connector
-        self.exchange = self.connector.exchange
-        self._links.set_receiver(redis.worker_transport.join(self._links, self.exchange.peers))
-        self.rpc = self._create_node_rpc()
-
-    def _create_node_rpc(self) -> InternalRpc:
-        """Create the RPC between this node's workers, on an exchange that includes other nodes."""
+    def _join(self, connector: NodeConnector) -> None:
+        """Use an exchange that includes other nodes. ``rpc`` reaches only this node's workers."""
         node = self._worker.node
-        return InternalRpc(
+        self.connector = connector
+        self.exchange = connector.exchange
+        self.rpc = InternalRpc(
             self.exchange,
             partial(process_of, node),
             lambda process: worker_of(process) if node_of(process) == node else -1,
         )
 
-    def _join_cluster(self, node: NodeServices) -> None:
-        """Set up routing in a cluster, where the workers of all nodes are peers."""
-        from relay.cluster.routing.worker_transport import SecondaryWorkerTransport
-        from relay.node.cluster.service import ClusterNodeService, message_options
-
-        worker = self._worker
-        section = node.config.cluster
-        assert section is not None
-        if self._owns_exchange:
-            processes = SecondaryWorkerTransport(worker.node, self._links)
-            number = process_of(worker.node, worker.number)
-            options = message_options(node.config)
-            self.connector = NodeConnector(node, number, self._boot, processes, options, self.tables)
-            self.exchange = self.connector.exchange
-            processes.start(self.exchange.peers)
-            self._begin_sync = partial(
-                self.exchange.remote_nodes.startup.begin, processes.expected, section.messages.meeting_s
-            )
-            self._links.set_receiver(processes.workers)
-        else:
-            self.connector = node[ClusterNodeService].connector
-            self.exchange = self.connector.exchange
-            worker.node = self.exchange.remote_nodes.node_id
-            self._links.set_receiver(node[ClusterNodeService].processes.join(self._links))
-
-        self.rpc = self._create_node_rpc()
-        if self._owns_exchange:
-            self.tables.serve(self.rpc)
-        else:
-            self.tables.serve_cluster(self.rpc, node[ClusterNodeService].shared)
-
-    def observe_workers(self, lost: Callable[[int], object], on_ready: Callable[[int], object]) -> None:
+    def observe_workers(self, lost: Callable[[int], object], on_ready: Callable[[int], object] = _noop) -> None:
         """Register callbacks for changes in the other workers.
 
         ``lost(worker)`` is called when a worker exits or stops responding, and ``on_ready(worker)`` when one connects.
@@ -190,7 +151,6 @@ class WorkerLinkService(NodeService):
         if self._owns_exchange:
             self.exchange.start()
         self._links.start()
-        self._begin_sync()
 
     def _listen(self, address: str, factory: Factory) -> None:
         endpoint = serverFromString(self._reactor, f"{address}:mode=600:lockfile=0")
@@ -255,7 +215,3 @@ def _notify_listeners(work: InternalRpc, functions: list[Callable[[int], object]
     if worker >= 0:
         for function in functions:
             function(worker)
-
-
-def _noop(*args: object) -> None:
-    """Ignore a callback."""

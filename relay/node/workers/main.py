@@ -6,6 +6,7 @@ control channel. SIGTERM also starts a drain, because service managers send it t
 
 from __future__ import annotations
 
+from relay.node.deployment import choose_deployment
 from relay.node.process.garbage_collection import CollectionScheduler, postpone_collections
 
 if __name__ == "__main__":
@@ -67,11 +68,12 @@ class WorkerProcess:
         # Start without listeners. Connections wait in the kernel until this worker has the shared state.
         config = msgspec.structs.replace(config, listeners=())
         register_protocols(self._config)
+        deployment = choose_deployment(config, worker)
         self.services = NodeServices(
             config,
             reactor,
-            service_classes(config, worker),
-            worker=worker,
+            service_classes(config, deployment),
+            deployment=deployment,
             levels=levels,
             plugin_failed=lambda: exit_with_error(reactor),
         )

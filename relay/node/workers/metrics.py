@@ -45,8 +45,7 @@ class MetricsAggregator:
     """Gathers the metrics of all workers. It also supplies this worker's metrics, from ``families``, on request."""
 
     def __init__(self, node: NodeServices, families: Callable[[], Iterable[Metric]]) -> None:
-        assert node.worker is not None
-        self._count = node.worker.count
+        self._count = node.process.count
         self._reactor = node.reactor
         self._links = node[WorkerLinkService]
         self._hub = node[CoreService].hub

@@ -21,7 +21,7 @@ from relay.errors import ConfigError
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_to_fd, create_socket_pair
 from relay.node.workers.identity import WorkerIdentity
-from relay.node.workers.wills import WorkerWillService
+from relay.node.workers.shared_state import SharedStateService
 from relay.util.backoff import Backoff
 
 log = Logger(namespace="relay.workers")
@@ -192,8 +192,9 @@ class WorkerSupervisor(NodeService):
 
     def worker_exited(self, number: int) -> None:
         """Take over a crashed worker's wills, once the data that is still on its link has been read."""
-        if self._node.has_service(WorkerWillService):
-            self.reactor.callLater(POLL_S, self._node[WorkerWillService].worker_exited, number)
+        wills = self._node[SharedStateService].wills
+        if wills is not None:
+            self.reactor.callLater(POLL_S, wills.worker_exited, number)
 
     def reconfigure(self, config: Config) -> None:
         """Send the workers the new configuration, which this process has already applied."""

@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from relay.cluster.routing.internal_rpc import Answer
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.core.sessions.persistence import CORE_PART
 from relay.core.sessions.replication import WILLS_ONLY
 from relay.core.sessions.session import Session
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
 from relay.node.core import CoreService
-from relay.node.service import NodeService, NodeServices
-from relay.node.workers.links import WorkerLinkService
 
 COPY_WILLS: Final = "wills"
 
@@ -21,20 +19,16 @@ WillCopy = tuple[str, str, str, bytes]
 """A session's realm, user, device and encoded wills."""
 
 
-class WorkerWillService(NodeService):
-    """Copies wills between workers. Runs unless a cluster or Redis stores them."""
+class WillSender:
+    """Sends a secondary worker's wills to worker 0. It is not used if a cluster or Redis stores them."""
 
-    def __init__(self, node: NodeServices) -> None:
-        self._hub = node[CoreService].hub
-        self._sessions = node[CoreService].sessions
-        self._rpc = node[WorkerLinkService].rpc
+    def __init__(self, core: CoreService, rpc: InternalRpc) -> None:
+        self._hub = core.hub
+        self._sessions = core.sessions
+        self._rpc = rpc
         self._changed: dict[Session, None] = {}
         self._copied: set[Session] = set()
-        self._copies_by_worker: defaultdict[int, dict[str, WillCopy]] = defaultdict(dict)
-        if node.owns_data:
-            self._rpc.register(COPY_WILLS, tuple[str, WillCopy | None], self._copy_received)
-        else:
-            self._sessions.persistence.will_observers.append(self._will_changed)
+        self._sessions.persistence.will_observers.append(self._will_changed)
 
     def _will_changed(self, session: Session) -> None:
         if not self._changed:
@@ -53,6 +47,16 @@ class WorkerWillService(NodeService):
             elif session in self._copied:
                 self._copied.remove(session)
                 self._rpc.notify(0, COPY_WILLS, (session.id, None))
+
+
+class WillKeeper:
+    """Keeps the wills that ``WillSender`` sends to worker 0."""
+
+    def __init__(self, core: CoreService, rpc: InternalRpc) -> None:
+        self._hub = core.hub
+        self._sessions = core.sessions
+        self._copies_by_worker: defaultdict[int, dict[str, WillCopy]] = defaultdict(dict)
+        rpc.register(COPY_WILLS, tuple[str, WillCopy | None], self._copy_received)
 
     def _copy_received(self, worker: int, change: tuple[str, WillCopy | None], answer: Answer) -> None:
         session_id, copy = change

@@ -6,10 +6,12 @@ records the latest number. If that number goes back, Redis has lost writes, and 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from msgspec import msgpack
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from relay.errors import Full, RelayError
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
@@ -17,25 +19,27 @@ from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.state import session_scripts as scripts
 from relay.redis.state.damage import decode_or_skip
-from relay.redis.state.keyspace import OUT_OF_MEMORY, Keyspace
+from relay.redis.state.keyspace import OUT_OF_MEMORY, Keyspace, report_to
 
 ADOPTIONS_MAX: Final = 50
 """The number of sessions that one script adopts."""
+
+log = Logger(namespace="relay.node.redis")
 
 Device = tuple[str, str, str]
 """A realm, a user and a device name."""
 
 
-class SessionObserver(Protocol):
+class SessionHolder(Protocol):
     """Is notified of changes to the sessions that this process holds."""
 
-    def session_adopted(self, session: StoredSession) -> None:
+    def adopt(self, session: StoredSession, /) -> None:
         """Start serving a session."""
 
-    def session_lost(self, number: int) -> None:
+    def lost(self, number: int) -> None:
         """Stop serving a session that another process has adopted or replaced."""
 
-    def session_outdated(self, number: int) -> None:
+    def rewrite(self, number: int) -> None:
         """Store a session again in full."""
 
 
@@ -46,12 +50,14 @@ class SessionPartition:
         held: The numbers of the sessions that this process holds.
     """
 
-    def __init__(self, client: RedisClient, names: str, number: int, holder: str, observer: SessionObserver) -> None:
+    def __init__(
+        self, client: RedisClient, names: str, number: int, holder: str, core: Callable[[], SessionHolder]
+    ) -> None:
         self.tag = f"s{number}"
         self.held: set[int] = set()
         self._keyspace = Keyspace(client, names, self.tag)
         self._holder = holder
-        self._observer = observer
+        self._core = core
         self._last_write_sent = 0
         self._last_write_confirmed = 0
         self._has_unknown_write = False
@@ -123,7 +129,15 @@ class SessionPartition:
             if session is None:
                 continue
             self.held.add(session.number)
-            self._observer.session_adopted(session)
+            self._restore(session)
+
+    def _restore(self, session: StoredSession) -> None:
+        try:
+            self._core().adopt(session)
+        except Exception:  # noqa: BLE001 - one unreadable session must not affect the others
+            log.failure("taking over the session of {device!r} of {user!r}", device=session.device, user=session.user)
+            deletion = self.write([SessionChange(session.number, ended=True)])
+            report_to(lambda error: None, Deferred.fromCoroutine(deletion))
 
     async def _run_write(self, script: str, *arguments: Word, durable: bool = False) -> Any:
         self._last_write_sent += 1
@@ -143,12 +157,12 @@ class SessionPartition:
             self._last_write_confirmed = stored
             self._has_unknown_write = False
             for number in list(self.held):
-                self._observer.session_outdated(number)
+                self._core().rewrite(number)
 
     def _report_lost(self, numbers: Sequence[bytes]) -> None:
         for number in self.held.intersection(map(int, numbers)):
             self.held.remove(number)
-            self._observer.session_lost(number)
+            self._core().lost(number)
 
 
 def device_name(device: Device) -> str:

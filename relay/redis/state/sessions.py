@@ -24,7 +24,7 @@ from relay.redis.client import RedisClient
 from relay.redis.state.keyspace import OrderedResults, partition_of, report_to
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster
-from relay.redis.state.session_partition import Device, SessionObserver, SessionPartition, device_name
+from relay.redis.state.session_partition import Device, SessionHolder, SessionPartition, device_name
 
 PARTITIONS: Final = 16
 """The number of partitions. It determines the keys of stored sessions, so it must not change."""
@@ -40,26 +40,26 @@ class RedisSessions:
     ``is_linked(holder)`` returns whether this process can exchange messages with another one.
     """
 
+    _core: SessionHolder
+
     def __init__(
-        self,
-        client: RedisClient,
-        names: str,
-        roster: Roster,
-        observer: SessionObserver,
-        is_linked: Callable[[str], bool],
-        clock: IReactorTime,
+        self, client: RedisClient, names: str, roster: Roster, is_linked: Callable[[str], bool], clock: IReactorTime
     ) -> None:
         self.first = secrets.randbits(NUMBER_BITS)
         self._roster = roster
         self._is_linked = is_linked
         self._clock = clock
         self._partitions = [
-            SessionPartition(client, names, number, roster.holder, observer) for number in range(PARTITIONS)
+            SessionPartition(client, names, number, roster.holder, lambda: self._core) for number in range(PARTITIONS)
         ]
         self._batches = OrderedResults()
         self._adopting_until = 0.0
         self.pollers = [Poller(partial(self._poll, partition), clock) for partition in self._partitions]
         roster.observers.append(self._roster_changed)
+
+    def serve(self, core: SessionHolder) -> None:
+        """Report adopted, lost and outdated sessions to ``core``. Call this before any other method."""
+        self._core = core
 
     @property
     def troubled(self) -> bool:

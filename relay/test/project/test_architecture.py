@@ -106,6 +106,8 @@ SYSTEM_NAME = re.compile(
 DECLARATION_IMPORTS = ("relay.compat.base", "relay.dialects.spec", "relay.errors")
 """The modules of relay that an integration may import before one of its hooks is called."""
 
+DEPLOYMENT_SETTING = re.compile(r"(store[._]kind|config\.(bus|cluster|mesh|redis|workers))$")
+
 IMPURE_MODULES = (
     "twisted",
     "socket",
@@ -144,6 +146,7 @@ EXCEPTIONS = {
     "relay.cluster.coordination.lease_clock assigns machine.on_leadership": "the machine is built before its group",
     "relay.compat.majula.signaled_links assigns factory.protocol": "Autobahn's factory has no parameter for it",
     "relay.core.sessions.admission assigns router.subscribe_with_token": "admission verifies tokens, and is built last",
+    "relay.core.auth.chain reads config.redis": "redis.users is a source of credentials in any deployment",
     "relay.core.wamp.meta_events assigns self._hub.realm_observer": "it exists only while it has subscribers",
     "relay.reactor.datagram assigns receiver.when_closed": "the callback exists only once the port is closing",
     "relay.store.wal.threads assigns self._log.on_work": "the simulator runs the log without threads",
@@ -273,6 +276,19 @@ def authorization_violations(module):
                 yield f"{module.name} evaluates {ast.unparse(node)}"
 
 
+def deployment_violations(module):
+    """The core asks ``hub.stores`` and ``hub.remote_nodes`` what they guarantee, and not how the node is deployed."""
+    if not within(module.name, "relay.core"):
+        return
+    for node in all_nodes(module):
+        if isinstance(node, ast.Name | ast.Attribute):
+            match = DEPLOYMENT_SETTING.search(ast.unparse(node))
+            if match:
+                yield f"{module.name} reads {match[0]}"
+        elif isinstance(node, ast.Constant) and node.value in ("redis", "sqlite"):
+            yield f"{module.name} names the store {node.value}"
+
+
 def foreign_system(name):
     """Return the package in ``relay.compat`` that a module belongs to, or None."""
     package = ".".join(name.split(".")[:3])
@@ -333,6 +349,7 @@ RULES = (
     reactor_violations,
     wiring_violations,
     authorization_violations,
+    deployment_violations,
     foreign_system_violations,
     declaration_violations,
 )
@@ -472,6 +489,11 @@ class RuleTests(SynchronousTestCase):
             self.assertEqual(self.check(authorization_violations, "relay.core.authorization", source), [])
         stored = "save(identity.permissions.permit); throttle.allows(key)"
         self.assertEqual(self.check(authorization_violations, "relay.core.new", stored), [])
+
+    def test_core_may_not_ask_for_the_deployment(self):
+        for source in ("hub.config.store.kind", "f(store_kind)", "config.cluster is None", "options.kind == 'redis'"):
+            self.assertEqual(len(self.check(deployment_violations, "relay.core.new", source)), 1, source)
+            self.assertEqual(self.check(deployment_violations, "relay.node.new", source), [])
 
     def test_reactor_import(self):
         for source in ("from twisted.internet import reactor", "class A:\n    import twisted.internet.reactor"):

@@ -87,8 +87,7 @@ class ProxyRuntime:
 
     If an external proxy such as HAProxy or nginx is configured, this class also owns the driver that controls it.
 
-    With several workers, only the primary worker proxies requests. The other workers hand their connections to that
-    worker. The constructor may raise ``ConfigError``.
+    The constructor may raise ``ConfigError``.
     """
 
     def __init__(self, node: NodeServices, config: Config, directory: Path) -> None:
@@ -102,9 +101,13 @@ class ProxyRuntime:
         self.proxy = Proxy(
             config.proxy, node.reactor, core.hub.wheel, self._create_connector, switch_protocol, self._https_port_suffix
         )
-        self.versions = TableHistory(directory / "tables.json" if node.owns_data else None)
         self.driver: ExternalProxyDriver | None = None
-        if node.config.proxy.driver != "builtin" and node.owns_data:
+        self._open(directory)
+
+    def _open(self, directory: Path) -> None:
+        node = self._node
+        self.versions = TableHistory(directory / "tables.json")
+        if node.config.proxy.driver != "builtin":
             driver_class = Nginx if node.config.proxy.driver == "nginx" else HAProxy
             self.driver = driver_class(node.reactor, self.proxy, directory, self._local_address)
 
@@ -115,24 +118,21 @@ class ProxyRuntime:
 
     def start(self) -> None:
         """Activate the newest routing table and start the driver. May raise ``ConfigError``."""
-        if self._node.owns_data:
-            self._import_configured_table(self._config)
-            try:
-                self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
-            except errors.Conflict as error:
-                raise errors.ConfigError(f"the proxy's table in the data directory (tables.json): {error}") from None
-            self.proxy.activate_table(self.versions.newest.table)
+        self._import_configured_table(self._config)
+        try:
+            self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
+        except errors.Conflict as error:
+            raise errors.ConfigError(f"the proxy's table in the data directory (tables.json): {error}") from None
+        self.proxy.activate_table(self.versions.newest.table)
         if self.driver is not None:
             self.driver.start()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new options and any new routing table. May raise ``ConfigError``."""
         self._config = config
-        if self._node.owns_data:
-            self._import_configured_table(config)
+        self._import_configured_table(config)
         self.proxy.options = config.proxy
-        if self._node.owns_data:
-            self.proxy.activate_table(self.versions.newest.table)
+        self.proxy.activate_table(self.versions.newest.table)
 
     def check(self, table: Table) -> None:
         """Raise ``Conflict`` if the routing table is invalid."""
@@ -161,7 +161,7 @@ class ProxyRuntime:
         """Run the periodic work of the proxy, ACME renewal and the driver."""
         self.proxy.tick(now_s)
         acme = self.proxy.options.acme
-        if acme is not None and self._node.owns_data and any(self._tls_contexts()):
+        if acme is not None and any(self._tls_contexts()):
             self._acme.run_if_needed(acme, self.proxy.table_routes.hosts(), self.proxy.routes.hosts())
         if self.driver is not None:
             self.driver.tick()
@@ -269,3 +269,20 @@ class ProxyRuntime:
     def _reload_certificates(self) -> None:
         for contexts in self._tls_contexts():
             contexts.check()
+
+
+class SecondaryProxyRuntime(ProxyRuntime):
+    """The proxy of a secondary worker. It has no table, because it hands its connections to the primary worker."""
+
+    def _open(self, directory: Path) -> None:
+        self.versions = TableHistory(None)
+
+    def start(self) -> None:
+        """Do nothing."""
+
+    def reconfigure(self, config: Config) -> None:
+        self._config = config
+        self.proxy.options = config.proxy
+
+    def tick(self, now_s: float) -> None:
+        self.proxy.tick(now_s)

@@ -51,9 +51,10 @@ class ProxyService(NodeService):
     def ensure_runtime(self, config: Config | None = None) -> ProxyRuntime:
         """Return the runtime, creating it if necessary. May raise ``ConfigError``."""
         if self.runtime is None:
-            from relay.node.nat.proxy.runtime import ProxyRuntime
+            from relay.node.nat.proxy.runtime import ProxyRuntime, SecondaryProxyRuntime
 
-            self.runtime = ProxyRuntime(self._node, config or self._node.config, self._directory)
+            runtime_class = ProxyRuntime if self._node.owns_data else SecondaryProxyRuntime
+            self.runtime = runtime_class(self._node, config or self._node.config, self._directory)
             if self.running:
                 self.runtime.start()
         return self.runtime

@@ -1,8 +1,8 @@
 """The contract of ``Peers``, for processes that look names up in a real Redis. Links and the clock are simulated."""
 
-from relay.bridges.redis.state.name_table import RedisNameTable
 from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.core.internode.lookups import process_id_of
+from relay.redis.state.name_table import RedisNameTable
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.peers_contract import PeersContract
 from relay.test.support.fixtures.redis import RedisTestCase

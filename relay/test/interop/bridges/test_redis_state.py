@@ -1,5 +1,7 @@
 """Tests for the roster, keys, last values, sessions and outboxes in a real Redis, mostly when it loses writes."""
 
+from types import SimpleNamespace
+
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
@@ -217,10 +219,8 @@ class Holder:
         self.adopted = []
         self.lost = []
         self.outdated = []
-        self.session_adopted = self.adopted.append
-        self.session_lost = self.lost.append
-        self.session_outdated = self.outdated.append
-        self.partition = SessionPartition(client, NAMES, 0, name, self)
+        core = SimpleNamespace(adopt=self.adopted.append, lost=self.lost.append, rewrite=self.outdated.append)
+        self.partition = SessionPartition(client, NAMES, 0, name, lambda: core)
 
     async def write(self, number, *arguments, **fields):
         self.partition.held.add(number)
@@ -240,6 +240,14 @@ class SessionTests(StateTestCase):
         self.redis.call("HSET", key, "owner", "damaged")
         await self.second.partition.adopt_some("first")
         self.assertEqual([session.number for session in self.second.adopted], [2])
+
+    async def test_session_that_cannot_be_restored_is_deleted(self):
+        await self.first.write(1, OWNER)
+        core = SimpleNamespace(adopt=lambda session: 1 / 0)
+        partition = SessionPartition(self.client, NAMES, 0, "third", lambda: core)
+        await partition.adopt_some("first")
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+        self.assertIsNone(await partition.find(OWNER[1:]))
 
     async def test_adopted_session_has_all_changes(self):
         number = 2**62 + 1

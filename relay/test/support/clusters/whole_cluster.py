@@ -62,7 +62,8 @@ class WholeCluster:
         first = groups.rng.getrandbits(62)
         store = SlotSessions(slots, exchange, core.clock, prefix, first, COMMAND_BYTES_MAX, self._own.get(node))
         replicated = ReplicatedSessions(core.hub, core.sessions, store)
-        self.orphans[node] = store.serve(replicated)
+        store.serve(replicated)
+        self.orphans[node] = store.orphans
         replicated.start()
         self.orphans[node].start()
         self.messages.join(node)

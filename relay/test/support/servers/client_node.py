@@ -17,8 +17,6 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.config.kcp import Kcp
 from relay.config.queues import QueueRule
 from relay.config.store import Store
-from relay.core.channels.histories import HistoryManager
-from relay.core.frame_order import FrameSequencer
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -26,6 +24,7 @@ from relay.core.router import Router
 from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.outbox import Flusher
+from relay.core.stores import Stores, local_histories
 from relay.errors import Unauthenticated
 from relay.hooks import Hooks
 from relay.interfaces import IPeer
@@ -62,13 +61,10 @@ class ClientNode:
         self.token = "good"
         self.permit = Permit(publish=("open.**",), subscribe=("open.**",), call=("open.**",))
         self.flusher = Flusher(lambda function: reactor.callLater(0, function), reactor.seconds)
-        self.hub = Hub(self.config, reactor, self.flusher, Hooks(reactor), time.time)
         store = MemoryStore(self.config.store, lambda: int(time.time() * 1000), os.urandom)
-
-        def histories(behind: FrameSequencer) -> HistoryManager:
-            return HistoryManager(self.hub, behind, lambda: store.history, lambda: store.history, "n1", "i1")
-
-        self.router = Router(self.hub, random.random, histories)
+        stores = Stores(histories=local_histories(lambda: store.history, lambda: store.history, "i1", "n1"))
+        self.hub = Hub(self.config, reactor, self.flusher, Hooks(reactor), time.time, stores=stores)
+        self.router = Router(self.hub, random.random)
         self.histories = self.router.histories
         self.sessions = SessionManager(self.hub, self.router, "n1", "s", os.urandom)
         self.gate = ConnectionAdmission(self.hub, self.router, self.sessions, self._identify)

@@ -108,7 +108,7 @@ class InMemoryTests(SynchronousTestCase):
 
     def test_missing_store_gives_temporary_error(self):
         core = core_with_history()
-        core.histories._stores["memory"] = None
+        del core.hub.stores.histories["memory"]
         ann = core.connect("ann")
         for kind in (kinds.PUBLISH, kinds.SUBSCRIBE, kinds.HISTORY):
             self.assertEqual(

@@ -17,6 +17,7 @@ from relay.core.permissions import Permissions, Permit
 from relay.errors import LimitExceeded, Unauthenticated
 from relay.interfaces.records import HistoryAppend, HistoryQuery, LastValue, Retention
 from relay.node import auth, core
+from relay.node.cluster import deployment
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.service import NodeServices
 from relay.node.storage import StorageService
@@ -75,7 +76,7 @@ class StartUpTests(SynchronousTestCase):
     def setUp(self):
         self.now_s = int(time.time()) - 3 * DAY_S
         self.monotonic_s = 0.0
-        self.patch(core, "monotonic_with_suspend", lambda: self.monotonic_s)
+        self.patch(deployment, "monotonic_with_suspend", lambda: self.monotonic_s)
         self.patch(auth, "deferToThreadPool", lambda reactor, pool, call, *arguments: succeed(call(*arguments)))
         self.rows = [
             Revocation(realm="default", token="old", until=self.now_s - 60),

@@ -83,7 +83,7 @@ class HealthTests(SynchronousTestCase):
     def test_disk_without_free_space(self):
         storage = self.node[StorageService]
         storage.running = True
-        storage._in_cluster = True
+        storage.shares_disk = True
         for free, status in ((4096, 503), (1 << 30, 200)):
             self.patch(shutil, "disk_usage", lambda path, free=free: SimpleNamespace(free=free, total=1 << 40))
             storage.tick(0.0)

@@ -17,6 +17,7 @@ from relay.config.redis import Redis
 from relay.config.rooms import Rooms
 from relay.errors import ConfigError
 from relay.node.assembly import service_classes
+from relay.node.deployment import choose_deployment
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.sockets import SharedSockets
@@ -36,6 +37,11 @@ def recording_service(name: str, calls: list[str], **methods: Any) -> type[NodeS
 
     method_names = ("startService", "stopService", "drain", "reconfigure")
     return type(name, (NodeService,), {method_name: recording_method(method_name) for method_name in method_names})
+
+
+def documented_name(service, rows):
+    """Return the name under which the manual lists a service: its own, or that of a base class."""
+    return next((base.__name__ for base in service.__mro__ if base.__name__ in rows), service.__name__)
 
 
 class CapabilitiesTests(SynchronousTestCase):
@@ -97,21 +103,36 @@ class CapabilitiesTests(SynchronousTestCase):
         self.assertIsInstance(node[first], first)
         self.assertRaises(KeyError, node.__getitem__, recording_service("b", []))
 
+    def test_service_is_found_by_its_base_class(self) -> None:
+        base = recording_service("a", [])
+        variant = type("Variant", (base,), {})
+        self.assertIsInstance(NodeServices(Config(), None, [variant])[base], variant)
+
     def test_documented_order_matches_code(self) -> None:
         require("checkout")
         text = (DOCS / "internals/architecture.md").read_text("utf-8")
         rows = re.findall(r"^\| `(\w+)` \| `(?:node|compat)/", text, re.MULTILINE)
         peers = (ClusterPeer(node=1, address="tcp:a:1"),)
         cluster = Cluster(name="c", node=1, listen="tcp:1", peers=peers)
-        config = Config(redis=Redis(), cluster=cluster, mesh=Mesh(secret="s"), majula=Majula(token="t"))
+        config = Config(majula=Majula(token="t"))
         anything: Any = (None,)
-        config = replace(config, registry=anything, bus=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
+        config = replace(config, registry=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
         config = replace(config, due_cluster=anything, teleport_servers=anything, http_hooks=anything)
         config = replace(config, log=replace(config.log, syslog=anything))
         # No configuration has all services, because some replace others.
+        worker = WorkerIdentity(0, 2, SharedSockets(2))
+        variants = [
+            (config, worker),
+            (replace(config, cluster=cluster, redis=Redis()), worker),
+            (replace(config, redis=Redis(), store=replace(config.store, kind="redis")), worker),
+            (replace(config, redis=Redis()), None),
+            (replace(config, mesh=Mesh(secret="s")), None),
+            (replace(config, bus=anything), None),
+        ]
         used = set()
-        for variant in (replace(config, store=replace(config.store, kind="redis")), replace(config, cluster=None)):
-            names = [service.__name__ for service in service_classes(variant, WorkerIdentity(0, 2, SharedSockets(2)))]
+        for variant, identity in variants:
+            services = service_classes(variant, choose_deployment(variant, identity))
+            names = [documented_name(service, rows) for service in services]
             self.assertEqual([row for row in rows if row in names], names)
             used.update(names)
         self.assertEqual(set(rows), used)

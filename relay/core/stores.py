@@ -1,0 +1,74 @@
+"""Describes a process's stores to the core, which does not know the deployment that provides them.
+
+Most stores are given as functions, because they are created after the core and deliver into it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import attrs
+
+from relay.interfaces import IHistory, ILastValues, IPresence, IQueueStore, ISessionStore
+
+
+@attrs.frozen
+class HistoryStore:
+    """The store for one ``history.kind``, and the facts about it that the core needs.
+
+    Attributes:
+        open: Returns the store, or None if the node has none.
+        empty_epoch: The epoch of an empty history. It must differ between stores that can hold different publications.
+        is_asynchronous: Whether delivery has to wait until a write has finished.
+        is_in_memory: Whether the publications are in the memory of a relay process, so that batching gains nothing.
+        backs_sessions: Whether a restored persistent session reads what it has missed from this store.
+        tracks_positions: Whether the store itself finds and fetches the publications that this process has missed.
+        accepts_forwarded: Whether to store the publications that nodes with separate stores forward to this one.
+    """
+
+    open: Callable[[], IHistory | None] = lambda: None
+    empty_epoch: str = "-"
+    is_asynchronous: bool = True
+    is_in_memory: bool = False
+    backs_sessions: bool = False
+    tracks_positions: bool = False
+    accepts_forwarded: bool = True
+
+
+@attrs.define(kw_only=True)
+class Stores:
+    """The stores of one process. ``relay.node.deployment`` builds them, and they never change afterwards.
+
+    Attributes:
+        histories: The history stores, by ``history.kind``.
+        queues: Returns the store of the queues that this process runs.
+        last_seen: Records when users were last seen.
+        last_values: The store to load last values from at start-up, or None if a service does that or there is none.
+        last_value_bytes_max: The size limit of a last value that is sent to another process, or 0 if none is.
+        sessions: Like ``last_values``, for persistent sessions.
+    """
+
+    histories: dict[str, HistoryStore] = attrs.Factory(dict)
+    queues: Callable[[], IQueueStore] | None = None
+    last_seen: IPresence | None = None
+    last_values: ILastValues | None = None
+    last_value_bytes_max: int = 0
+    sessions: ISessionStore | None = None
+
+    def history(self, kind: str) -> HistoryStore:
+        """Return the store for a ``history.kind``."""
+        return self.histories.get(kind) or HistoryStore()
+
+    def replace_history(self, kind: str, open_store: Callable[[], IHistory]) -> None:
+        """Keep one kind of history in a store that other processes use too."""
+        self.histories[kind] = attrs.evolve(self.histories[kind], open=open_store, is_asynchronous=True)
+
+
+def local_histories(
+    memory: Callable[[], IHistory], durable: Callable[[], IHistory], run_id: str = "", disk_id: str = ""
+) -> dict[str, HistoryStore]:
+    """Describe a process's own history stores. ``run_id`` changes at each restart, and ``disk_id`` with the disk."""
+    return {
+        "memory": HistoryStore(memory, f"-{run_id}", is_asynchronous=False, is_in_memory=True),
+        "durable": HistoryStore(durable, f"-{disk_id}", backs_sessions=True),
+    }

@@ -1,0 +1,84 @@
+"""Wires the processes of a node in a Raft cluster."""
+
+from __future__ import annotations
+
+import time
+
+import attrs
+
+from relay.admin.handlers.cluster import ClusterBackend
+from relay.cluster.clock import ClusterClock
+from relay.config import Config
+from relay.core.stores import Stores
+from relay.node.bridges.webhook_handover import WebhookHandoverService
+from relay.node.cluster import workers
+from relay.node.cluster.service import ClusterNodeService
+from relay.node.data_layout import is_replicated
+from relay.node.deployment import Deployment
+from relay.node.service import NodeServices, ServiceClasses
+from relay.node.single_process import SingleProcess
+from relay.node.workers.health import WorkerHealthService
+from relay.util.monotonic_clock import monotonic_with_suspend
+
+
+class _ClusterDeployment(Deployment):
+    """Any process of a cluster node. A cluster of one node normally replicates only its keys; see ``is_replicated``."""
+
+    groups_workers = True
+    _raft_services: ServiceClasses = ()
+    _worker_services: ServiceClasses
+
+    def __init__(self, config: Config, process: SingleProcess) -> None:
+        super().__init__(config, process)
+        assert config.cluster is not None
+        self._section = config.cluster
+        self.message_settings = config.cluster.messages
+        self.key_services = ()
+
+    def link_services(self) -> ServiceClasses:
+        services = self._raft_services
+        if self.process.worker is not None:
+            services += self._worker_services
+        return services if self._section.alone else (*services, WebhookHandoverService)
+
+    def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
+        if is_replicated(self._config):
+            return self._create_replicated_stores(node)
+        return super().create_stores(node, run_id, node_id)
+
+    def _create_replicated_stores(self, node: NodeServices) -> Stores:
+        return self.process.create_stores(node, run_id="", disk_id="")  # Epochs must be the same on all nodes.
+
+    def is_time_trusted(self) -> bool:
+        """With several nodes, this is False until the cluster's time is known. Only the primary worker learns it."""
+        return self._section.alone or (self.cluster_clock is not None and self.cluster_clock.is_trusted())
+
+
+class RaftDeployment(_ClusterDeployment):
+    """The process that runs Raft: the node's only process, or its primary worker."""
+
+    _raft_services = (ClusterNodeService,)
+    _worker_services = (workers.ClusterPrimaryLinkService, WorkerHealthService, workers.ClusterPrimaryStateService)
+
+    def __init__(self, config: Config, process: SingleProcess) -> None:
+        super().__init__(config, process)
+        self.cluster_clock = ClusterClock(self._section.node, time.time, monotonic_with_suspend)
+
+    def _create_replicated_stores(self, node: NodeServices) -> Stores:
+        stores = super()._create_replicated_stores(node)
+        stores.replace_history("memory", lambda: node[ClusterNodeService].memory())
+        stores.replace_history("durable", lambda: node[ClusterNodeService].history())
+        # ``ClusterNodeService`` loads the last values and sessions, and imports those of the node's own store.
+        return attrs.evolve(stores, queues=lambda: node[ClusterNodeService].queues(), last_values=None, sessions=None)
+
+    def cluster_backend(self, node: NodeServices) -> ClusterBackend:
+        return node[ClusterNodeService]
+
+
+class ClusterWorkerDeployment(_ClusterDeployment):
+    """A secondary worker, which reaches the cluster through the primary worker."""
+
+    _worker_services = (workers.ClusterSecondaryLinkService, WorkerHealthService, workers.ClusterSecondaryStateService)
+
+    def cluster_backend(self, node: NodeServices) -> ClusterBackend:
+        return node[workers.ClusterSecondaryStateService].member

@@ -1,0 +1,127 @@
+"""The services that link the workers of a cluster node. ``relay.node.workers.cluster`` describes their protocol."""
+
+from __future__ import annotations
+
+import secrets
+from functools import partial
+from typing import Final
+
+from twisted.internet.defer import Deferred
+
+from relay.cluster.routing.internal_rpc import Answer
+from relay.cluster.routing.peers import MessageOptions
+from relay.cluster.routing.remote_history import HistoryServer
+from relay.cluster.routing.worker_transport import SecondaryWorkerTransport
+from relay.cluster.slots.memory_node import MemoryNode
+from relay.core.sessions.replication import ReplicatedSessions
+from relay.errors import Unavailable
+from relay.interfaces.records import LastValue
+from relay.node.cluster.exchange import NodeConnector
+from relay.node.cluster.service import ClusterNodeService, message_options
+from relay.node.data_layout import is_replicated
+from relay.node.service import NodeServices
+from relay.node.sharing import share_queues, share_sessions
+from relay.node.workers.cluster import ClusterServer, ClusterView, RemoteClusterBackend, RemoteQueues, RemoteSessions
+from relay.node.workers.links import WorkerLinkService
+from relay.node.workers.procedures import ProcedureProxy, ProcedureServer
+from relay.node.workers.shared_state import PrimaryStateService, SecondaryStateService
+from relay.wire.internode import process_of
+
+SETTLE_S: Final = 2.0
+NUMBER_BITS: Final = 62
+
+
+class ClusterPrimaryLinkService(WorkerLinkService):
+    """Adds the other workers to the cluster's exchange, on which the workers of all nodes are peers."""
+
+    _owns_exchange = False
+
+    def _connect(self, node: NodeServices, options: MessageOptions) -> None:
+        cluster = node[ClusterNodeService]
+        self._worker.node = cluster.exchange.remote_nodes.node_id
+        self._links.set_receiver(cluster.processes.join(self._links))
+        self._join(cluster.connector)
+        self.tables.serve_cluster(self.rpc, cluster.shared)
+
+
+class ClusterSecondaryLinkService(WorkerLinkService):
+    """Reaches the processes of other nodes through worker 0."""
+
+    def _connect(self, node: NodeServices, options: MessageOptions) -> None:
+        self._startup_wait_s = node.deployment.message_settings.meeting_s
+        self._processes = SecondaryWorkerTransport(self._worker.node, self._links)
+        number = process_of(self._worker.node, self._worker.number)
+        self._join(NodeConnector(node, number, self._boot, self._processes, message_options(node.config), self.tables))
+        self._processes.start(self.exchange.peers)
+        self._links.set_receiver(self._processes.workers)
+        self.tables.serve(self.rpc)
+
+    def startService(self) -> None:
+        super().startService()
+        self.exchange.remote_nodes.startup.begin(self._processes.expected, self._startup_wait_s)
+
+
+class ClusterPrimaryStateService(PrimaryStateService):
+    """Serves the cluster's state and stores to the other workers."""
+
+    def _share_stores(self) -> None:
+        cluster = self._node[ClusterNodeService]
+        hub = self._core.hub
+        fanout = self._fanout
+        call_soon = partial(hub.clock.callLater, 0)
+        self._server = ClusterServer(cluster, self._rpc, self._node.process.count, fanout, call_soon)
+        self._links.observe_workers(ProcedureServer(hub, self._rpc).worker_lost, self._server.send_state)
+        stores = cluster.stores
+        if stores is None:
+            super()._share_stores()
+            return
+
+        # Each node's worker 0 notifies its own workers when it applies the entry.
+        server = HistoryServer(stores.history, lambda _, done: fanout.send_batch((), done), fanout.when_synced)
+        server.serve("durable", self._rpc)
+
+        def handle_catch_up(worker: int, _: None, answer: Answer) -> None:
+            stores.catch_up(lambda done: answer(None, None if done else Unavailable("no quorum")))
+
+        self._rpc.register("told", None, handle_catch_up)
+
+    def tick(self, now_s: float) -> None:
+        """Send any change in the cluster's state to the other workers."""
+        self._server.poll()
+
+
+class ClusterSecondaryStateService(SecondaryStateService):
+    """Uses the cluster's stores from a secondary worker."""
+
+    _sessions: ReplicatedSessions | None = None
+
+    def _share_stores(self) -> None:
+        core = self._core
+        config = self._node.config
+        assert config.cluster is not None
+        view = ClusterView(self._rpc)
+        self.member = RemoteClusterBackend(view)
+        ProcedureProxy(core.hub, self._rpc, config.cluster.api)
+        if not is_replicated(config):
+            super()._share_stores()
+            return
+
+        failover = share_queues(core, RemoteQueues(self._exchange, view))
+        view.observers.append(failover.check_leaders)
+        sessions = RemoteSessions(self._rpc, view, core.prefix, secrets.randbits(NUMBER_BITS))
+        self._sessions = share_sessions(core, sessions)
+
+        memory = MemoryNode(view, self._exchange, core.router.histories, core.hub.wheel, core.hub.clock)
+        self.histories["memory"] = memory.history
+        self._links.connector.migrations.set_catch_up(lambda done: memory.when_flushed(partial(self._catch_up, done)))
+        apply_values = self._replicated_values.apply_committed
+        self._rpc.register("learn", list[LastValue], lambda worker, values, answer: apply_values(values))
+
+    def startService(self) -> None:
+        if self._sessions is not None:
+            self._sessions.start()
+        super().startService()
+
+    def drain(self) -> Deferred[None] | None:
+        """Wait until this worker's session changes have reached the cluster."""
+        return None if self._sessions is None else self._sessions.when_stored().addTimeout(SETTLE_S, self._node.reactor)

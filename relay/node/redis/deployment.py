@@ -1,0 +1,75 @@
+"""Wires the processes of a node that shares a Redis with other nodes."""
+
+from __future__ import annotations
+
+from relay.admin.handlers.cluster import ClusterBackend
+from relay.config import Config
+from relay.core.outbox_store import OutboxStore
+from relay.core.stores import HistoryStore, Stores
+from relay.node.auth import AuthService
+from relay.node.bridges.webhook_handover import WebhookHandoverService
+from relay.node.core import CoreService
+from relay.node.deployment import Deployment
+from relay.node.redis.messaging import RedisBroadcastService, RedisLookupService, RedisService
+from relay.node.redis.state import RedisStateService
+from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
+from relay.node.redis.users import RedisUserService
+from relay.node.redis.workers import RedisWorkerLinkService, RedisWorkerStateService
+from relay.node.service import NodeServices, ServiceClasses
+from relay.node.single_process import SingleProcess
+from relay.node.storage import StorageService
+from relay.node.workers.health import WorkerHealthService
+
+
+class RedisDeployment(Deployment):
+    """A node with its own store. Redis has only the last-seen times, and the histories with ``kind: redis``."""
+
+    def core_services(self) -> ServiceClasses:
+        return StorageService, RedisStorageService, CoreService, RedisBroadcastService, RedisUserService, AuthService
+
+    def link_services(self) -> ServiceClasses:
+        return (WebhookHandoverService,)
+
+    def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
+        stores = super().create_stores(node, run_id, node_id)
+        stores.histories["redis"] = HistoryStore(lambda: node[RedisStorageService].history, tracks_positions=True)
+        stores.last_seen = node[RedisStorageService].presence
+        return stores
+
+    def cluster_backend(self, node: NodeServices) -> ClusterBackend:
+        return node[RedisService]
+
+
+class RedisStoreDeployment(RedisDeployment):
+    """A node with ``store.kind: redis``. All its data is in Redis, which each worker uses directly."""
+
+    groups_workers = True
+
+    def __init__(self, config: Config, process: SingleProcess) -> None:
+        super().__init__(config, process)
+        assert config.redis is not None
+        self.message_settings = config.redis.messages
+        self.local_store_kind = "memory"
+        self.key_services = ()
+
+    def core_services(self) -> ServiceClasses:
+        storage = StorageService, RedisOnlyStorageService
+        return *storage, CoreService, RedisLookupService, RedisUserService, AuthService, RedisStateService
+
+    def link_services(self) -> ServiceClasses:
+        if self.process.worker is None:
+            return ()
+        return RedisWorkerLinkService, WorkerHealthService, RedisWorkerStateService
+
+    def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
+        history = HistoryStore(
+            lambda: node[RedisStateService].history, backs_sessions=True, tracks_positions=True, accepts_forwarded=False
+        )
+        return Stores(
+            histories=dict.fromkeys(("memory", "durable", "redis"), history),
+            queues=(lambda: node[RedisStateService].queues) if node.owns_data else None,
+            last_seen=node[RedisStorageService].presence,
+        )
+
+    def outbox_store(self, node: NodeServices) -> OutboxStore:
+        return node[RedisStateService].outboxes

@@ -1,0 +1,96 @@
+"""Wires the processes of a node that has several workers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from socket import socket
+from typing import Any
+
+from relay.admin.handlers.cluster import ClusterBackend
+from relay.config import Config, Listener
+from relay.config.types import WHOLE_MAX
+from relay.core.stores import Stores
+from relay.node.service import NodeServices
+from relay.node.single_process import SingleProcess
+from relay.node.workers.connection_counts import ConnectionCountService
+from relay.node.workers.datagram_handoff import install_handoff
+from relay.node.workers.health import WorkerHealthService
+from relay.node.workers.identity import WorkerIdentity
+from relay.node.workers.keys import PrimaryKeyValueService, SecondaryKeyValueService
+from relay.node.workers.links import WorkerLinkService
+from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore
+from relay.node.workers.shared_state import PrimaryStateService, SecondaryStateService, SharedStateService
+from relay.node.workers.supervisor import WorkerSupervisor
+from relay.protocols.listener_context import ListenerContext
+
+
+class _Worker(SingleProcess):
+    """What the primary and the secondary workers have in common."""
+
+    worker: WorkerIdentity
+    counting_services = (ConnectionCountService,)
+
+    def __init__(self, worker: WorkerIdentity) -> None:
+        self.worker = worker
+        self.number = worker.number
+        self.count = worker.count
+        self.instance_suffix = f".{worker.number}"
+
+    def create_stores(self, node: NodeServices, run_id: str, disk_id: str) -> Stores:
+        stores = super().create_stores(node, run_id, disk_id)
+        stores.replace_history("memory", lambda: node[SharedStateService].histories["memory"])
+        stores.replace_history("durable", lambda: node[SharedStateService].histories["durable"])
+        stores.last_value_bytes_max = WHOLE_MAX
+        return stores
+
+    def choose_run_id(self, proposal: str) -> str:
+        self.worker.start = self.worker.start or proposal
+        return self.worker.start
+
+    def cluster_backend(self, node: NodeServices) -> ClusterBackend:
+        return node[WorkerLinkService].member
+
+    def shared_socket(self, listener: Listener) -> socket | None:
+        return self.worker.sockets.local_socket(listener)
+
+    def prepare_listener(self, node: NodeServices, context: ListenerContext) -> None:
+        install_handoff(context, node, self.worker)
+
+    def on_notice(self, node: NodeServices, method: str, arguments_type: Any, handler: Callable[..., object]) -> None:
+        node[WorkerLinkService].rpc.register(method, arguments_type, lambda worker, content, answer: handler(*content))
+
+    def notify_others(self, node: NodeServices, method: str, *arguments: object) -> None:
+        node[WorkerLinkService].rpc.notify_all(self.count, method, arguments)
+
+
+class PrimaryWorker(_Worker):
+    """Worker 0, which owns the stores and starts the others."""
+
+    link_services = (WorkerLinkService, WorkerHealthService, PrimaryStateService)
+    key_services = (PrimaryKeyValueService,)
+    supervisor_services = (WorkerSupervisor,)
+
+    def is_waiting_for_workers(self) -> bool:
+        return not self.worker.complete
+
+    def reopen_other_logs(self, node: NodeServices) -> None:
+        node[WorkerSupervisor].reopen()
+
+
+class SecondaryWorker(_Worker):
+    """Any other worker. It reaches the stores through the primary worker, and runs no queues."""
+
+    owns_data = False
+    link_services = (WorkerLinkService, WorkerHealthService, SecondaryStateService)
+    key_services = (SecondaryKeyValueService,)
+
+    def node_listeners(self, config: Config) -> tuple[Listener, ...]:
+        return self.worker.sockets.listeners
+
+    def create_stores(self, node: NodeServices, run_id: str, disk_id: str) -> Stores:
+        stores = super().create_stores(node, run_id, disk_id)
+        stores.queues = None
+        stores.last_seen = RemotePresenceStore(lambda: node[WorkerLinkService].rpc)
+        if node.config.last_values.kind == "durable":
+            stores.last_values = RemoteLastValues(lambda: node[WorkerLinkService].rpc)
+        return stores

@@ -1,0 +1,32 @@
+"""Shares the primary worker's key-value store with the other workers."""
+
+from __future__ import annotations
+
+from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
+from relay.node.core import CoreService
+from relay.node.local_keys.service import LocalKeyValueService
+from relay.node.service import NodeServices
+from relay.node.workers.links import WorkerLinkService
+from relay.node.workers.procedures import ProcedureProxy, ProcedureServer
+
+
+class PrimaryKeyValueService(LocalKeyValueService):
+    """Also answers the calls that the other workers forward."""
+
+    def __init__(self, node: NodeServices) -> None:
+        super().__init__(node)
+        links = node[WorkerLinkService]
+        server = ProcedureServer(node[CoreService].hub, links.rpc, self._open)
+        links.observe_workers(server.worker_lost)
+
+
+class SecondaryKeyValueService(LocalKeyValueService):
+    """Forwards the calls to the primary worker."""
+
+    def __init__(self, node: NodeServices) -> None:
+        super().__init__(node)
+        rpc = node[WorkerLinkService].rpc
+        ProcedureProxy(node[CoreService].hub, rpc, node.config.store.keys_api, (KeyValueProcedures, ClusterProcedures))
+
+    def _open(self) -> None:
+        """Leave the store to the primary worker."""
