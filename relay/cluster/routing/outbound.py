@@ -46,6 +46,7 @@ from relay.wire.names import is_pattern
 
 CACHED_REALMS_MAX: Final = 10_000
 ENCODABLE_MASK_MAX: Final = 2**64 - 1
+WHOLE_RUN: Final = slice(None)
 EMPTY_MESSAGE: Final = Message(0)
 """An empty message, used in records whose ``target`` field carries all the information."""
 
@@ -357,10 +358,12 @@ class RemoteNodes(ReleasedNames):
 
     def expect_counts(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
         """Prepare to receive delivery counts for records that the caller is about to send, and return their numbers."""
-        numbers = []
-        for index in range(count):
-            numbers.append(self.queries.next_number())
-            self.queries.begin(numbers[index], node_mask, partial(report_counts, done, slice(index, index + 1)))
+        if count == 1:  # A run's bookkeeping pays off only for several messages.
+            number = self.queries.next_number()
+            self.queries.begin(number, node_mask, partial(report_counts, done, WHOLE_RUN))
+            return [number]
+        numbers = [self.queries.next_number() for _ in range(count)]
+        self.queries.begin_run(tuple(numbers), node_mask, partial(report_counts, done))
         return numbers
 
     def _build_route(self, op: int, realm: str, target: bytes, node_mask: NodeMask) -> LinkRoute:

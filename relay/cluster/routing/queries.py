@@ -82,7 +82,8 @@ class PendingQueries:
         self._sweep_scheduled = False
 
     def __len__(self) -> int:
-        return len(self._pending)
+        """Count each message of a run, although they share a query."""
+        return len(self._pending.keys() | self._runs.keys())
 
     def begin(
         self,

@@ -97,16 +97,18 @@ def await_counts(
     locally_addressed = addressed if is_push else None
 
     def run_counted(part: slice, tally: DeliveryTally) -> None:
-        if tally.reached and not tally.unsure:
-            fields = {kinds.ADDRESSED: addressed + tally.addressed} if is_push else {}
-            session.send_batch(
-                [
-                    Message(kinds.REPLY, seq=seq, fields={kinds.REACHED: reached + tally.reached, **fields})
-                    for seq, reached in requests[part]
-                ]
-            )
-            return
+        replies = []
         for seq, reached in requests[part]:
-            make_reply_callback(session, Message(kind, route.name, seq=seq), locally_addressed, reached)(tally)
+            if tally.reached and not tally.unsure:
+                fields = {kinds.REACHED: reached + tally.reached}
+                if is_push:
+                    fields[kinds.ADDRESSED] = addressed + tally.addressed
+                replies.append(Message(kinds.REPLY, seq=seq, fields=fields))
+            else:
+                make_reply_callback(session, Message(kind, route.name, seq=seq), locally_addressed, reached)(tally)
+        if len(replies) == 1:
+            session.send(replies[0])
+        elif replies:
+            session.send_batch(replies)
 
     return remote_nodes.expect_counts(remote.nodes, len(requests), run_counted)
