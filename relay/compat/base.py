@@ -74,9 +74,15 @@ class BuiltinIntegration(Integration):
     """The argument of ``relay config import`` that selects ``import_config``, or "" if there is no importer."""
     self_authenticating_protocols: tuple[str, ...] = ()
     """The protocols that check credentials of their own, and so never admit an anonymous client."""
+    channel_separator = ""
+    """The character that this system's clients write between the segments of a channel, if it is not a dot."""
 
     def check_listener(self, listener: Listener, path: str) -> Iterable[str]:
         """Yield a message for each problem in any listener. ``path`` is its key, such as ``listeners[0]``."""
+        return ()
+
+    def guard_warnings(self, listener: Listener, path: str) -> Iterable[str]:
+        """Yield a message for each setting of any listener that is meant to restrict access, but cannot."""
         return ()
 
     def warnings(self, config: Config) -> Iterable[str]:

@@ -26,6 +26,7 @@ from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
 from relay.node.checks.preflight import with_port_overrides
+from relay.node.checks.warnings import log_guard_warnings
 from relay.node.deployment import choose_deployment
 from relay.node.listeners import ListenersService
 from relay.node.process.logs import LogLevelFilter
@@ -141,6 +142,7 @@ class RelayService(MultiService):
         self._check_not_stopped()
         parts = self._build()
         MultiService.startService(self)
+        self._log_startup_warnings()
         ticker = self._ticker = LoopingCall(lambda: parts.tick(self.reactor.seconds()))
         ticker.clock = parts.reactor
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the node's tick failed", failure))
@@ -158,6 +160,9 @@ class RelayService(MultiService):
         stopped: Deferred[Any] = Deferred()
         self._stopping.addBoth(stopped.callback)
         return stopped
+
+    def _log_startup_warnings(self) -> None:
+        log_guard_warnings(self.config)
 
     def _check_not_stopped(self) -> None:
         if self._stopping is not None:
@@ -271,6 +276,7 @@ class RelayService(MultiService):
             log.info("applied the changed configuration: {live}", live=", ".join(plan.applied) or "no changes")
         if plan.pending:
             log.warn("restart the node to apply: {restart}", restart=", ".join(plan.pending))
+        log_guard_warnings(plan.config)
         return plan.applied, plan.pending
 
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:

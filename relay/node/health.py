@@ -18,8 +18,10 @@ from twisted.logger import Logger, LogPublisher
 from relay.admin.metrics import resident_bytes
 from relay.admin.schema.node import NodeProblem
 from relay.admin.schema.status import NodeHealth
+from relay.config import Config
 from relay.interfaces.problems import PROBLEM_KINDS, Problem
 from relay.node.admission import AdmissionService
+from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -30,6 +32,7 @@ log = Logger(namespace="relay.health")
 
 READY: Final = "ready"
 NAME_ID_DIGITS: Final = 6
+ACCESS_WARNINGS_MAX: Final = 20
 DISCONNECT_OVER_S: Final = 3.0
 """Disconnections are spread over this many seconds, so that the clients do not all reach other nodes at once."""
 NO_MAJORITY: Final = "this node has no majority in its cluster; connect to another node"
@@ -52,6 +55,8 @@ class HealthService(NodeService):
         self._default_name = f"{socket.gethostname()}-{node[CoreService].node_id[:NAME_ID_DIGITS]}"
         # Every worker sees the same problems, so only one logs them.
         self._log = log if node.owns_data else Logger(observer=LogPublisher())
+        self._checked_config: Config | None = None
+        self._access_warnings: tuple[str, ...] = ()
         self._workers = None
         if node.worker is not None:
             from relay.node.workers.health import WorkerHealthService
@@ -102,7 +107,20 @@ class HealthService(NodeService):
             disk_total_bytes=total,
             name=self._node.config.node_name or self._default_name,
             per_node=tuple(per_node_warnings(self._node.config)),
+            access_warnings=self._current_access_warnings(),
         )
+
+    def _current_access_warnings(self) -> tuple[str, ...]:
+        """Return the ineffective access settings. They are not problems, since ``/readyz`` shows those to anybody."""
+        config = self._node.config
+        if config is not self._checked_config:
+            warnings = guard_warnings(config)
+            omitted = len(warnings) - ACCESS_WARNINGS_MAX
+            if omitted > 0:
+                warnings[ACCESS_WARNINGS_MAX:] = [f"`relay config check` lists {omitted} more access warnings"]
+            self._access_warnings = tuple(warnings)
+            self._checked_config = config
+        return self._access_warnings
 
     def tick(self, now_s: float) -> None:
         """React to the kinds of problem that have appeared or ended since the last tick."""

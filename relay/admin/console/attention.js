@@ -1,7 +1,7 @@
-/** The card that opens the Overview: problems of the nodes, overdue jobs and dead letters. */
+/** The card that opens the Overview: problems of the nodes, ineffective access settings, overdue jobs and dead letters. */
 
 import { ask, clusterStatus } from "./api.js";
-import { h, named, update } from "./dom.js";
+import { h, marked, named, update } from "./dom.js";
 import { count, duration, several } from "./format.js";
 import { Reader } from "./reader.js";
 
@@ -25,13 +25,15 @@ export class Attention extends Reader {
   }
 
   async load() {
-    const [{ troubles }, overdue, dead] = await Promise.all([
+    const [{ troubles, views }, overdue, dead] = await Promise.all([
       clusterStatus(),
       ask("queue.list", { order: "overdue", limit: QUEUES_MAX }),
       ask("queue.list", { order: "dead", limit: QUEUES_MAX }),
     ]);
+    const accessWarnings = [...new Set(views.flatMap((view) => view.health.access_warnings))];
     const items = [
       ...troubles.map((text) => h("li", { class: "bad" }, text)),
+      ...accessWarnings.map((text) => h("li", {}, ...marked(text))),
       ...overdue.queues.filter((row) => row.overdue_ms >= OVERDUE_MS_MIN).map(backlogItem),
       ...dead.queues.filter((row) => row.dead).map((row) => queueItem(row.queue, `has ${several(row.dead, "dead letter")}`)),
     ];

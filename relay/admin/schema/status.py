@@ -37,6 +37,9 @@ class NodeHealth(Reply, frozen=True, kw_only=True):
     disk_total_bytes: Annotated[int, field(8, "size of that file system; 0: unknown")] = 0
     name: Annotated[str, field(9, "its `node_name`, which stays the same when it restarts")] = ""
     per_node: Annotated[tuple[str, ...], field(10, "the features that it does not share, and the remedies")] = ()
+    access_warnings: Annotated[
+        tuple[str, ...], field(11, "its access settings that cannot take effect, and the remedies")
+    ] = ()
 
 
 class View(Reply, frozen=True, kw_only=True):

@@ -36,3 +36,20 @@ def check_namespaces(listener: Listener, path: str) -> Iterator[str]:
             re.compile(namespace.channel_regex, re.ASCII)
         except (re.error, ValueError) as error:
             yield f"{path}.centrifuge.namespaces[{index}].channel_regex: {error}"
+
+
+def restriction_warnings(listener: Listener, path: str) -> Iterator[str]:
+    """Warn about restrictions in the ``centrifuge`` section that do not apply to the listener's clients."""
+    settings = listener.centrifuge
+    if "centrifuge" not in listener.protocols:
+        if settings.namespaces or settings.user_channels:
+            yield f"{path}.centrifuge: restricts only Centrifuge clients; add centrifuge to the protocols, or remove it"
+        return
+
+    other_protocols = set(listener.protocols) - {"centrifuge", "http", "websocket"}
+    serves_events = "http" in listener.protocols and listener.http.events
+    if settings.user_channels and (other_protocols or serves_events or listener.websocket.native):
+        yield (
+            f"{path}.centrifuge.user_channels: clients can avoid it by using another of the listener's protocols; "
+            "replace it with `user_channels` in the permissions"
+        )

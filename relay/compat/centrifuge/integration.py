@@ -44,6 +44,7 @@ class CentrifugeIntegration(BuiltinIntegration):
     """Centrifuge's client protocol and HTTP transports, and Centrifugo's server API."""
 
     importer_name = "centrifugo"
+    channel_separator = ":"
     dialects = (
         DialectSpec(
             name="centrifuge.json",
@@ -79,6 +80,11 @@ class CentrifugeIntegration(BuiltinIntegration):
         from relay.compat.centrifuge.check import check_namespaces
 
         return check_namespaces(listener, path)
+
+    def guard_warnings(self, listener: Listener, path: str) -> Iterable[str]:
+        from relay.compat.centrifuge.check import restriction_warnings
+
+        return restriction_warnings(listener, path)
 
     def hook_formats(self) -> Mapping[str, HookFormat]:
         from relay.compat.centrifuge.protocol.proxy import ProxyFormat

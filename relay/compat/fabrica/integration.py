@@ -63,6 +63,10 @@ class FabricaIntegration(BuiltinIntegration):
 
             yield from errors_from(f"{path}.janus", load_keys, listener.janus)
 
+    def guard_warnings(self, listener: Listener, path: str) -> Iterable[str]:
+        if listener.janus.client_key and not listener.janus.encrypted:
+            yield f"{path}.janus.client_key: is checked only in the key exchange; remove `encrypted: false`"
+
     def authenticators(self, config: Auth, unix_time: Callable[[], float]) -> Iterable[ConfiguredAuthenticator]:
         if config.janus is not None:
             from relay.compat.fabrica.janus_auth import JanusAuthenticator

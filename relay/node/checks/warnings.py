@@ -22,7 +22,7 @@ from relay.core.auth.chain import (
 )
 from relay.errors import ConfigError
 from relay.node.checks.auth import access_warnings
-from relay.node.checks.guards.patterns import foreign_wildcards
+from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.endpoints import parse_endpoint
@@ -42,6 +42,12 @@ def log_config_notes(config: Config, path: str | None = None) -> None:
         emit("{sentence}", sentence=text)
 
 
+def log_guard_warnings(config: Config) -> None:
+    """Log the access settings that cannot take effect. ``log_config_notes`` includes them."""
+    for text in guard_warnings(config):
+        log.warn("{sentence}", sentence=text)
+
+
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield ``(text, is_warning)`` for each remark about ``config``. A remark that is not a warning is only a hint."""
     for text in _anonymous_disabled_warnings(config):
@@ -52,11 +58,9 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for integration in BUILTIN_INTEGRATIONS:
         for text in integration.warnings(config):
             yield text, True
-    for text in _unused_authenticator_warnings(config):
-        yield text, True
     for text in access_warnings(config):
         yield text, True
-    for text in foreign_wildcards(config):
+    for text in guard_warnings(config):
         yield text, True
     for text in per_node_warnings(config):
         yield text, True
@@ -70,15 +74,6 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     has_anonymous_access = any(anonymous_settings_for(config, listener).enabled for listener in config.listeners)
     for text in _local_proxy_warnings(config):
         yield text, has_anonymous_access
-
-
-def _unused_authenticator_warnings(config: Config) -> Iterator[str]:
-    """Warn about token issuers and auth webhooks that ``auth.order`` leaves out."""
-    auth = config.auth
-    for kind, entries in (("jwt", auth.jwt), ("http", auth.http)):
-        for entry in entries:
-            if kind not in auth.order and entry.name not in auth.order:
-                yield f"auth.{kind} {entry.name!r} is not used for logins; add {kind} to auth.order"
 
 
 def _anonymous_disabled_warnings(config: Config) -> Iterator[str]:

@@ -182,6 +182,9 @@ class Node(RelayService):
         while not stopped.called and reactor.seconds() < deadline:
             reactor.iterate(0.01)
 
+    def _log_startup_warnings(self) -> None:
+        """Leave the warnings to ``_finish_startup``, which logs them with the other notes on the configuration."""
+
     def _finish_startup(self) -> None:
         """Finish start-up once the reactor runs: log warnings, print the banner and tune garbage collection."""
         assert self.parts is not None

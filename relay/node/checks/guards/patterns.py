@@ -1,44 +1,113 @@
-"""Warns about patterns that use another system's wildcards, which relay reads as ordinary text."""
+"""Warns about patterns in another system's syntax, which relay reads as ordinary text."""
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Iterator
 from typing import Final
 
-import msgspec
+from msgspec import Struct
 
+from relay.compat.registry import BUILTIN_INTEGRATIONS
+from relay.config import ChannelRule, Config
+from relay.config._http_hooks import HttpHook
 from relay.config._permit_sections import DeniedChannels, SubscriberPermit
-from relay.config.auth import Permit
+from relay.config.auth import CallOut, Jwt, Permit
 from relay.config.loader.schema import Path, dotted
+from relay.core.permissions import IN_ROOMS, OWN_NAME, OWN_ROOM
+from relay.dialects.registry import MQTT
+from relay.node.checks.guards.sections import walk_sections
 
-PATTERN_SETTINGS: Final = ("pattern", "names", "delta", "procedures")
+PATTERN_SETTINGS: Final = ("pattern", "names", "delta", "procedures", "provides", "channels", "subscriptions", "users")
 """The settings that hold patterns, in addition to those of ``Permit``."""
+CHANNEL_LISTS: Final = ("publish", "subscribe", "history", "user_channels", "subscriptions")
+
 _WILDCARDS: Final = {">": "**", "#": "**", "+": "*"}
-_FOREIGN_WILDCARD: Final = re.compile(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]")
+_FOREIGN_WILDCARD: Final = re.compile(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]|\*{3}")
 _TRAILING_GLOB: Final = re.compile(r"[^.*/]\*+$")
+_EXPRESSION: Final = re.compile(r"^[!^]|.\$$|\?|\[.+\]|\(.+\|.+\)|\\[.dw]|\{[^{}]+,[^{}]+\}|, |^\s|\s$")
+"""Matches the marks of regular expressions, shell patterns, negations, and lists that were written as one string."""
+_PLACEHOLDER: Final = re.compile(r"\$?\{+[^{}]*\}+|%[uc](?![0-9A-Za-z])|<\w+>|(?<=\.)[$:]user\w*")
 
 
-def foreign_wildcards(value: object, path: Path = (), is_pattern: bool = False) -> Iterator[str]:
-    """Yield a warning for each pattern in ``value`` that uses another system's wildcards.
+def pattern_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each pattern that does not match what it appears to."""
+    separators = _channel_separators(config)
+    for path, section in walk_sections(config):
+        is_permit = isinstance(section, Permit | SubscriberPermit | DeniedChannels)
+        for name in section.__struct_fields__:
+            if not is_permit and name not in PATTERN_SETTINGS:
+                continue
+            for setting, pattern in _patterns_in(getattr(section, name), (*path, name)):
+                own_separators = separators if _holds_channels(section, name) else ""
+                mistake = _describe_mistake(pattern, _placeholders_for(section, name), own_separators)
+                if mistake:
+                    yield f"{dotted(setting)}: `{pattern}` {mistake}"
 
-    ``value`` is either the whole configuration or the part of it at ``path``.
-    """
-    if isinstance(value, msgspec.Struct):
-        for name in value.__struct_fields__:
-            holds_patterns = isinstance(value, Permit | SubscriberPermit | DeniedChannels) or name in PATTERN_SETTINGS
-            yield from foreign_wildcards(getattr(value, name), (*path, name), holds_patterns)
+
+def _patterns_in(value: object, path: Path) -> Iterator[tuple[Path, str]]:
+    if isinstance(value, str):
+        yield path, value
     elif isinstance(value, tuple):
         for index, item in enumerate(value):
-            yield from foreign_wildcards(item, (*path, index), is_pattern)
-    elif is_pattern and isinstance(value, str):
-        suggestion = _translate_pattern(value)
-        if not suggestion:
-            return
-        yield (
-            f"{dotted(path)}: `{value}` is taken literally, because the only wildcards are `*` and `**` as whole "
-            f"segments between dots; did you mean `{suggestion}`?"
-        )
+            yield from _patterns_in(item, (*path, index))
+
+
+def _channel_separators(config: Config) -> str:
+    """Return the characters that the listeners' protocols translate to dots in the name of a channel."""
+    protocols = {protocol for listener in config.listeners for protocol in listener.protocols}
+    separators = "/" if MQTT in protocols else ""
+    for integration in BUILTIN_INTEGRATIONS:
+        if any(dialect.protocol in protocols for dialect in integration.dialects):
+            separators += integration.channel_separator
+    return separators
+
+
+def _holds_channels(section: Struct, name: str) -> bool:
+    if isinstance(section, HttpHook):
+        return section.event != "call"
+    return isinstance(section, ChannelRule | SubscriberPermit) or name in CHANNEL_LISTS
+
+
+def _placeholders_for(section: Struct, name: str) -> tuple[str, ...]:
+    """Return the placeholders that relay expands in the setting ``name`` of ``section``."""
+    if isinstance(section, Permit) and name != "user_channels":
+        return (OWN_NAME, OWN_ROOM) if name in IN_ROOMS else (OWN_NAME,)
+    if isinstance(section, SubscriberPermit | DeniedChannels | Jwt | CallOut):
+        return (OWN_NAME,)
+    return ()
+
+
+@functools.lru_cache(maxsize=1024)  # Many users have the same permissions.
+def _describe_mistake(pattern: str, placeholders: tuple[str, ...], separators: str) -> str:
+    """Return what is wrong with ``pattern`` and the remedy, or "" if it appears to be right."""
+    literal = "is taken literally, because the only wildcards are `*` and `**` as whole segments between dots"
+    if _EXPRESSION.search(pattern):
+        return f"{literal}; use those, or list each name as an item of its own"
+
+    for placeholder in _PLACEHOLDER.findall(pattern):
+        if placeholder not in placeholders:
+            alternatives = " or ".join(f"`{text}`" for text in (*placeholders, "*"))
+            return f"has `{placeholder}`, which is not a placeholder in this setting; use {alternatives}"
+
+    suggestion = _translate_pattern(pattern)
+    if suggestion:
+        return f"{literal}; did you mean `{suggestion}`?"
+
+    for separator in separators:
+        if separator in pattern:
+            return (
+                f"does not match the channel of clients that write `{separator}` between segments, because relay's "
+                f"names have dots there; did you mean `{pattern.replace(separator, '.')}`?"
+            )
+
+    # An empty segment is a wildcard in WAMP, but an ordinary part of an MQTT topic.
+    if pattern.endswith("."):
+        return f"is not a prefix, and matches only a name that ends with a dot; did you mean `{pattern}**`?"
+    if ".." in pattern and "/" not in separators:
+        return f"{literal}; did you mean `{pattern.replace('..', '.*.')}`?"
+    return ""
 
 
 def _translate_pattern(pattern: str) -> str:

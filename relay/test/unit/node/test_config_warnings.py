@@ -76,7 +76,9 @@ class AdviceTests(SynchronousTestCase):
 
     def test_redis_users_count_as_credentials(self):
         for users, count in ((RedisUsers(), 0), (RedisUsers(auth_prefix="auth:"), 1)):
-            lines = self.warnings_for(listeners=PUBLIC_LISTENERS, redis=Redis(users=users), store=Store(kind="redis"))
+            lines = self.warnings_for(
+                listeners=PUBLIC_LISTENERS, redis=Redis(users=users, api="permitted"), store=Store(kind="redis")
+            )
             self.assertEqual(["redis.users.auth_prefix is configured" in line for line in lines], [True] * count)
 
     def test_possible_unnamed_proxy_is_warned_about(self):

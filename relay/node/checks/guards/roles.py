@@ -1,0 +1,97 @@
+"""Warns about roles that nobody has, and role permissions that do not apply."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from relay.config import Config
+from relay.config.auth import EVERYTHING, Anonymous, CallOut, Jwt, ListenerAnonymous, Procedures
+from relay.config.loader.schema import dotted
+from relay.core.auth.chain import anonymous_settings_for, credential_settings, external_credential_setting
+from relay.node.checks.guards.sections import walk_sections
+
+
+def role_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each role in ``auth.procedures`` that has no effect."""
+    procedures = config.auth.procedures
+    if procedures is not None:
+        yield from _authorizer_warnings(config, procedures)
+        yield from _permission_warnings(config, procedures)
+
+
+def _authorizer_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
+    setting = "auth.procedures.authorized_roles"
+    if not procedures.authorizer:
+        if procedures.authorized_roles not in ((), Procedures().authorized_roles):
+            yield f"{setting}: has no effect without an authorizer; set auth.procedures.authorizer"
+        return
+    if not procedures.authorized_roles:
+        yield f"{setting}: is empty, so the authorizer is never asked; list the roles that it must check"
+
+    known_roles = _configured_roles(config, procedures)
+    exception = ", unless a plugin assigns it" if config.handlers.plugins else ""
+    for role in procedures.authorized_roles:
+        # The default, `anonymous`, is reported even so: an application does not give that role to its users.
+        may_be_assigned = role != "anonymous" and _application_assigns_roles(config, procedures)
+        if role not in known_roles and not may_be_assigned:
+            yield (
+                f"{setting}: nobody has the role {role!r}{exception}, so the authorizer is never asked about it. "
+                f"Set `authrole: {role}` on the credentials that it must check, or list the roles that they have "
+                f"({', '.join(sorted(known_roles)) or 'none is configured'})"
+            )
+
+
+def _application_assigns_roles(config: Config, procedures: Procedures) -> bool:
+    """Return whether a login can bring a role that the configuration does not mention."""
+    return (
+        bool(procedures.authenticator and not procedures.roles)
+        or any(issuer.authrole_claim for issuer in config.auth.jwt)
+        or any(webhook.format == "relay" for webhook in config.auth.http)
+    )
+
+
+def _configured_roles(config: Config, procedures: Procedures) -> set[str]:
+    """Return the roles that the configuration gives to clients."""
+    roles = {role.name for role in procedures.roles} if procedures.authenticator else set()
+    has_redis_users = bool(external_credential_setting(config))
+    for path, section in walk_sections(config):
+        role = getattr(section, "authrole", None)
+        if role is None or isinstance(section, Anonymous | ListenerAnonymous):
+            continue
+        if role:
+            roles.add(role)
+        elif path[0] == "auth" or (path[0] == "redis" and has_redis_users):
+            roles.add("user")
+        if isinstance(section, CallOut) or (isinstance(section, Jwt) and section.guest_permissions is not None):
+            roles.add("anonymous")
+
+    has_credentials = has_redis_users or bool(credential_settings(config.auth))
+    for listener in (*config.listeners, *config.standby_listeners):
+        anonymous = anonymous_settings_for(config, listener)
+        if not anonymous.enabled:
+            continue
+        roles.add(anonymous.authrole or "anonymous")
+        may_choose_name = not has_credentials if anonymous.names is None else anonymous.names
+        if may_choose_name:
+            roles.add(anonymous.authrole or "user")
+    return roles
+
+
+def _permission_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
+    """Warn about the permissions of roles, which apply only to logins by the authenticator procedure."""
+    restricted = [role.name for role in procedures.roles if role.permissions != EVERYTHING]
+    if not procedures.authenticator:
+        for name in restricted:
+            yield (
+                f"auth.procedures.roles: the permissions of {name!r} apply to nobody, because there is no "
+                "authenticator procedure; set `permissions` on the credentials instead"
+            )
+        return
+
+    for path, section in walk_sections(config):
+        role = getattr(section, "authrole", "")
+        if role in restricted and getattr(section, "permissions", None) == EVERYTHING:
+            yield (
+                f"{dotted(path)}: may do everything, because the permissions of the role {role!r} apply only to logins "
+                "by the authenticator procedure; set its own `permissions`"
+            )

@@ -1,0 +1,341 @@
+"""Tests for the warnings about access settings that cannot take effect."""
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config
+from relay.node.checks.guards.report import guard_warnings
+from relay.node.checks.warnings import notes
+
+ANN = {"name": "ann", "password_scrypt": "hash"}
+KEY_USER = {"name": "ann", "key": "A" * 43 + "="}
+ISSUER = {"algorithms": ["HS256"], "secret": "s" * 32}
+WEBHOOK = {"url": "http://127.0.0.1/login"}
+API_KEY = {"name": "ops", "role": "read", "hash": "sha256$" + "0" * 64}
+
+
+def listener(**settings):
+    return [{"address": "tcp:8000:interface=127.0.0.1", **settings}]
+
+
+def permitting(**permissions):
+    return {"anonymous": {"permissions": permissions}}
+
+
+def hook(event, *names):
+    return {**WEBHOOK, "event": event, "names": names}
+
+
+def authorizing(*roles, **more):
+    return {"authorizer": "app.may", "authorized_roles": roles, **more}
+
+
+class GuardCase(SynchronousTestCase):
+    def assert_warns(self, text, **settings):
+        config = msgspec.convert(settings, Config)
+        (warning,) = guard_warnings(config)
+        self.assertIn(text, warning)
+        self.assertIn((warning, True), list(notes(config)))
+
+    def assert_silent(self, **settings):
+        self.assertEqual(guard_warnings(msgspec.convert(settings, Config)), [])
+
+
+class AuthenticatorTests(GuardCase):
+    def test_passwords_left_out_of_the_order(self):
+        self.assert_warns("add static to auth.order", auth={"order": ["jwt"], "static": [ANN]})
+
+    def test_keys_left_out_of_the_order(self):
+        self.assert_warns("add key to auth.order", auth={"order": ["jwt"], "keys": [KEY_USER]})
+
+    def test_procedure_left_out_of_the_order(self):
+        self.assert_warns("add procedure to", auth={"order": ["jwt"], "procedures": {"authenticator": "a"}})
+
+    def test_default_order_reaches_credentials(self):
+        self.assert_silent(auth={"keys": [KEY_USER], "static": [ANN], "jwt": [ISSUER], "http": [WEBHOOK]})
+
+    def test_passwords_behind_a_webhook(self):
+        self.assert_warns(
+            "auth.static is not reached", auth={"order": ["http", "static"], "static": [ANN], "http": [WEBHOOK]}
+        )
+
+    def test_second_webhook(self):
+        self.assert_warns("use one webhook", auth={"http": [WEBHOOK, {**WEBHOOK, "name": "other"}]})
+
+    def test_anonymous_behind_a_webhook(self):
+        self.assert_warns("guest_permissions", auth={"http": [WEBHOOK], "allow_anonymous": True})
+
+    def test_anonymous_listener_behind_a_webhook(self):
+        listeners = listener(anonymous={"access": "public", "permissions": {}})
+        self.assert_warns("listeners[0].anonymous is not reached", auth={"http": [WEBHOOK]}, listeners=listeners)
+
+    def test_webhook_that_passes_logins_on(self):
+        self.assert_silent(auth={"http": [{**WEBHOOK, "format": "centrifugo"}], "allow_anonymous": True})
+
+    def test_cookies_behind_anonymous(self):
+        self.assert_warns(
+            "auth.http 'http' is not reached",
+            auth={"order": ["anonymous", "http"], "http": [{**WEBHOOK, "cookies": ["id"]}]},
+        )
+
+    def test_keys_behind_anonymous(self):
+        self.assert_warns("auth.keys is not reached", auth={"order": ["anonymous", "key"], "keys": [KEY_USER]})
+
+    def test_passwords_behind_the_procedure(self):
+        self.assert_warns(
+            "every password",
+            auth={"order": ["procedure", "static"], "static": [ANN], "procedures": {"authenticator": "a"}},
+        )
+
+    def test_passwords_behind_redis(self):
+        self.assert_warns("auth.static is not reached", auth={"static": [ANN]}, redis={"users": {"auth_prefix": "p:"}})
+
+    def test_permissions_without_passwords_in_redis(self):
+        self.assert_warns("set redis.users.auth_prefix", redis={"users": {"permissions": {}}})
+
+    def test_issuers_that_differ_only_in_audience(self):
+        self.assert_warns("has the same key", auth={"jwt": [ISSUER, {**ISSUER, "name": "b", "audience": "b"}]})
+
+    def test_issuers_that_share_a_key(self):
+        self.assert_silent(auth={"jwt": [{**ISSUER, "issuer": "a"}, {**ISSUER, "name": "b"}]})
+
+    def test_guests_that_bypass_the_procedure(self):
+        self.assert_warns(
+            "not asked about guests", auth={"allow_anonymous": True, "procedures": {"authenticator": "a"}}
+        )
+
+    def test_procedure_for_guests_without_anonymous_access(self):
+        self.assert_warns("no listener admits", auth={"procedures": {"authenticator": "a", "methods": ["anonymous"]}})
+
+
+class RoleTests(GuardCase):
+    def test_role_that_nobody_has(self):
+        self.assert_warns(
+            "Set `authrole: guest`",
+            auth={"static": [ANN], "procedures": authorizing("guest", roles=[{"name": "guest"}])},
+        )
+
+    def test_role_of_a_user(self):
+        self.assert_silent(auth={"static": [{**ANN, "authrole": "guest"}], "procedures": authorizing("guest")})
+
+    def test_default_role_of_users(self):
+        self.assert_silent(auth={"static": [ANN], "procedures": authorizing("user")})
+
+    def test_default_role_that_every_user_replaces(self):
+        self.assert_warns(
+            "nobody has the role 'user'",
+            auth={"static": [{**ANN, "authrole": "staff"}], "procedures": authorizing("user")},
+        )
+
+    def test_role_from_a_claim(self):
+        self.assert_silent(auth={"jwt": [{**ISSUER, "authrole_claim": "group"}], "procedures": authorizing("guest")})
+
+    def test_role_that_the_authenticator_may_not_assign(self):
+        self.assert_warns(
+            "nobody has the role 'gust'",
+            auth={"procedures": authorizing("gust", authenticator="a", roles=[{"name": "guest"}])},
+        )
+
+    def test_default_roles_without_anonymous_access(self):
+        self.assert_warns(
+            "nobody has the role 'anonymous'", auth={"procedures": {"authenticator": "a", "authorizer": "b"}}
+        )
+
+    def test_default_roles_with_anonymous_access(self):
+        self.assert_silent(auth={"procedures": {"authorizer": "b"}})
+
+    def test_authorizer_without_roles(self):
+        self.assert_warns("is empty", auth={"procedures": authorizing()})
+
+    def test_roles_without_an_authorizer(self):
+        self.assert_warns("without an authorizer", auth={"procedures": {"authorized_roles": ["user"]}})
+
+    def test_permissions_without_an_authenticator(self):
+        self.assert_warns("apply to nobody", auth={"procedures": {"roles": [{"name": "guest", "permissions": {}}]}})
+
+    def test_user_does_not_get_the_permissions_of_its_role(self):
+        self.assert_warns(
+            "auth.static[0]: may do everything",
+            auth={
+                "static": [{**ANN, "authrole": "a"}],
+                "procedures": {"authenticator": "p", "roles": [{"name": "a", "permissions": {}}]},
+            },
+        )
+
+
+class PatternTests(GuardCase):
+    def test_mqtt_wildcard_in_a_hook(self):
+        self.assert_warns("did you mean `private.**`", http_hooks=[hook("subscribe", "private/#")])
+
+    def test_glob_in_a_quota(self):
+        self.assert_warns("tunnels.quotas[0].users[0]", tunnels={"quotas": [{"users": ["guest*"]}]})
+
+    def test_regular_expression(self):
+        self.assert_warns("taken literally", http_hooks=[hook("publish", "room.[0-9]")])
+
+    def test_negation(self):
+        self.assert_warns("taken literally", auth=permitting(publish=["**", "!staff"]))
+
+    def test_list_in_one_string(self):
+        self.assert_warns("an item of its own", http_hooks=[hook("publish", "a, b")])
+
+    def test_wamp_prefix(self):
+        self.assert_warns("did you mean `com.shop.**`", http_hooks=[hook("call", "com.shop.")])
+
+    def test_wamp_wildcard(self):
+        self.assert_warns("did you mean `com.*.buy`", http_hooks=[hook("call", "com..buy")])
+
+    def test_mqtt_topic(self):
+        self.assert_warns(
+            "did you mean `door.open`",
+            listeners=listener(protocols=["mqtt"]),
+            auth=permitting(publish=["**"], deny={"publish": ["door/open"]}),
+        )
+
+    def test_centrifuge_channel(self):
+        self.assert_warns(
+            "did you mean `chat.staff`",
+            listeners=listener(protocols=["websocket", "centrifuge"]),
+            http_hooks=[hook("subscribe", "chat:staff")],
+        )
+
+    def test_separators_without_their_protocols(self):
+        self.assert_silent(listeners=listener(protocols=["relay"]), auth=permitting(publish=["a/b", "a:b"]))
+
+    def test_unknown_placeholder(self):
+        self.assert_warns("`{username}`, which is not", auth=permitting(publish=["users.{username}"]))
+
+    def test_mosquitto_placeholder(self):
+        self.assert_warns("`%u`, which is not", auth=permitting(publish=["users.%u"]))
+
+    def test_room_in_an_exception(self):
+        self.assert_warns("`{room}`, which is not", auth=permitting(publish=["**"], deny={"publish": ["{room}.staff"]}))
+
+    def test_user_in_an_api_key(self):
+        self.assert_warns("`{user}`, which is not", api={"keys": [{**API_KEY, "names": ["users.{user}"]}]})
+
+    def test_valid_patterns(self):
+        self.assert_silent(auth=permitting(call=["$raft.**", "{room}.*", "u-{user}.**", "a%2Eb", "dm.chat#ann,bob"]))
+
+
+class RuleTests(GuardCase):
+    def test_hook_behind_a_wider_one(self):
+        self.assert_warns(
+            "http_hooks[1] never applies to `a.b`", http_hooks=[hook("publish", "**"), hook("publish", "a.b")]
+        )
+
+    def test_hook_before_a_wider_one(self):
+        self.assert_silent(http_hooks=[hook("publish", "a.b"), hook("publish", "**")])
+
+    def test_hooks_for_different_events(self):
+        self.assert_silent(http_hooks=[hook("publish", "**"), hook("subscribe", "a.b")])
+
+    def test_hook_for_a_reserved_name(self):
+        self.assert_warns("`%24chat.*`", http_hooks=[hook("subscribe", "$chat.*")])
+
+    def test_names_of_a_refresh_hook(self):
+        self.assert_warns("whole sessions", http_hooks=[hook("refresh", "a")])
+
+    def test_channel_rule_behind_a_wider_one(self):
+        self.assert_warns(
+            "channels[0] matches first", channels=[{"pattern": "a.*"}, {"pattern": "a.b", "presence": False}]
+        )
+
+    def test_private_rule_behind_a_wider_one(self):
+        self.assert_silent(channels=[{"pattern": "**"}, {"pattern": "%24a.*"}])
+
+    def test_subscribers_behind_a_wider_rule(self):
+        self.assert_silent(channels=[{"pattern": "**"}, {"pattern": "a", "subscribe_for": ["ann"]}])
+
+    def test_pattern_as_a_subscriber(self):
+        self.assert_warns("one user's name", channels=[{"pattern": "a", "subscribe_for": ["*"]}])
+
+    def test_queue_rule_behind_a_wider_one(self):
+        self.assert_warns("queues[1] never applies", queues=[{"pattern": "*"}, {"pattern": "a"}])
+
+    def test_quota_behind_a_wider_one(self):
+        self.assert_warns("quotas[1] never applies", tunnels={"quotas": [{"users": ["*"]}, {"users": ["ann"]}]})
+
+    def test_misspelled_exception(self):
+        self.assert_warns("excludes nothing", auth=permitting(publish=["room.*"], deny={"publish": ["rooms.staff"]}))
+
+    def test_exception_within_a_placeholder(self):
+        self.assert_silent(auth=permitting(publish=["u.{user}"], deny={"publish": ["u.root"]}))
+
+
+class ListenerTests(GuardCase):
+    def test_client_certificates_beside_plain_connections(self):
+        self.assert_warns(
+            "remove tls.plain",
+            listeners=listener(tls={"certificate": "c", "key": "k", "client_required": True, "plain": True}),
+        )
+
+    def test_networks_on_a_unix_socket(self):
+        self.assert_warns("have no address", listeners=listener(address="unix:relay.sock", allow=["10.0.0.0/8"]))
+
+    def test_networks_behind_a_proxy_on_a_unix_socket(self):
+        self.assert_silent(listeners=listener(address="unix:relay.sock", allow=["10.0.0.0/8"], proxy_protocol=True))
+
+    def test_everybody_is_a_trusted_proxy(self):
+        self.assert_warns("forging", listeners=listener(deny=["10.0.0.1"], proxies={"trusted": ["0.0.0.0/0"]}))
+
+    def test_allowed_network_within_a_denied_one(self):
+        self.assert_warns("narrow `deny`", listeners=listener(allow=["10.1.0.0/16"], deny=["10.0.0.0/8"]))
+
+    def test_denied_network_within_an_allowed_one(self):
+        self.assert_silent(listeners=listener(allow=["10.0.0.0/8"], deny=["10.0.0.0/16", "::/0"]))
+
+    def test_mapped_network(self):
+        self.assert_warns("write 10.0.0.1/32", listeners=listener(deny=["::ffff:10.0.0.1"]))
+
+    def test_origin_with_a_path(self):
+        self.assert_warns("no browser sends", listeners=listener(websocket={"origins": ["https://example.org/"]}))
+
+    def test_origin_without_a_scheme(self):
+        self.assert_warns("no browser sends", listeners=listener(websocket={"origins": ["example.org"]}))
+
+    def test_origin_with_the_default_port(self):
+        self.assert_warns("no browser sends", listeners=listener(websocket={"origins": ["https://example.org:443"]}))
+
+    def test_valid_origins(self):
+        self.assert_silent(
+            listeners=listener(websocket={"origins": ["*", "*.example.org", "http://localhost:8080", "null"]})
+        )
+
+    def test_realms_without_wamp(self):
+        self.assert_warns("only WAMP clients", listeners=listener(protocols=["relay"], wamp={"realms": ["a"]}))
+
+    def test_user_channels_without_centrifuge(self):
+        self.assert_warns("only Centrifuge clients", listeners=listener(centrifuge={"user_channels": True}))
+
+    def test_user_channels_beside_another_protocol(self):
+        self.assert_warns(
+            "can avoid it",
+            listeners=listener(protocols=["websocket", "centrifuge"], centrifuge={"user_channels": True}),
+        )
+
+    def test_janus_key_without_encryption(self):
+        self.assert_warns("key exchange", listeners=listener(janus={"client_key": "k", "encrypted": False}))
+
+    def test_unknown_session_listener(self):
+        self.assert_warns("no listener 'steam'", api={"keys": [{**API_KEY, "session_listeners": ["steam"]}]})
+
+    def test_key_listed_twice(self):
+        self.assert_warns("api.keys[0]: its role", api={"keys": [API_KEY, {**API_KEY, "role": "admin"}]})
+
+    def test_certificates_that_nobody_asks_for(self):
+        self.assert_warns("tls.client_ca", api={"certificates": [{"name": "ops", "role": "read"}]})
+
+
+class LocalAccessTests(GuardCase):
+    def test_cluster_with_credentials(self):
+        self.assert_warns("cluster.api is `local`", auth={"jwt": [ISSUER]}, cluster={})
+
+    def test_closed_cluster(self):
+        self.assert_silent(auth={"jwt": [ISSUER]}, cluster={"api": "auto"})
+
+    def test_cluster_without_credentials(self):
+        self.assert_silent(cluster={})
+
+    def test_redis_store_with_credentials(self):
+        self.assert_warns("redis.api is `local`", auth={"jwt": [ISSUER]}, store={"kind": "redis"}, redis={})
