@@ -9,7 +9,7 @@ dispatcher       checks the caller's permission, runs the handler and writes the
 handlers         implements the operations, one module per subject; ``pagination`` builds pages of long lists
 fanout           runs an operation on several nodes and merges the replies
 rest, grpc, rpc  the front ends: HTTP with OpenAPI, gRPC, and procedures that clients can call
-auth             authenticates HTTP and gRPC requests
+auth             authenticates HTTP and gRPC requests; ``key_redemption`` verifies tickets from other nodes
 monitoring       message traces, time series, recent log lines and recent rejections
 metrics          the Prometheus endpoint
 site             a listener's HTTP routes: health checks, metrics and static files

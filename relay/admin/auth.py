@@ -23,17 +23,18 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
+from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
 from typing import Final, TypeVar
 from urllib.parse import parse_qsl
 
 import attrs
-import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import METHOD
+from relay.admin.key_redemption import REDEEM_PLAIN, REDEEM_SEALED, KeyHolder, redeem_at_issuer, seal_token
 from relay.admin.rest.csrf import is_cross_origin
 from relay.admin.schema.base import Permission
 from relay.config.api import Api, ApiCertificate, ApiKey, Role
@@ -68,7 +69,6 @@ TICKET: Final = "ticket"
 """The query parameter that carries a single-use key."""
 _TICKET_PATTERN: Final = re.compile(rf"(?:^|&){TICKET}=({PREFIX}[\w-]+)(?:&|$)")
 _ISSUER_PATTERN: Final = re.compile(rf"{PREFIX}[\w-]{{43}}-([0-9a-f]{{1,16}})".encode())
-REDEEM_KEY: Final = "api.redeem"
 SOURCE: Final = "api"
 """The prefix of ``Identity.source`` for sessions that were opened with an API key or certificate."""
 KEY_REVOKED: Final = "the API key was changed or removed (api.keys)"
@@ -96,21 +96,13 @@ class TemporaryKey:
     Attributes:
         expiry_timer: The timer that expires the key.
         single_use: Whether the key is a ticket, valid for a single request.
+        sealed_token: The caller's token, if it has one, encrypted for other nodes.
     """
 
     caller: Caller
     expiry_timer: TimerCall
     single_use: bool
-
-
-class KeyHolder(msgspec.Struct, frozen=True):
-    """Tells another node for which credential a temporary key was issued. The fields are those of ``Caller``."""
-
-    name: str
-    source: bytes
-    token: str
-    expires_at: float | None
-    realm: str = "default"
+    sealed_token: bytes = attrs.field(repr=False)
 
 
 def reject_token(token: str, realm: str) -> Identity:
@@ -150,7 +142,8 @@ class ApiKeyAuthenticator:
         self._issued: dict[bytes, TemporaryKey] = {}
         self.configure(config)
         if peer_requests is not None:
-            peer_requests.register(REDEEM_KEY, tuple[bytes, bool], self._redeem_for_peer)
+            peer_requests.register(REDEEM_SEALED, tuple[bytes, bool], partial(self._redeem_for_peer, sealed=True))
+            peer_requests.register(REDEEM_PLAIN, tuple[bytes, bool], partial(self._redeem_for_peer, sealed=False))
 
     def configure(self, config: Api) -> None:
         """Apply a new configuration. A temporary key gets the new permissions of the key for which it was issued."""
@@ -194,7 +187,8 @@ class ApiKeyAuthenticator:
             caller = attrs.evolve(caller, expires_at=now + lifetime_s)
 
         expiry_timer = self._wheel.call_later(lifetime_s, lambda: self._issued.pop(key_hash))
-        self._issued[key_hash] = TemporaryKey(caller, expiry_timer, once)
+        sealed_token = seal_token(caller.token, key.encode()) if caller.token else b""
+        self._issued[key_hash] = TemporaryKey(caller, expiry_timer, once, sealed_token)
         return key
 
     def _evict_oldest(self, caller: Caller, once: bool) -> None:
@@ -226,9 +220,10 @@ class ApiKeyAuthenticator:
         self, key: bytes, address: str, client: bool, tickets_only: bool = False
     ) -> Caller | Awaitable[Caller] | None:
         """Identify the holder of a temporary key, with the current permissions of the original credential."""
-        original = self._redeem(_hash_of_bytes(key), tickets_only)
-        if original is not None:
-            return self._refresh_caller(original, address, client)
+        key_hash = _hash_of_bytes(key)
+        issued = self._redeem(key_hash, tickets_only)
+        if issued is not None:
+            return self._refresh_caller(issued.caller, address, client)
 
         match = _ISSUER_PATTERN.fullmatch(key)
         if match is None or self._peer_requests is None:
@@ -236,40 +231,43 @@ class ApiKeyAuthenticator:
         issuer = int(match[1], 16)
         if issuer not in self._peer_requests.peers():
             return None
-        response = self._peer_requests.call(issuer, REDEEM_KEY, (_hash_of_bytes(key), tickets_only), KeyHolder | None)
+        response = redeem_at_issuer(self._peer_requests, issuer, key, key_hash, tickets_only)
         return self._identify_remote_holder(response, address, client, TICKET_INVALID if tickets_only else UNKNOWN_KEY)
 
     async def _identify_remote_holder(
-        self, response: Awaitable[KeyHolder | None], address: str, client: bool, rejection: str
+        self, response: Awaitable[Caller | None], address: str, client: bool, rejection: str
     ) -> Caller:
         try:
-            holder = await response
+            original = await response
         except RelayError as error:
             reason = f"the node that issued the key cannot verify it: {error}; try again"
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason) from None
-        if holder is None:
+        if original is None:
             return await self._refuse(address, rejection)
 
-        original = Caller(**msgspec.structs.asdict(holder))
         result = self._refresh_caller(original, address, client) or self._refuse(address, rejection)
         return result if isinstance(result, Caller) else await result
 
-    def _redeem_for_peer(self, request: tuple[bytes, bool]) -> KeyHolder | None:
-        caller = self._redeem(*request)
-        # The start-up link has no credential from which the other node could derive its permissions.
-        if caller is None or not (caller.source or caller.token):
+    def _redeem_for_peer(self, request: tuple[bytes, bool], sealed: bool) -> KeyHolder | None:
+        issued = self._redeem(*request)
+        if issued is None:
             return None
-        return KeyHolder(caller.name, caller.source, caller.token, caller.expires_at, caller.realm)
+        caller = issued.caller
+        # The start-up link has no credential from which the other node could derive its permissions.
+        if not (caller.source or caller.token):
+            return None
+        token = "" if sealed else caller.token
+        return KeyHolder(caller.name, caller.source, token, caller.expires_at, caller.realm, issued.sealed_token)
 
-    def _redeem(self, key_hash: bytes, tickets_only: bool) -> Caller | None:
-        """Return the caller for whom this node issued a key, and delete the key if it is a ticket."""
+    def _redeem(self, key_hash: bytes, tickets_only: bool) -> TemporaryKey | None:
+        """Look up a key that this node issued, and delete it if it is a ticket."""
         issued = self._issued.get(key_hash)
         if issued is None or (tickets_only and not issued.single_use):
             return None
         if issued.single_use:
             issued.expiry_timer.cancel()
             del self._issued[key_hash]
-        return issued.caller
+        return issued
 
     def _refresh_caller(self, original: Caller, address: str, client: bool) -> Caller | Awaitable[Caller] | None:
         """Identify a caller again by its original credential."""

@@ -24,7 +24,9 @@ from relay.admin.fanout.merge import merge_replies, set_origin
 from relay.admin.fanout.merge_pages import merge_node_pages
 from relay.admin.fanout.remote_requests import call_legacy_node, encode_request, send_request
 from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
+from relay.admin.schema.sessions import RevokeToken, Sessions
 from relay.util.node_ids import NodeId
+from relay.util.redaction import is_jwt
 from relay.wire.internode import ERRANDS, NodeInfo, node_of, worker_of
 
 if TYPE_CHECKING:
@@ -103,6 +105,10 @@ class FanoutCoordinator:
 
         ``handler`` is the local handler.
         """
+        # These requests take a token's ID. A token given by mistake must not travel through Redis or a broker.
+        if isinstance(request, Sessions | RevokeToken) and is_jwt(request.token):
+            raise errors.BadBody("give the token's id (its claim jti) or its user, not the whole token")
+
         local_node, nodes = self.select_nodes(operation, request)
         pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, local_node)
         answers = await pending.send_all(nodes, request)
