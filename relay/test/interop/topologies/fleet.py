@@ -13,6 +13,7 @@ import msgspec
 
 from relay.admin.auth import hash_of
 from relay.config import Config
+from relay.config.auth import EVERYTHING
 from relay.test.interop.topologies.endpoints import HOST, SECRET, Endpoint, WorkerEndpoint
 from relay.test.support.paths import DOCS
 from relay.test.support.polling import until, until_response, when_available
@@ -40,13 +41,14 @@ TOPOLOGIES = {
 SINGLE_NODE = ("one", "workers")
 FOUNDERS = 3
 APPLICATION = "relay.test.interop.topologies.application"
+PERMISSIONS = msgspec.json.decode(msgspec.json.encode(EVERYTHING)) | {"call": ["**", "$raft.**"]}
 
 
 def settings_of(topology):
     """Return the settings of a topology, without addresses."""
     this_minute = time.strftime("%M %H * * *", time.gmtime())
     return {
-        "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+        "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}]},
         "api": {"keys": [{"name": "test", "role": "admin", "hash": hash_of(SECRET)}]},
         "channels": [{"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")],
         "limits": {"sessions_per_user_max": 2},
