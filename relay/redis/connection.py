@@ -67,7 +67,7 @@ class RedisCredentials:
     """
 
     username: str = ""
-    password: str = ""
+    password: str = attrs.field(default="", repr=False)
     database: int = 0
     timeout_s: float = 5.0
     inspect: bool = False

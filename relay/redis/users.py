@@ -104,7 +104,8 @@ class RedisUserDirectory:
         if not self._config.auth_prefix or not hello.user or (hello.token and not hello.password):
             return None
         if not hello.password:
-            raise Unauthenticated(f"user {hello.user} needs a password")
+            # The message is logged, so it omits the name, which may be a misplaced token.
+            raise Unauthenticated("this user needs a password")
         return self._verify(hello)
 
     async def _verify(self, hello: Hello) -> Identity:

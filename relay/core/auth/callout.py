@@ -37,6 +37,7 @@ from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire._http_hooks import REJECTION_STATUSES, HookFormat, HookRequest, rejection_reason
+from relay.wire._masked_repr import masked_repr
 from relay.wire.handshake import Hello
 
 
@@ -56,6 +57,9 @@ class CallOutRequest(msgspec.Struct, frozen=True):
     dialect: str
     listener: str
     certificate: str
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "token", "password")
 
 
 @implementer(IAuthenticator)

@@ -44,7 +44,7 @@ class WampCredentials:
     """A user's identity and credentials for each challenge method."""
 
     identity: Identity
-    secret: str = ""
+    secret: str = attrs.field(default="", repr=False)
     salted: SaltedPassword | None = None
     scram: ScramPassword | None = None
     keys: frozenset[str] = frozenset()

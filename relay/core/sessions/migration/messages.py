@@ -16,6 +16,7 @@ from relay.core.sessions.grant_records import GrantRecord
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.stale_messages import PLACEHOLDER
 from relay.wire import kinds
+from relay.wire._masked_repr import masked_repr
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.handshake import Members, SubscribeOptions
 from relay.wire.message import Message
@@ -90,6 +91,9 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
         """The name under which the session's location is announced to the cluster."""
         return self.session if self.device is None else device_session_name(*self.device)
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "secret")
+
 
 class SubscriptionRecord(msgspec.Struct, frozen=True):
     """One of the session's subscriptions.
@@ -148,6 +152,9 @@ class InitialState(msgspec.Struct, frozen=True):
     dialect: str = ""
     has_positions: bool = False
     reasons: dict[str, GrantRecord] | None = None
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "secret")
 
 
 class WillRecord(msgspec.Struct, frozen=True):
