@@ -1,10 +1,11 @@
 """Settings for a Redis server or cluster that nodes share: the ``redis`` section."""
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 from msgspec import Meta
 
 from relay.config._credentials import AuthRole
+from relay.config._local_access import LocalAccess
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.cluster import ClusterKeys, ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
@@ -99,6 +100,6 @@ class Redis(Section, frozen=True, kw_only=True):
     ] = False
     keys: ClusterKeys = ClusterKeys()
     api: Annotated[
-        Literal["local", "permitted"],
+        LocalAccess,
         Meta(description="with `store.kind: redis`, who may use the key-value store; see `cluster.api`"),
     ] = "local"

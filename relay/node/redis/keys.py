@@ -13,7 +13,7 @@ from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, Key
 from relay.cluster.coordination.shared_tables import ReplicatedTables, row_key
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.core.auth.revocations import TABLE as REVOKED
-from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.rpc.local_access import create_guard
 from relay.errors import Full
 from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX as CONFIG_PREFIX
@@ -54,7 +54,7 @@ class RedisKeyValueStore:
         self.tables = ReplicatedTables(reactor, SharedTableSync(core.hub, core.sessions, self._revocations).tables)
 
         for prefix in (PREFIX, CONFIG_PREFIX):
-            core.hub.system_procedure_guards[prefix] = SystemProcedureGuard(prefix, config.api == "local")
+            core.hub.system_procedure_guards[prefix] = create_guard(core.hub, prefix, config.api)
         core.provide(KeyValueProcedures(self.client))
         core.provide(ClusterProcedures(self.client, self._describe))
         core.provide(AppConfig(self.client, partial(deferToThreadPool, reactor, reactor.getThreadPool())))
