@@ -244,6 +244,7 @@ class IncomingMigration:
         if initial_state.id in hub.sessions:
             raise errors.Conflict("the session is already on this node")
         realm = get_or_create_realm(hub, identity.realm)
+        # Race with a new login of the same device, which may have finished here since the request was sent.
         if initial_state.device and (identity.user, initial_state.device) in realm.devices:
             raise errors.Conflict("its device has another session here")
 
@@ -262,6 +263,7 @@ class IncomingMigration:
         session.secret_hash = initial_state.secret
         session.unacked = deque()
         self._dialect = initial_state.dialect
+        # Race with the old node, which can still number calls to the client until the session departs.
         session.next_seq = (initial_state.next_seq + SEQ_GAP) % (1 << 32)
         session.migration = self
 
@@ -380,6 +382,7 @@ class IncomingMigration:
         self._hub.wheel.call_later(LINGER_S, self._origin.release_if_idle)
         self._migrations.arrivals.end(self._ticket)
         done(session, None)
+        # Race with a revocation or reload that happened while the session was between the nodes.
         if not session.ended:
             self._migrations.sessions.rights.review(session)
 

@@ -262,6 +262,7 @@ class OutgoingMigration:
         """Send the final state and remove the session from this node."""
         session = self.session
         migrations = self._migrations
+        # The migration may have been cancelled, or the session closed, while this node was catching up.
         if self._done or session.ended:
             return
         if self._exact and not caught_up and not positions.are_all_known(migrations, session):
@@ -327,6 +328,7 @@ class OutgoingMigration:
         migrations = self._migrations
         if self._done or self.arrived:
             return
+        # A publication that is still being stored would be forwarded after the barrier, and could be overtaken.
         if self.session in migrations.router.sequencer.backlogs:
             migrations.hub.wheel.call_later(POLL_S, self._send_clear)
             return
