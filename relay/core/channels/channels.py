@@ -27,9 +27,9 @@ from relay.core.channel_access import (
     needs_approval,
 )
 from relay.core.channels import user_presence
+from relay.core.channels.distribution import EVERYONE, FROM_PEER, GROUPS, SUBSCRIBERS
 from relay.core.channels.event_filters import (
     check_options,
-    deliver_locally,
     install_filter,
     options_bytes,
     stop_filtering,
@@ -41,7 +41,7 @@ from relay.core.channels.recovery import Recovery, RecoveryLimiter
 from relay.core.channels.subscribe_access import authorize_subscription, without_denied_options
 from relay.core.channels.subscription_grants import SubscriptionGrants
 from relay.core.hub import FORWARDED_FLAGS, FORWARDED_IN_EVENTS, error_message
-from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
+from relay.core.internode.outbound import publish_remote
 from relay.core.journal.journal import SessionJournal
 from relay.core.journal.publisher import JournalPublisher
 from relay.core.realm import Channel, Position, Subscription
@@ -55,7 +55,6 @@ from relay.wire._http_hooks import HookResponse
 from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_RESPONSE
 from relay.wire.audience import Audience
 from relay.wire.handshake import SubscribeOptions, write
-from relay.wire.internode import Done
 from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
@@ -88,6 +87,7 @@ class Channels:
         self._histories = histories
         self._read_slots = read_slots
         self.shared_subscriptions = histories.shared_subscriptions
+        self._distribute = histories.distributor.distribute
         self.journal = SessionJournal(hub, histories)
         self._journal_publisher = JournalPublisher(hub, self.journal, histories, sequencer)
         self._journaled_realms = self.journal.filters.by_realm
@@ -119,55 +119,23 @@ class Channels:
             counter.end_batch(1)
             counter.add((session.realm.name, message.name))
 
+        realm = session.realm.name
+        is_stored = False
+        position = None
         if rule.history is None:
-            if self._journaled_realms and self.journal.applies_to(session.realm.name, message):
-                self._journal_publisher.publish(session.realm.name, event, message, session, skip)
+            if self._journaled_realms and self.journal.applies_to(realm, message):
+                self._journal_publisher.publish(realm, event, message, session, skip)
                 return
             if rule.retained or message.flags & kinds.RETAINED:
-                self._publish_retained(session, rule, event, message, skip)
-                return
-        elif not self._histories.try_fast_append(session.realm.name, rule, event, message):
-            if event.get(kinds.AUDIENCE) is None:
-                self._histories.publish(session.realm.name, rule, event, message, session, skip)
-                return
-            rule = _without_history(rule)
-
-        realm = session.realm
-        stored_fields = event.fields if rule.history is not None else None
-        is_stored = stored_fields is not None
-        reached = deliver_locally(self._hub, realm, event, skip, rule.slow, is_stored)
-        if self._hub.may_have_shared_subscriptions:
-            reached += self.shared_subscriptions.publish(realm.name, event, skip)
-
-        if self._hub.remote_nodes is not None:
-            reply = make_reply_callback(session, message, None, reached, stored_fields) if message.seq else None
-            if publish_remote(self._hub, realm.name, event, message, is_stored, session, reply):
-                return  # the reply is sent once the other nodes have reported their counts
-        if message.seq:
-            fields = {kinds.REACHED: reached}
-            if stored_fields is not None:
-                fields |= stored_fields
-            session.send(Message(kinds.REPLY, seq=message.seq, fields=fields))
-
-    def _publish_retained(
-        self, session: Session, rule: ChannelRule, event: Message, message: Message, skip: Session | None
-    ) -> None:
-        """Publish an event and make it the channel's last value."""
-        hub = self._hub
-        realm = session.realm
-        self._last_values.publish(realm.name, event)
-        reached = deliver_locally(hub, realm, event, skip, rule.slow, is_accepted=True)
-        if hub.may_have_shared_subscriptions:
-            reached += self.shared_subscriptions.publish(realm.name, event, skip)
-
-        reply: Done | None = make_reply_callback(session, message, None, reached) if message.seq else None
-        if reply is not None and self._last_values.store is not None:
-            reply = self._last_values.when_stored(session, message, reply)
-        is_forwarded = hub.remote_nodes is not None and publish_remote(
-            hub, realm.name, event, message, is_stored=True, publisher=session, done=reply
-        )
-        if reply is not None and not is_forwarded:
-            reply(EMPTY_TALLY)
+                self._last_values.publish(realm, event)
+                is_stored = True
+        elif self._histories.try_fast_append(realm, rule, event, message):
+            is_stored = True
+            position = event.fields
+        elif event.get(kinds.AUDIENCE) is None:  # In the history, every subscriber could read a restricted event.
+            self._histories.publish(realm, rule, event, message, session, skip)
+            return
+        self._distribute(realm, event, message, session, skip, rule.slow, EVERYONE, is_stored, position)
 
     def publish_in_realm(self, realm: str, message: Message, arrived: bool = False) -> int | Deferred[int]:
         """Publish a message. ``arrived`` is true if it came from another node.
@@ -181,31 +149,23 @@ class Channels:
         if counter is not None and not arrived:
             counter.add((realm, message.name))
 
-        if self._journaled_realms and not arrived and rule.history is None and self.journal.applies_to(realm, message):
-            return self._journal_publisher.publish(realm, event, message, None, skip)
+        is_stored = False
+        if rule.history is None:
+            if self._journaled_realms and not arrived and self.journal.applies_to(realm, message):
+                return self._journal_publisher.publish(realm, event, message, None, skip)
+            if rule.retained or message.flags & kinds.RETAINED:
+                self._last_values.publish(realm, event, arrived)
+                is_stored = True
+        elif self._histories.try_fast_append(realm, rule, event, message):
+            is_stored = True
+        elif event.get(kinds.AUDIENCE) is None:
+            return self._histories.publish(realm, rule, event, message, None, skip, arrived)
 
-        is_retained = self._last_values.applies_to(rule, message)
-        if rule.history is not None and not self._histories.try_fast_append(realm, rule, event, message):
-            if event.get(kinds.AUDIENCE) is None:
-                return self._histories.publish(realm, rule, event, message, None, skip, arrived)
-            rule = _without_history(rule)
-        if is_retained:
-            self._last_values.publish(realm, event, arrived)
         if self._hub.remote_nodes is not None and not arrived:
-            publish_remote(
-                self._hub, realm, event, message, is_retained or rule.history is not None, publisher=None, done=None
-            )
-
-        local_realm = self._hub.realms.get(realm)
-        reached = 0
-        if local_realm is not None:
-            migrations = self._hub.migrations
-            fences = migrations.fences if arrived and migrations is not None else None
-            is_accepted = is_retained or rule.history is not None
-            reached = deliver_locally(self._hub, local_realm, event, skip, rule.slow, is_accepted, fences)
-        if self._hub.may_have_shared_subscriptions and not arrived:
-            reached += self.shared_subscriptions.publish(realm, event, skip)
-        return reached
+            # No reply needs the local count, so the other nodes get the event first.
+            publish_remote(self._hub, realm, event, message, is_stored, publisher=None, done=None)
+        receivers = FROM_PEER if arrived else SUBSCRIBERS | GROUPS
+        return self._distribute(realm, event, message, None, skip, rule.slow, receivers, is_stored)
 
     def deliver_journal_copy(self, realm: str, message: Message, entry_id: str, *, is_retained: bool) -> int:
         """Deliver a publication that another node has added to the session journal, and return the number reached."""
@@ -225,7 +185,7 @@ class Channels:
             event, and otherwise None.
         """
         hub = self._hub
-        fields = hub.forwarded_fields(message.fields, FORWARDED_IN_EVENTS, publisher)
+        fields = hub.forwarded_fields(message.fields, FORWARDED_IN_EVENTS, publisher) if message.fields else None
         if fields is not None and kinds.TTL_MS in fields:
             fields[kinds.ENDS_AT] = int(hub.unix_time() * 1000) + fields[kinds.TTL_MS]
         if rule.timestamp:
@@ -633,14 +593,6 @@ def without_storing(rule: ChannelRule, publication: Message) -> Message:
     # A publication with an audience is never stored, and an audience without lists includes everyone.
     fields = {kinds.AUDIENCE: Audience(lists=()), **(publication.fields or {})}
     return msgspec.structs.replace(publication, fields=fields)
-
-
-def _without_history(rule: ChannelRule) -> ChannelRule:
-    """Return the channel rule to use for an event that is restricted to certain receivers.
-
-    Such an event is not stored in the history, because every subscriber could read it there.
-    """
-    return msgspec.structs.replace(rule, history=None)
 
 
 def check_info(info: Any, bytes_max: int) -> msgspec.Raw:

@@ -28,6 +28,7 @@ from relay import errors
 from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
 from relay.core.channels.continuity import Continuity, position_of
+from relay.core.channels.distribution import EVERYONE, FROM_PEER, GROUPS, PEERS, Distributor
 from relay.core.channels.event_filters import deliver_locally, subscribers_of
 from relay.core.channels.last_values import LastValueCache
 from relay.core.channels.plain_events import decode_plain_event
@@ -36,7 +37,6 @@ from relay.core.channels.shared_subscriptions import SharedSubscriptions
 from relay.core.channels.shortcuts import Shortcut, allowed_shortcuts
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import check_key, digest_of
-from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
 from relay.core.journal.entries import JOURNAL_REALM
 from relay.core.stores import Stores
 from relay.interfaces import IEventHistory, IHistory, IRunHistory, ISharedHistory
@@ -142,6 +142,7 @@ class HistoryManager:
     Attributes:
         last_values: The node's last values, including those of channels with history.
         shared_subscriptions: The node's shared subscriptions.
+        distributor: Finishes all publications, with or without a history.
         continuity: Detects late and missing publications of shared histories.
         recent: The channels with a cluster-wide history that had publications recently.
         on_journal_entry: Called with the channel, the epoch and each new entry of a session journal.
@@ -151,6 +152,7 @@ class HistoryManager:
         self._hub = hub
         self.last_values = LastValueCache(hub, sequencer)
         self.shared_subscriptions = SharedSubscriptions(hub)
+        self.distributor = Distributor(hub, self.shared_subscriptions, self.last_values)
         self.continuity = Continuity()
         self.recent = RecentChannels()
         self.on_journal_entry: list[Callable[[str, str, Publication], object]] = []
@@ -268,16 +270,14 @@ class HistoryManager:
             self._hub.undo_filters(event)  # never store an event whose filters cannot be undone for later readers
 
         append = self._build_append(realm, policy, event, message)
+        pending = PendingPublish(event, message, publisher, skip, policy.rule.slow, arrived)
         if policy.durable:
-            pending = PendingPublish(event, message, publisher, skip, policy.rule.slow, arrived)
             return self._append_durable(policy, append, pending)
 
         store.append((append,), _noop)
         if append.error is not None:
             raise append._pop_error()
-        reached = 0 if append.repeated else self._deliver(append, event, skip, policy.rule.slow, arrived)
-        self._forward_and_reply(append, event, message, publisher, arrived, reached)
-        return reached
+        return self._distribute(append, pending)
 
     def _build_append(self, realm: str, policy: HistoryPolicy, event: Message, message: Message) -> HistoryAppend:
         now_ms = int(self._hub.unix_time() * 1000)
@@ -305,56 +305,39 @@ class HistoryManager:
             event.fields = {**(event.fields or {}), kinds.KEPT: True}
         return append
 
-    def _deliver(
-        self, append: HistoryAppend, event: Message, skip: Session | None, policy: str | None, arrived: bool
-    ) -> int:
-        fields = event.fields
-        if fields is None:
-            event.fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
-        else:
-            fields[kinds.OFFSET] = append.offset
-            fields[kinds.EPOCH] = append.epoch
-
-        if self._hub.on_stored is not None:
-            self._hub.on_stored(event)
-        if append.retained:
-            self.last_values.cache(append.realm, event, append.at_ms, append.expires_ms)
-
-        # Look the realm up by name, because it may have been recreated during the write.
-        realm = self._hub.realms.get(append.realm)
+    def _distribute(self, append: HistoryAppend, pending: PendingPublish) -> int:
+        """Distribute a stored publication to the receivers that do not get it from the store."""
+        event = pending.event
+        position: Fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
+        receivers = FROM_PEER if pending.arrived else EVERYONE
         reached = 0
-        if realm is not None:
-            migrations = self._hub.migrations
-            fences = migrations.fences if arrived and migrations is not None else None
-            reached = deliver_locally(self._hub, realm, event, skip, policy, is_accepted=True, fences=fences)
-        if self._hub.may_have_shared_subscriptions and not arrived:
-            reached += self.shared_subscriptions.publish(append.realm, event, skip)
-        return reached
-
-    def _forward_and_reply(
-        self,
-        append: HistoryAppend,
-        event: Message,
-        message: Message,
-        publisher: Session | None,
-        arrived: bool,
-        reached: int,
-    ) -> None:
-        """Forward a stored publication to the other nodes and reply to its publisher."""
-        reply = None
-        if publisher is not None and message.seq:
-            position: Fields = {kinds.OFFSET: append.offset, kinds.EPOCH: append.epoch}
-            if append.repeated:
-                position[kinds.REPEATED] = True
-            reply = make_reply_callback(publisher, message, None, reached, position)
-
-        is_forwarded = (
-            not arrived
-            and self._hub.remote_nodes is not None
-            and publish_remote(self._hub, append.realm, event, message, is_stored=True, publisher=publisher, done=reply)
+        if append.repeated:
+            position[kinds.REPEATED] = True
+            # Nodes with their own copy of the history may have missed the first attempt.
+            receivers = 0 if pending.shared else receivers & PEERS
+        elif pending.shared:
+            # The store has the event delivered on every node, so the subscribers only have to be counted.
+            realm = self._hub.realms.get(append.realm)
+            reached = 0 if realm is None else len(subscribers_of(realm, append.channel))
+            receivers = GROUPS
+        else:
+            event.fields = position.copy() if event.fields is None else event.fields | position
+            if self._hub.on_stored is not None:
+                self._hub.on_stored(event)
+            if append.retained:
+                self.last_values.cache(append.realm, event, append.at_ms, append.expires_ms)
+        return self.distributor.distribute(
+            append.realm,
+            event,
+            pending.message,
+            pending.publisher,
+            pending.skip,
+            pending.policy,
+            receivers,
+            is_stored=True,
+            position=position,
+            reached=reached,
         )
-        if reply is not None and not is_forwarded:
-            reply(EMPTY_TALLY)
 
     # --- durable --------------------------------------------------------------------------------------------------
 
@@ -461,23 +444,9 @@ class HistoryManager:
                 self._hub.send_error(publisher, pending.message, append.error)
             return
 
-        is_shared = pending.shared
-        if append.repeated:
-            reached = 0
-        elif is_shared:
-            # The store has the event delivered on every node, so the subscribers only have to be counted.
-            realm = self._hub.realms.get(append.realm)
-            reached = 0 if realm is None else len(list(subscribers_of(realm, append.channel)))
-            if self._hub.may_have_shared_subscriptions:
-                reached += self.shared_subscriptions.publish(append.realm, pending.event, pending.skip)
-        else:
-            reached = self._deliver(append, pending.event, pending.skip, pending.policy, pending.arrived)
-
+        reached = self._distribute(append, pending)
         if deferred is not None:
             deferred.callback(reached)
-        self._forward_and_reply(
-            append, pending.event, pending.message, publisher, pending.arrived or is_shared, reached
-        )
 
     def queue_shared(self, realm_name: str, channel: str, epoch: str, publication: Publication) -> bool:
         """Pass a publication of a history that all nodes share to ``deliver_shared``, through the fan-out queue.

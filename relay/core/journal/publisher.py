@@ -16,14 +16,13 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from relay import errors
+from relay.core.channels.distribution import GROUPS, PEERS
 from relay.core.channels.event_filters import select_receivers
 from relay.core.frame_order import HISTORY, FrameSequencer
 from relay.core.idempotency import digest_of
-from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
 from relay.core.journal.entries import JOURNAL_REALM, encode_entry, journal_channel
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.wire import kinds
-from relay.wire.internode import DeliveryTally, Done
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -132,32 +131,23 @@ class JournalPublisher:
         if pending.is_retained:
             self._histories.last_values.publish(realm, event)
 
+        receivers = PEERS
         reached = 0
         if self._record_copy(realm, event, entry_id):
             reached = self._deliver_locally(realm, event, entry_id, pending.skip, is_remote=False)
-            reached += self._histories.shared_subscriptions.publish(realm, event, pending.skip)
-
-        reply = self._make_reply_callback(pending, reached)
-        node_count = publish_remote(
-            self._hub, realm, event, pending.request, pending.is_retained, pending.publisher, reply, entry_id
+            receivers |= GROUPS
+        return self._histories.distributor.distribute(
+            realm,
+            event,
+            pending.request,
+            pending.publisher,
+            pending.skip,
+            slow_policy=None,
+            receivers=receivers,
+            is_stored=pending.is_retained,
+            reached=reached,
+            journal_entry=entry_id,
         )
-        if reply is not None and not node_count:
-            reply(EMPTY_TALLY)
-        return reached
-
-    def _make_reply_callback(self, pending: PendingEntry, reached: int) -> Done | None:
-        if pending.publisher is None or not pending.request.seq:
-            return None
-        send_reply = make_reply_callback(pending.publisher, pending.request, None, reached)
-
-        def reply(tally: DeliveryTally) -> None:
-            # The publication is stored, so it has succeeded even if a node has rejected its live copy.
-            send_reply(msgspec.structs.replace(tally, error=None))
-
-        last_values = self._histories.last_values
-        if pending.is_retained and last_values.store is not None:
-            return last_values.when_stored(pending.publisher, pending.request, reply)
-        return reply
 
     def deliver_remote_copy(self, realm: str, event: Message, entry_id: str) -> int:
         """Deliver a live copy from another node, and return the number of sessions reached."""

@@ -1,0 +1,105 @@
+"""The last steps of every publication, after it has been authorized and, if necessary, stored.
+
+local subscribers ─▶ shared subscriptions ─▶ other nodes ─▶ the reply to the publisher
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from relay.core.channels.event_filters import deliver_locally, subscribers_of
+from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
+from relay.wire import kinds
+from relay.wire.internode import DeliveryTally, Done
+from relay.wire.message import Fields, Message
+
+if TYPE_CHECKING:
+    from relay.core.channels.last_values import LastValueCache
+    from relay.core.channels.shared_subscriptions import SharedSubscriptions
+    from relay.core.hub import Hub
+    from relay.core.sessions.session import Session
+
+# The receivers that a publication has yet to reach. These are plain bits, because an enum is too slow here.
+SUBSCRIBERS: Final = 1
+GROUPS: Final = 2
+"""One member of each shared subscription, on any node. Only the publisher's node chooses them."""
+PEERS: Final = 4
+EVERYONE: Final = SUBSCRIBERS | GROUPS | PEERS
+FROM_PEER: Final = SUBSCRIBERS
+"""What remains for a publication from another node. Migration fences apply to exactly these publications."""
+
+
+class Distributor:
+    """Delivers, forwards and acknowledges a node's publications."""
+
+    def __init__(self, hub: Hub, shared_subscriptions: SharedSubscriptions, last_values: LastValueCache) -> None:
+        self._hub = hub
+        self._shared_subscriptions = shared_subscriptions
+        self._last_values = last_values
+
+    def distribute(
+        self,
+        realm_name: str,
+        event: Message,
+        request: Message,
+        publisher: Session | None,
+        skip: Session | None,
+        slow_policy: str | None,
+        receivers: int,
+        is_stored: bool,
+        position: Fields | None = None,
+        reached: int = 0,
+        journal_entry: str = "",
+    ) -> int:
+        """Send ``event`` to ``receivers``, and answer the publisher's ``request``.
+
+        Args:
+            skip: A session that must not receive the event.
+            is_stored: Whether the event is in a history, at ``position``, or else has become a last value.
+            reached: The number of sessions that have received the event in another way.
+            journal_entry: Identifies the publication's entry in the session journal, if it has one.
+
+        Returns:
+            The number of sessions reached, without the subscribers on other nodes, which only the reply includes.
+        """
+        hub = self._hub
+        realm = hub.realms.get(realm_name)  # It may have been removed or recreated while the event was being stored.
+        if receivers == EVERYONE and realm is not None and not (is_stored or realm.selective_count):
+            # Fast path: what ``deliver_locally`` does for a plain event.
+            reached += hub.deliver(event, subscribers_of(realm, event.name), skip, slow_policy)
+        elif receivers & SUBSCRIBERS:
+            if realm is None and publisher is not None:
+                realm = publisher.realm  # It is empty, but observers still expect a delivery.
+            if realm is not None:
+                fences = hub.migrations.fences if receivers == FROM_PEER and hub.migrations is not None else None
+                reached += deliver_locally(hub, realm, event, skip, slow_policy, is_stored, fences)
+        if hub.may_have_shared_subscriptions and receivers & GROUPS:
+            reached += self._shared_subscriptions.publish(realm_name, event, skip)
+
+        forwards = hub.remote_nodes is not None and receivers & PEERS
+        reply: Done | None = None
+        if publisher is not None and request.seq:
+            awaits_last_value = is_stored and position is None and self._last_values.store is not None
+            if not (forwards or awaits_last_value):
+                fields = {kinds.REACHED: reached} if position is None else {kinds.REACHED: reached, **position}
+                publisher.send(Message(kinds.REPLY, seq=request.seq, fields=fields))
+                return reached
+            reply = make_reply_callback(publisher, request, None, reached, position)
+            if journal_entry:
+                reply = partial(_reply_without_error, reply)
+            if awaits_last_value:
+                reply = self._last_values.when_stored(publisher, request, reply)
+
+        if forwards and publish_remote(hub, realm_name, event, request, is_stored, publisher, reply, journal_entry):
+            return reached  # The reply is sent once the other nodes have reported their counts.
+        if reply is not None:
+            reply(EMPTY_TALLY)
+        return reached
+
+
+def _reply_without_error(reply: Done, tally: DeliveryTally) -> None:
+    """Acknowledge a publication that is in the journal, even if a node has rejected its live copy."""
+    reply(msgspec.structs.replace(tally, error=None))
