@@ -2,6 +2,7 @@
 
 admission, drain            accepting connections, and disconnecting them gradually
 connection, welcome         the handshake and heartbeats of one connection
+login                       the steps from a hello to an open session
 rate_limit, outbox          inbound rate limits and the outbound send buffer
 session, stale_messages     one session and its resume buffer
 manager, tokens             the session lifecycle and credential expiry

@@ -6,46 +6,35 @@
 The hello is the client's handshake request, and the welcome is the server's response. In the states ``waiting`` and
 ``checking``, the handshake timeout applies. In the state ``open``, heartbeats detect a dead connection. One entry on
 the hub's timer wheel serves both purposes. During ``checking``, reading is paused and frames already received are
-buffered.
+buffered. ``relay.core.sessions.login`` has the steps of that state.
 """
 
 from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
-from twisted.logger import Logger
-from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
-from relay.core.auth.verification import Purpose, Verdict, verify
-from relay.core.channel_access import pending_approvals
 from relay.core.channels.presence_grace import away_s_for
-from relay.core.identity import Identity
-from relay.core.internode.peers import Hosts
-from relay.core.sessions import stale_hellos
+from relay.core.sessions.login import PendingLogin
 from relay.core.sessions.login_claim import NO_CLAIM, read_claim
-from relay.core.sessions.manager import hash_secret
-from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
 from relay.core.sessions.outbox import CONTROL, BufferedPeer
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.interfaces import IConnection, IPeer
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
-from relay.wire.handshake import Goodbye, Hello, Login, Resume, read, write
-from relay.wire.internode import SESSION, Target
+from relay.wire.handshake import Goodbye, Hello, Login, read, write
 from relay.wire.message import Message, is_loose
 
 if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
 
-log = Logger(namespace="relay.core.connection")
 
 AWAITING_HELLO: Final = 0
 AUTHENTICATING: Final = 1
@@ -93,7 +82,6 @@ class Connection(TimerEntry):
 
     __slots__ = (
         "_admission",
-        "_authenticating",
         "_early_frames",
         "_hello",
         "_period_s",
@@ -101,6 +89,7 @@ class Connection(TimerEntry):
         "_received_at_last_check",
         "_silent_periods",
         "_silent_probes",
+        "authentication",
         "client",
         "heard",
         "idle_s",
@@ -131,7 +120,8 @@ class Connection(TimerEntry):
         """How long the client has been sending nothing but heartbeats, accurate to half a heartbeat interval."""
         self._received_at_last_check = 0
         self._rate_limiter: ConnectionRateLimiter | None = None
-        self._authenticating: Deferred[None] | None = None
+        self.authentication: Deferred[None] | None = None
+        """The login's wait for an authenticator, which is cancelled if the connection closes."""
         self.is_awaiting_admission = False
         """True while waiting for the ``accept`` hook or for node start-up. Incoming frames are buffered meanwhile."""
 
@@ -197,6 +187,11 @@ class Connection(TimerEntry):
 
     # --- closing --------------------------------------------------------------------------------------------------
 
+    @property
+    def is_closed(self) -> bool:
+        """Whether the connection has been closed or lost."""
+        return self.state == CLOSED
+
     def close(self, reason: int, text: str = "", after_ms: int = 0, to: str = "") -> None:
         """Send a goodbye frame and close. The session survives if ``reason`` allows the client to reconnect.
 
@@ -244,10 +239,10 @@ class Connection(TimerEntry):
         self.cancel()
         self.state = CLOSED
         self._early_frames = None
-        authenticating = self._authenticating
-        self._authenticating = None
-        if authenticating is not None:
-            authenticating.cancel()
+        authentication = self.authentication
+        self.authentication = None
+        if authentication is not None:
+            authentication.cancel()
 
         session = self.session
         if session is not None:
@@ -345,77 +340,7 @@ class Connection(TimerEntry):
 
         self.state = AUTHENTICATING
         self._early_frames = []
-        if hello.resume is None:
-            self._identify(hello)
-        else:
-            self._resume_session(hello, hello.resume)
-
-    def _resume_session(self, hello: Hello, resume: Resume) -> None:
-        """Resume the requested session, or authenticate the client afresh if that is not possible."""
-        if stale_hellos.is_stale_resume(self._admission.hub, self.peer, resume):
-            self.refuse(errors.Unavailable(stale_hellos.STALE))
-            return
-
-        session = self._admission.sessions.find_resumable(resume, self.peer)
-        if session is None:
-            if not _fetch_session(self, hello, resume):
-                self._identify(hello)
-            return
-        if self._admission.draining.reject_false_operator(self, session.identity):
-            return
-        if pending_approvals(session, session.identity):
-            self._settle_approvals(session, session.identity, partial(self._resume_session, hello, resume))
-            return
-
-        self._admission.sessions.resume(session, self, hello)
-        if self._admission.hub.migrations is not None:
-            self._admission.hub.migrations.resumes.record_resume(session)
-        self._finish_handshake(session, hello)
-
-    def _settle_approvals(self, session: Session, identity: Identity, then: Callable[[], None]) -> None:
-        """Call ``then`` once the hooks have decided about a restored session. If they fail, refuse the connection."""
-        settle = self._admission.sessions.rights.settle_approvals
-        assert settle is not None
-
-        async def wait() -> None:
-            await settle(self._admission.router.channels, session, identity, self.peer)
-            if self.state == AUTHENTICATING:
-                self.peer.resume("approval")
-                then()
-
-        self.peer.pause("approval")
-        Deferred.fromCoroutine(wait()).addErrback(self._authentication_failed)
-
-    def _identify(self, hello: Hello) -> None:
-        """Authenticate the client."""
-        try:
-            result = verify(self._admission.identify, hello, self.peer, Purpose.LOGIN)
-            if isinstance(result, Verdict):
-                self._start_session(result.identity_for(Purpose.LOGIN), hello)
-                return
-        except errors.RelayError as error:
-            self.refuse(error)
-            return
-
-        self.peer.pause("auth")
-
-        async def wait() -> None:
-            verdict = await result
-            self._authenticating = None
-            self.peer.resume("auth")
-            if self.state == AUTHENTICATING:
-                self._start_session(verdict.identity_for(Purpose.LOGIN), hello)
-
-        self._authenticating = Deferred.fromCoroutine(wait())
-        self._authenticating.addErrback(self._authentication_failed)
-
-    def _authentication_failed(self, failure: Failure) -> None:
-        self._authenticating = None
-        if self.state == CLOSED:
-            return  # cancelled because the connection closed
-        if not isinstance(failure.value, errors.RelayError):
-            log.failure("authentication failed", failure=failure)
-        self.refuse(failure.value)
+        PendingLogin(self._admission, self, hello).start()
 
     def refuse(self, error: BaseException | None, retry_within_s: float = 0.0) -> None:
         """Fail the handshake with the close reason that corresponds to ``error``, and optionally a retry period."""
@@ -434,104 +359,7 @@ class Connection(TimerEntry):
             reason = kinds.INTERNAL
         self.close(reason, str(error), after_ms=int(retry_within_s * 1000))
 
-    def _start_session(
-        self,
-        identity: Identity,
-        hello: Hello,
-        is_announced: bool = False,
-        error: errors.RelayError | None = None,
-        has_tried_fetch: bool = False,
-        remote_sessions: int = 0,
-    ) -> None:
-        """Start the authenticated client's session, coordinating with other nodes first if necessary.
-
-        Args:
-            is_announced: Whether the other nodes have already been told that this user is logging in.
-            error: The error with which another node objected to the login, or None.
-            has_tried_fetch: Whether this node has tried to fetch the client's earlier session from another node.
-            remote_sessions: The number of the user's sessions on other nodes, and of earlier pending logins.
-        """
-        if self._admission.draining.reject_false_operator(self, identity):
-            return
-        if stale_hellos.is_stale_device_hello(self._admission.hub, self.peer, identity, hello):
-            self.refuse(errors.Unavailable(stale_hellos.STALE))
-            return
-
-        remote_nodes = self._admission.hub.remote_nodes
-        must_announce = remote_nodes is not None and not is_announced
-        must_fetch = must_announce and not has_tried_fetch
-        if must_fetch and (
-            _look_up_if_abandoned(self, identity, hello) or _fetch_device_session(self, identity, hello)
-        ):
-            return
-
-        continued = None if is_announced else self._admission.sessions.find_continued(identity, self.peer, hello)
-        if continued is not None and pending_approvals(continued, identity):
-            self._settle_approvals(
-                continued, identity, partial(self._start_session, identity, hello, has_tried_fetch=True)
-            )
-            return
-
-        if must_announce:
-            has_unique_device = isinstance(hello, Login) and hello.device  # it is unique even without a user
-            if identity.user or has_unique_device:
-                # The user must be reachable from every node by the time the client gets its welcome.
-                self._announce_login(identity, hello)
-                return
-
-        if is_announced:
-            if self.state != AUTHENTICATING:
-                return
-            self.peer.resume("cluster")
-            if error is not None:
-                self.refuse(error)
-                return
-
-        try:
-            session = self._admission.sessions.begin(identity, self, hello, remote_sessions)
-        except errors.RelayError as error:
-            self.refuse(error)
-            return
-        self._finish_handshake(session, hello)
-
-    def _announce_login(self, identity: Identity, hello: Hello) -> None:
-        """Claim the device and count the user's sessions on the other nodes, and then start the session."""
-        hub = self._admission.hub
-        device = identity.device or hello.device
-        replicated = self._admission.sessions.persistence.replicated
-
-        device_key = identity.realm, identity.user, device
-
-        def holds_session() -> bool:
-            return replicated is not None and replicated.holds(device_key)
-
-        continues_session = isinstance(hello, Login) and hello.go_on and holds_session()
-        continues_stored_session = continues_session and replicated is not None and replicated.has_stored(device_key)
-
-        def announce(done: Callable[[errors.RelayError | None], None]) -> None:
-            if self.state != AUTHENTICATING:
-                done(errors.ConnectionClosed("the client left while its sessions were counted"))
-                return
-            refuses_duplicates = hub.config.auth.duplicate_device == "refuse"
-            must_not_replace = refuses_duplicates or bool(device and self.peer.hung_up())
-            assert hub.remote_nodes is not None
-            # A stored session already has its device. A claim would delete it if another node has just adopted it.
-            claimed_device = "" if continues_stored_session and not refuses_duplicates else device
-            hub.remote_nodes.announce_login(identity.realm, identity.user, claimed_device, must_not_replace, done)
-
-        def start(error: errors.RelayError | None, remote_sessions: int = 0) -> None:
-            if error is None and continues_session and not holds_session():
-                # A new session would replace the stored one, which another node may be continuing.
-                error = errors.Unavailable("the device's session left this node during the login; reconnect")
-            self._start_session(identity, hello, is_announced=True, error=error, remote_sessions=remote_sessions)
-
-        self.peer.pause("cluster")
-        if identity.user and hub.session_counts is not None:
-            hub.session_counts.count(identity.realm, identity.user, device, announce, start)
-        else:
-            announce(start)
-
-    def _finish_handshake(self, session: Session, hello: Hello) -> None:
+    def finish_handshake(self, hello: Hello) -> None:
         """Start rate limits and heartbeats after the welcome, then process buffered frames."""
         self.client = sys.intern(hello.client[:CLIENT_CHARACTERS_MAX])
         self.apply_rate_limits()
@@ -617,90 +445,6 @@ class LossyConnection(Connection):
                 self.close(kinds.RATE, TOO_FAST)
                 return
             self._admission.router.route(self.session, message)
-
-
-def _fetch_session(connection: Connection, hello: Hello, resume: Resume) -> bool:
-    """Ask another node for the session that the client wants to resume. Return False if no request was made."""
-    admission = connection._admission
-    peer = connection.peer
-    if admission.hub.migrations is None or peer.machine is not None:
-        return False
-
-    def done(fetched_session: Session | None) -> None:
-        if connection.state != AUTHENTICATING:
-            return  # the session stays here for the client's next connection
-        peer.resume("cluster")
-        session = None if fetched_session is None else admission.sessions.find_resumable(resume, peer)
-        if session is None:
-            connection._identify(hello)
-        elif pending_approvals(session, session.identity):
-            connection._resume_session(hello, resume)
-        elif not admission.draining.reject_false_operator(connection, session.identity):
-            admission.sessions.resume(session, connection, hello)
-            connection._finish_handshake(session, hello)
-
-    request = TakeoverRequest(resume.session, hash_secret(resume.secret), resume.received)
-    if not admission.hub.migrations.fetch(request, done, connection):
-        return False
-    peer.pause("cluster")
-    return True
-
-
-def _look_up_if_abandoned(connection: Connection, identity: Identity, hello: Hello) -> bool:
-    """Finish the check of ``is_stale_device_hello`` if that takes a lookup. Return False if it does not."""
-    peers = connection._admission.hub.remote_nodes
-    if peers is None or peers.knows_all_names:
-        return False
-    if not (isinstance(hello, Login) and hello.go_on and connection.peer.hung_up()):
-        return False
-
-    def located(hosts: Hosts) -> None:
-        if connection.state != AUTHENTICATING:
-            return
-        connection.peer.resume("cluster")
-        if hosts.possible:
-            connection.refuse(errors.Unavailable(stale_hellos.STALE))
-        elif not _fetch_device_session(connection, identity, hello):
-            connection._start_session(identity, hello, has_tried_fetch=True)
-
-    name = device_session_name(identity.realm, identity.user, identity.device or hello.device)
-    connection.peer.pause("cluster")
-    peers.locate("-", Target(SESSION, name)).addCallback(located)
-    return True
-
-
-def _fetch_device_session(connection: Connection, identity: Identity, hello: Hello) -> bool:
-    """Ask other nodes for the session of this client's device. Return False if no request was needed.
-
-    Clients of third-party protocols, such as MQTT, identify their earlier session by device instead of by session ID.
-    """
-    admission = connection._admission
-    peer = connection.peer
-    device = identity.device or hello.device
-    if admission.hub.migrations is None or not device:
-        return False
-
-    def done(result: Session | errors.RelayError | None) -> None:
-        if connection.state != AUTHENTICATING:
-            return
-        peer.resume("cluster")
-        if isinstance(result, errors.RelayError):
-            connection.refuse(result)
-        else:
-            connection._start_session(identity, hello, has_tried_fetch=True)
-
-    wants_to_continue = isinstance(hello, Login) and hello.go_on
-    device_key = (identity.realm, identity.user, device)
-    replicated = admission.sessions.persistence.replicated
-    if replicated is not None:
-        if not replicated.fetch_device_session(device_key, wants_to_continue, done):
-            return False
-    elif not wants_to_continue or not admission.hub.migrations.fetch(
-        TakeoverRequest(device=device_key), done, connection
-    ):
-        return False
-    peer.pause("cluster")
-    return True
 
 
 def _is_final(goodbye: Goodbye) -> bool:
