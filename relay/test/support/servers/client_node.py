@@ -17,6 +17,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.config.kcp import Kcp
 from relay.config.queues import QueueRule
 from relay.config.store import Store
+from relay.core.auth.grant import Decoy
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -73,7 +74,7 @@ class ClientNode:
         self.services: dict[str, ListenerService] = {}
 
     def _identify(self, hello: Hello, peer: IPeer) -> Identity:
-        if hello.user == "tokened" and hello.token != self.token:
+        if isinstance(hello, Decoy) or (hello.user == "tokened" and hello.token != self.token):
             raise Unauthenticated("the token is not good")
         permit = self.permit if hello.user == "limited" else EVERYTHING
         return Identity(hello.user, hello.realm or "default", permissions_for(permit, hello.user), "test")
