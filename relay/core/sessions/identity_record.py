@@ -12,6 +12,8 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 
 FIELDS: Final = tuple(field.name for field in attrs.fields(Identity))
+JSON_KEYS: Final = {"info": "info_json", "meta": "meta_json", "extra": "extra_json"}
+"""The fields that hold the application's JSON, and the keys for their text if MessagePack cannot represent it."""
 
 
 class IdentityRecord(msgspec.Struct, frozen=True):
@@ -24,11 +26,26 @@ class IdentityRecord(msgspec.Struct, frozen=True):
     def of(cls, identity: Identity) -> IdentityRecord:
         """Serialize ``identity``."""
         fields = {name: getattr(identity, name) for name in FIELDS if name != "permissions"}
+        for name, json_key in JSON_KEYS.items():
+            if _has_huge_integer(fields[name]):
+                fields[json_key] = msgspec.json.encode(fields.pop(name)).decode()
         return cls(identity.permissions.permit, fields)
 
     def identity(self) -> Identity:
         """Rebuild the identity, tolerating extra or missing fields from a node of another version."""
         fields = {name: value for name, value in self.said.items() if name in FIELDS}
+        for name, json_key in JSON_KEYS.items():
+            if json_key in self.said:
+                fields.setdefault(name, msgspec.json.decode(self.said[json_key]))
         fields["subscriptions"] = tuple(fields.get("subscriptions", ()))
         fields["granted_channels"] = tuple(fields.get("granted_channels", ()))
         return Identity(permissions=permissions_for(self.permit, fields["user"]), **fields)
+
+
+def _has_huge_integer(value: object) -> bool:
+    """Return whether a JSON value contains an integer of more than 64 bits, such as a UUID."""
+    try:
+        msgspec.msgpack.encode(value, enc_hook=str)  # A plugin's ``extra`` can be any object.
+    except OverflowError:
+        return True
+    return False

@@ -102,6 +102,14 @@ class RecordedReasonTests(RestartCase):
             self.assert_continues_with("private/1")
             self.assertEqual(self.member_info(), info)
 
+    def test_meta_survives(self):
+        for meta in ({"plan": "pro"}, {"id": 2**100}):
+            self.log_in(meta=meta)
+            self.device.lose()
+            self.restart()
+            (session,) = self.core.hub.sessions.values()
+            self.assertEqual(session.identity.meta, meta)
+
     def test_end_time_survives(self):
         self.store_session("private/1", expires_in_s=100)
         self.restart(at=98)
