@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import attrs
+
 from relay.test.support.fixtures.channel_access import HOOK, READER, ChannelAccessCase
-from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.credentials import Credentials, issuer, token
 from relay.test.support.fixtures.mqtt import SUBACK, MqttNode, subscribe
 from relay.wire import kinds
 
@@ -65,6 +67,16 @@ class ReadTests(ChannelAccessCase):
     def test_last_values_need_approval_without_check_reads(self):
         self.start(http_hooks=[HOOK | {"check_reads": False}])
         self.assertEqual(self.reads(self.connect("eve"), "private.1"), ALLOWED | {"last_values": "asked"})
+
+    def test_members_of_a_pattern_are_refused_without_check_reads(self):
+        self.start(http_hooks=[HOOK | {"check_reads": False}])
+        self.assertEqual(self.result(self.connect("eve"), kinds.PRESENCE, "private.*"), "denied")
+
+    def test_as_subscriber_decides_whether_a_token_may_watch(self):
+        options = {"token": token("eve", channel="room.1"), "presence": True}
+        self.assertEqual(
+            self.result(self.connect("eve", {"as_subscriber": {}}), kinds.SUBSCRIBE, "room.1", options), "denied"
+        )
 
     def test_history_list_needs_no_subscribe_permission(self):
         self.assertEqual(self.reads(self.connect("eve", {"history": ["**"]}), "room.1"), DENIED | {"history": "ok"})
@@ -210,6 +222,19 @@ class OtherReasonTests(ChannelAccessCase):
         ann.send(kinds.SUBSCRIBE, "private.1")
         ann.send(kinds.REFRESH, "", {"token": token("ann")})
         self.assertEqual(self.ended(ann), ["private.1"])
+
+    def test_granted_pattern_does_not_bypass_the_hook(self):
+        ann = self.connect("ann")
+        session = ann.connection.session
+        session.identity = attrs.evolve(session.identity, granted_channels=("private.*",))
+        self.assertEqual(self.result(ann, kinds.SUBSCRIBE, "private.*"), "denied")
+
+    def test_token_subscription_ends_with_its_issuers_permission(self):
+        credentials = Credentials(self.mktemp())
+        ann = credentials.core.connect(token=token("ann", {}))
+        ann.send(kinds.SUBSCRIBE, "room.1", {"token": token("ann")})
+        credentials.reload(jwt=issuer(permissions={}))
+        self.assertEqual(self.ended(ann), ["room.1"])
 
     def test_plugin_subscription_survives_a_refresh(self):
         ann = self.connect("ann", {})

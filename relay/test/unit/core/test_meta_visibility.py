@@ -101,6 +101,13 @@ class MetaVisibilityTests(ChannelAccessCase):
             self.core.clock.advance(0)
             self.assertEqual(len(self.eve.receive(kinds.EVENT)), count, channel)
 
+    def test_events_stay_in_their_realm(self):
+        self.log_in(subscribe=["wamp.**"])
+        self.eve.send(kinds.SUBSCRIBE, "$wamp.session.on_join")
+        self.connect("bob", realm="other")
+        self.core.clock.advance(0)
+        self.assertEqual(self.eve.receive(kinds.EVENT), [])
+
     def test_session_events_are_filtered(self):
         self.log_in(presence=["bob"])
         for event in ("on_join", "on_leave"):

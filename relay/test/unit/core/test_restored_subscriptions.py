@@ -133,6 +133,12 @@ class RecordedReasonTests(RestartCase):
         self.log_in({})
         self.assert_continues_with()
 
+    def test_new_deny_drops_the_queued_messages_of_a_pattern(self):
+        self.store_session("room/+")
+        self.publish("room/1", "room/staff")
+        self.log_in(READER | {"deny": {"subscribe": ["room.staff"]}})
+        self.assert_continues_with("room/1")
+
     def test_new_hook_ends_overlapping_patterns(self):
         self.restart(http_hooks=[])
         self.store_session("#", "$share/g/private/+")
@@ -296,6 +302,16 @@ class DamagedRecordTests(RestartCase):
 
 
 class PendingSubscriberTests(RestartCase):
+    def test_login_that_granted_the_channel_leaves_no_approval_behind(self):
+        self.restart(http_hooks=[])
+        self.store_session("private/1")
+        self.restart()
+        self.log_in(channels=["private:1"])
+        (session,) = self.core.hub.sessions.values()
+        self.core.sessions.replace_identity(session, attrs.evolve(session.identity, granted_channels=()))
+        self.publish("private/1")
+        self.assert_continues_with()
+
     def test_it_lacks_the_permissions_of_a_subscriber(self):
         self.restart(http_hooks=[])
         self.store_session("private/1", "news", permissions=READER | {"as_subscriber": {"publish": ["**"]}})
@@ -388,7 +404,7 @@ class MigrationTests(RaceTestCase):
 
 
 class AdoptionTests(Qos2Case):
-    """A node without the hook fails, and one with the hook continues its session from the journal."""
+    """A node with the hook continues an MQTT session from a node without it."""
 
     def continue_session(self, status):
         for node in self.all.cores:
@@ -407,6 +423,15 @@ class AdoptionTests(Qos2Case):
         connack, *packets = self.all.until(self.ann.receive)
         self.assertEqual(connack, SESSION_PRESENT)
         self.receive(packets + self.exchange(self.ann))
+
+    def test_hook_is_not_asked_about_a_pattern_that_migrates(self):
+        self.listen("private/+")
+        agent = install_hook(self.all.cores[3])
+        self.ann.lose()
+        self.send(b"queued", topic="private/1")
+        self.reconnect()
+        self.assertEqual(agent.seen, [])
+        self.assertEqual(self.delivered, [])
 
     def test_approval(self):
         self.continue_session(200)
