@@ -37,9 +37,10 @@ def pattern_warnings(config: Config) -> Iterator[str]:
     for path, section in walk_sections(config):
         is_permit = isinstance(section, Permit | SubscriberPermit | DeniedChannels)
         for name in section.__struct_fields__:
-            if not is_permit and name not in PATTERN_SETTINGS:
+            value = getattr(section, name)
+            if not value or not (is_permit or name in PATTERN_SETTINGS):
                 continue
-            for setting, pattern in _patterns_in(getattr(section, name), (*path, name)):
+            for setting, pattern in _patterns_in(value, (*path, name)):
                 own_separators = separators if _holds_channels(section, name) else ""
                 mistake = _describe_mistake(pattern, _placeholders_for(section, name), own_separators)
                 if mistake:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Final, NamedTuple
 
 from relay.config import ChannelRule, Config, PushRule, QueueRule
@@ -80,11 +80,12 @@ def _channel_rule_warnings(config: Config) -> Iterator[str]:
 
 def _shadowing_warnings(entries: Iterable[_Entry], exempt: Container[str] = ()) -> Iterator[str]:
     """Warn about each pattern that an earlier entry covers completely, except in the settings in ``exempt``."""
-    # Indexed by first segment, so that thousands of rules are not all compared with each other.
-    earlier: defaultdict[tuple[object, str], list[tuple[str, str]]] = defaultdict(list)
+    # Indexed by the segments before the first wildcard, to avoid comparing all pairs of many rules.
+    earlier: defaultdict[tuple[object, tuple[str, ...]], list[tuple[str, str]]] = defaultdict(list)
     for entry in entries:
         for pattern in entry.patterns:
-            heads = (pattern.partition(".")[0], "*", "**")
+            literal = _literal_segments(pattern)
+            heads = (literal[:length] for length in range(len(literal) + 1))
             candidates = chain.from_iterable(earlier[entry.scope, head] for head in heads)
             winner = next((setting for setting, other in candidates if intersect(other, pattern) == pattern), None)
             if winner is not None and entry.setting not in exempt:
@@ -93,7 +94,11 @@ def _shadowing_warnings(entries: Iterable[_Entry], exempt: Container[str] = ()) 
                     "that entry, or merge the two"
                 )
         for pattern in entry.patterns:
-            earlier[entry.scope, pattern.partition(".")[0]].append((entry.setting, pattern))
+            earlier[entry.scope, _literal_segments(pattern)].append((entry.setting, pattern))
+
+
+def _literal_segments(pattern: str) -> tuple[str, ...]:
+    return tuple(takewhile(lambda segment: segment not in ("*", "**"), pattern.split(".")))
 
 
 def _deny_warnings(permit: Permit, setting: str) -> Iterator[str]:
@@ -103,6 +108,8 @@ def _deny_warnings(permit: Permit, setting: str) -> Iterator[str]:
     allowed = [_widen_placeholders(pattern) for name in CHANNEL_GRANTS for pattern in lists.get(name, ())]
     for name, patterns in denied.items():
         for pattern in patterns:
+            if f"{pattern}.**" in patterns:
+                continue  # The two are the translation of MQTT's `a/#`, which also matches `a`.
             if allowed and not any(intersect(_widen_placeholders(pattern), other) for other in allowed):
                 yield (
                     f"{setting}.{name}: `{pattern}` matches none of the channels that these permissions allow, so it "

@@ -17,6 +17,8 @@ def walk_sections(section: Struct, path: Path = ()) -> Iterator[tuple[Path, Stru
     yield path, section
     for name in section.__struct_fields__:
         value = getattr(section, name)
+        if not value:
+            continue
         if isinstance(value, Struct):
             yield from walk_sections(value, (*path, name))
         elif isinstance(value, tuple):

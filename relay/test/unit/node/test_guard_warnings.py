@@ -259,6 +259,9 @@ class RuleTests(GuardCase):
     def test_misspelled_exception(self):
         self.assert_warns("excludes nothing", auth=permitting(publish=["room.*"], deny={"publish": ["rooms.staff"]}))
 
+    def test_exception_imported_from_mqtt(self):
+        self.assert_silent(auth=permitting(publish=["a.*"], deny={"publish": ["a", "a.**"]}))
+
     def test_exception_within_a_placeholder(self):
         self.assert_silent(auth=permitting(publish=["u.{user}"], deny={"publish": ["u.root"]}))
 
