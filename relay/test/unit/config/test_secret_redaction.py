@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import jwt
+import msgspec
 from twisted.logger import LogLevel
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -86,6 +87,6 @@ class ConfigTests(SynchronousTestCase):
         broker = {"kind": "kafka", "servers": ["k:1"], "options": options}
         path = self.file(auth={"jwt": [{"algorithms": ["RS256"], "jwks_url": URL}]}, bridges=[broker])
         config = read(path, {})
-        for text in (str(mask_secrets(config)), str(list(list_settings(config)))):
+        for text in (str(msgspec.to_builtins(mask_secrets(config))), str(list(list_settings(config)))):
             self.assertNotIn("hunter2", text)
             self.assertIn("PLAIN", text)
