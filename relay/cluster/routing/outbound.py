@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, succeed
+from zope.interface import implementer
 
 from relay import errors
 from relay.cluster.routing.backpressure import PeerBackpressure
@@ -34,7 +35,7 @@ from relay.cluster.routing.remote_presence import RemotePresence
 from relay.cluster.routing.startup_sync import StartupSync
 from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.core.internode.peers import Hosts, OnPresence, OnRouted, OnRunCounted
-from relay.interfaces import ILocalNode
+from relay.interfaces import ILocalNode, IRemoteNodes
 from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey, OnReply
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
@@ -51,6 +52,7 @@ EMPTY_MESSAGE: Final = Message(0)
 """An empty message, used in records whose ``target`` field carries all the information."""
 
 
+@implementer(IRemoteNodes)
 class RemoteNodes(ReleasedNames):
     """Implements ``Peers`` for processes that announce all their names to each other."""
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any
 
-from zope.interface import classImplements
-
 from relay.core.internode.peers import OnPresence
-from relay.interfaces import IRemoteNodes
 from relay.interfaces.links import OnReply
 from relay.util.node_ids import NodeMask
 from relay.wire.internode import MEMBERS, Done, PresenceQuery, Target
@@ -89,6 +86,3 @@ class ReleasedNames:
     def crowded(self: Any, node: NodeMask) -> Any:
         """Call ``is_congested``."""
         return self.is_congested(node)
-
-
-classImplements(ReleasedNames, IRemoteNodes)  # The remaining members have the same names in ``Peers``.

@@ -25,10 +25,10 @@ class PeersInterfaceTests(SynchronousTestCase):
     def test_core_does_not_use_the_shared_table(self):
         self.assertEqual(files_matching(r"internode\.lookups import", "core"), [])
 
-    def test_released_interface_is_imported_only_for_its_aliases(self):
+    def test_released_interface_is_imported_only_to_declare_it(self):
         self.assertEqual(
             files_matching(r"import .*\bIRemoteNodes\b"),
-            ["cluster/routing/released_names.py", "interfaces/__init__.py"],
+            ["cluster/routing/outbound.py", "interfaces/__init__.py"],
         )
 
     def test_aliases_are_not_used(self):

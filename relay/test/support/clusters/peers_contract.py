@@ -3,7 +3,11 @@
 from twisted.internet.defer import Deferred
 from zope.interface.verify import verifyObject
 
+from relay.admin.dispatcher import Caller
+from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
+from relay.admin.schema.traces import Follow
 from relay.cluster.routing.codec import message_record
+from relay.config.api import Api
 from relay.core.internode.peers import Hosts
 from relay.core.observers import ObservedRemoteNodes
 from relay.interfaces import IRemoteNodes
@@ -250,3 +254,11 @@ class PeersContract:
         observed.send_message(REALM, BOB, NOTE, None, None)
         await self.settle()
         self.assertEqual([count for count in counts if count], [2])
+
+    async def test_trace_of_an_unacknowledged_publication_includes_its_peers(self):
+        ann = await self.connect(1, "ann")
+        subscriber = TraceSubscriber(Follow(channel="room"), Caller(name="test"), self.core.hub)
+        MessageTracer(self.core.hub, Api(), self.core.clock.seconds).add_subscriber(subscriber)
+        reported = subscriber.wait_for_traces().addCallback(lambda _: subscriber.traces[0].forwarded_count)
+        ann.send(kinds.PUBLISH, "room", seq=0)
+        self.assertEqual(await self.result_of(reported), 1)
