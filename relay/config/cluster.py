@@ -21,7 +21,9 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
     separately. For all other settings, the value configured on the leader applies to the whole cluster.
     """
 
-    keys_max: Annotated[Positive, Meta(description="number of keys")] = _LIMITS.keys_max
+    keys_max: Annotated[Positive, Meta(description="number of keys, not counting revocations and memberships")] = (
+        _LIMITS.keys_max
+    )
     bytes_max: Annotated[Positive, Meta(description="total size of keys and values")] = _LIMITS.bytes_max
     key_bytes_max: Annotated[int, Meta(ge=1, le=4096, description="longest key")] = _LIMITS.key_bytes_max
     value_bytes_max: Annotated[int, Meta(ge=1, le=262_144, description="largest value")] = _LIMITS.value_bytes_max

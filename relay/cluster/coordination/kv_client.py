@@ -13,6 +13,7 @@ session that belongs to this node. Retries use the same number, so the store app
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -22,6 +23,7 @@ from twisted.logger import Logger
 from zope.interface import classImplements
 
 from relay import errors
+from relay.cluster.coordination.key_quota import KeyQuota
 from relay.cluster.kv.commands import Command, Event, OpenSession, Operation, Pair, Result, encode
 from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.machine import KeyValueMachine
@@ -97,6 +99,7 @@ class KeyValueClient:
         writes_max: int = 512,
         watches_max: int = 1000,
     ) -> None:
+        self._quota = KeyQuota()
         self.group = group
         self.clock = clock
         self._machine = machine
@@ -142,6 +145,10 @@ class KeyValueClient:
 
     async def execute(self, operation: Operation) -> Result:
         """Apply ``operation`` once, using this node's session, and return its result. Raises ``RelayError``."""
+        with await self._reserve_space(operation):
+            return await self._execute_in_own_session(operation)
+
+    async def _execute_in_own_session(self, operation: Operation) -> Result:
         deadline_s = self.clock.seconds() + self._write_timeout_s
         while True:
             session = self._session or await self._open_session(deadline_s)
@@ -171,8 +178,18 @@ class KeyValueClient:
     async def execute_in_session(self, operation: Operation, client: int, seq: int, ack: int) -> Result:
         """Apply ``operation`` like ``execute``, but with a client's own session and sequence number."""
         deadline_s = self.clock.seconds() + self._write_timeout_s
-        result, repeated = await self._propose_with_retries(operation, client, seq, lambda: ack, deadline_s)
+        with await self._reserve_space(operation, client, seq):
+            result, repeated = await self._propose_with_retries(operation, client, seq, lambda: ack, deadline_s)
         return raise_for_error(result, repeated)
+
+    async def _reserve_space(self, operation: Operation, client: int = 0, seq: int = 0) -> AbstractContextManager[None]:
+        """Return the context in which to propose ``operation``, or raise ``Full``."""
+        if self._quota.refusal(self.state, operation):
+            await self.read_barrier()  # This node may not have seen a deletion yet, or the command's first attempt.
+            refusal = self._quota.refusal(self.state, operation)
+            if refusal and not self.state.sessions.has_applied(client, seq):
+                raise errors.Full(refusal, outcome="not_done")
+        return self._quota.reserve(self.state, operation)
 
     async def _propose_with_retries(
         self, operation: Operation, client: int, seq: int, ack: Callable[[], int], deadline_s: float

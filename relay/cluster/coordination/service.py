@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from relay.cluster.coordination.heartbeat_elections import HeartbeatElections
+from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
@@ -65,7 +66,7 @@ class CoordinationService:
         )
         if self._shared_tables is not None:
             self._shared_tables.start(keys)
-        self._lease_clock = LeaseClock(self.machine, keys, clock, settings.limits())
+        self._lease_clock = LeaseClock(self.machine, keys, clock, with_shared_space(settings.limits()))
 
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
         heartbeat_elections = self.heartbeat_elections = HeartbeatElections(

@@ -24,12 +24,11 @@ from zope.interface import implementer
 from relay import errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Delete, Event, Put, Txn
+from relay.cluster.kv.internal_keys import SHARED_PREFIX
 from relay.core.internode.interfaces import ISynchronizedTables
 
 log = Logger(namespace="relay.cluster.shared")
 
-PREFIX: Final = "relay.shared."
-"""The key prefix. It must not start with $, because keys that start with $ are reserved for the state machine."""
 RETRY_S: Final = 1.0
 """The delay between attempts of a background write."""
 PENDING_MAX: Final = 100_000
@@ -67,7 +66,7 @@ class ReplicatedTables:
     def start(self, keys: KeyValueClient) -> None:
         """Load the tables from the key-value store and start following changes."""
         self._keys = keys
-        self._stop_listening = keys.listen(PREFIX, self._keys_changed)
+        self._stop_listening = keys.listen(SHARED_PREFIX, self._keys_changed)
         self._keys_changed(None)
         self._start_writing()
 
@@ -158,9 +157,9 @@ class ReplicatedTables:
         # At start-up, or after a snapshot replaced the state, compare everything.
         assert self._keys is not None
         current: dict[str, bytes] = {}
-        start = PREFIX
+        start = SHARED_PREFIX
         while start:
-            pairs, start = self._keys.range(PREFIX, start, None, PAGE, PAGE_BYTES)
+            pairs, start = self._keys.range(SHARED_PREFIX, start, None, PAGE, PAGE_BYTES)
             current.update((pair.key, pair.value) for pair in pairs)
 
         for key in self._values.keys() - current.keys():
@@ -190,9 +189,9 @@ class ReplicatedTables:
 
 
 def _table_name(key: str) -> str:
-    return key.removeprefix(PREFIX).partition(".")[0]
+    return key.removeprefix(SHARED_PREFIX).partition(".")[0]
 
 
 def row_key(table: str, name: str) -> str:
     """Return the key that stores a row."""
-    return f"{PREFIX}{table}.{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"
+    return f"{SHARED_PREFIX}{table}.{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"

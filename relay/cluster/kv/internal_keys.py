@@ -10,8 +10,9 @@ from __future__ import annotations
 from typing import Final
 
 PREFIX: Final = "relay.internal."
+SHARED_PREFIX: Final = "relay.shared."
 _CLUSTER_KEYS: Final = ("relay.level", "relay.slots")
-_DATA_PREFIXES: Final = ("relay.config.", "relay.shared.")
+_DATA_PREFIXES: Final = ("relay.config.", SHARED_PREFIX)
 _PREFIXES: Final = (PREFIX, *_DATA_PREFIXES)
 
 

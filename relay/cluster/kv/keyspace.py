@@ -10,6 +10,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 
 from relay.cluster.kv.commands import Event, Limits, Pair, utf8_bytes
+from relay.cluster.kv.internal_keys import SHARED_PREFIX
 from relay.cluster.kv.watch_history import WatchHistory
 
 
@@ -19,11 +20,14 @@ class KeySpace:
     Attributes:
         revision: The revision of the latest change, or 0 before the first.
         bytes: The total size of keys and values.
+        shared_count, shared_bytes: The number and size of the keys that belong to the shared tables.
     """
 
     def __init__(self) -> None:
         self.revision = 0
         self.bytes = 0
+        self.shared_count = 0
+        self.shared_bytes = 0
         self.history = WatchHistory()
         self._pairs: dict[str, Pair] = {}
         self._order: list[str] = []  # the same keys, sorted
@@ -66,10 +70,10 @@ class KeySpace:
         if before is None:
             pair = Pair(key, value, create_revision=revision, mod_revision=revision, version=1, lease=lease)
             insort(self._order, key)
-            self.bytes += utf8_bytes(key) + len(value)
+            self._account(key, 1, utf8_bytes(key) + len(value))
         else:
             pair = Pair(key, value, before.create_revision, revision, before.version + 1, lease)
-            self.bytes += len(value) - len(before.value)
+            self._account(key, 0, len(value) - len(before.value))
 
         self._pairs[key] = pair
         self._changes.append(Event(pair))
@@ -94,12 +98,18 @@ class KeySpace:
                 start = end = bisect_left(self._order, key)
             end += 1
 
-            self.bytes -= utf8_bytes(key) + len(before.value)
+            self._account(key, -1, -utf8_bytes(key) - len(before.value))
             tombstone = Pair(key, b"", before.create_revision, self.revision + 1, 0)
             self._changes.append(Event(tombstone, deleted=True))
             deleted.append(before)
         del self._order[start:end]
         return deleted
+
+    def _account(self, key: str, added_keys: int, added_bytes: int) -> None:
+        self.bytes += added_bytes
+        if key.startswith(SHARED_PREFIX):
+            self.shared_count += added_keys
+            self.shared_bytes += added_bytes
 
     def changed_keys(self) -> list[str]:
         """Return the keys changed since the last ``commit``, once for each change."""
@@ -120,5 +130,7 @@ class KeySpace:
         self.history = history
         self._pairs = {pair.key: pair for pair in pairs}
         self._order = [pair.key for pair in pairs]
-        self.bytes = sum(utf8_bytes(pair.key) + len(pair.value) for pair in pairs)
+        self.bytes = self.shared_count = self.shared_bytes = 0
+        for pair in pairs:
+            self._account(pair.key, 1, utf8_bytes(pair.key) + len(pair.value))
         self._changes = []

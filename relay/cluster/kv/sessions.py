@@ -75,6 +75,11 @@ class Sessions:
             session.last_used_index = index
         return session
 
+    def has_applied(self, session_id: int, seq: int) -> bool:
+        """Return whether a session's command has been applied, so that repeating it changes nothing."""
+        session = self._sessions.get(session_id)
+        return session is not None and (seq in session.results or seq <= session.acknowledged_seq)
+
     def has(self, session: Session) -> bool:
         """Return whether ``session`` is still open."""
         return self._sessions.get(session.id) is session

@@ -32,11 +32,7 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
     if len(txn.then) + len(txn.otherwise) + len(txn.compare) > state.limits.txn_operations_max:
         raise CommandRejected("limit", f"a transaction has at most {state.limits.txn_operations_max} operations")
 
-    succeeded = True
-    for compare in txn.compare:
-        if not _evaluate(state, compare):
-            succeeded = False
-            break
+    succeeded = conditions_hold(state, txn)
     steps = txn.then if succeeded else txn.otherwise
     keys_under_prefix = _check_steps(state, steps)
 
@@ -51,6 +47,11 @@ def transact(state: KeyValueState, txn: Txn) -> Result:
         elif isinstance(step, DeletePrefix):
             outputs[position] = state.delete(keys_under_prefix)
     return Result(0, succeeded=succeeded, outputs=tuple(outputs))
+
+
+def conditions_hold(state: KeyValueState, txn: Txn) -> bool:
+    """Return whether all comparisons of a transaction are true. Raises ``CommandRejected``."""
+    return not txn.compare or all(_evaluate(state, compare) for compare in txn.compare)
 
 
 def _evaluate(state: KeyValueState, compare: Compare) -> bool:
