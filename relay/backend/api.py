@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import secrets
 import ssl
 import time
@@ -19,6 +20,18 @@ from relay.wire.names import check_name, check_pattern
 TOKEN_LIFETIME_S: Final = 600.0
 SECRET_BYTES_MIN: Final = 32
 """The minimum length of an HS256 secret that a node accepts."""
+
+_log = logging.getLogger("relay.backend")
+
+
+class LoggedOut(int):
+    """The result of a logout. As an integer, it is the number of sessions that were closed.
+
+    Attributes:
+        missing: A description of each node that may not have the logout yet, and so may still serve the user.
+    """
+
+    missing: tuple[str, ...] = ()
 
 
 class Published(msgspec.Struct, frozen=True):
@@ -222,13 +235,21 @@ class Backend:
         fields = _enqueue_fields(queue, name, delay_s, deliver_at)
         return msgspec.convert(self.request("push", **fields, **_body_field(value), **options), Enqueued)
 
-    def log_out(self, user: str) -> int:
+    def log_out(self, user: str, *, realm: str = "") -> LoggedOut:
         """Revoke all tokens signed for ``user`` so far, close the user's sessions, and return their number.
 
         The API key needs ``may_log_out`` or the role ``operate``. A token that is signed afterwards works at once.
+
+        Args:
+            realm: The user's realm. The default is every realm that the API key may use.
         """
-        reply = self.request("token.revoke", user=user, issuer_time_us=time.time_ns() // 1000)
-        return int(reply["sessions"])
+        fields = {"realm": realm} if realm else {}  # Earlier versions of the server reject the field.
+        reply = self.request("token.revoke", user=user, issuer_time_us=time.time_ns() // 1000, **fields)
+        result = LoggedOut(reply["sessions"])
+        result.missing = tuple(f"node {entry['node']}: {entry['why']}" for entry in reply.get("missing", ()))
+        if result.missing:
+            _log.warning("the logout of %r has not reached every node yet: %s", user, "; ".join(result.missing))
+        return result
 
     def create_room(
         self, room: str, properties: Mapping[str, Any] | None = None, *, private: bool = False, wait_s: float = 60.0

@@ -15,7 +15,7 @@ import attrs
 import click
 
 from relay.config.store import Store
-from relay.core.auth.revocations import FILE as REVOCATIONS_FILE
+from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
 from relay.errors import ConfigError, RelayError
 from relay.node.data_layout import CLUSTER_DIRECTORY, has_replicated_data, slots_directory
 from relay.store.sqlite.errors import is_busy, is_interrupted

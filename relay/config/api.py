@@ -30,7 +30,11 @@ class ApiKey(Section, frozen=True, kw_only=True):
         ),
     ] = "publish"
     realm: Annotated[
-        str, Meta(description="realm that the key may use; empty: all realms, and `default` for messages")
+        str,
+        Meta(
+            description="realm that the key may use; empty: all realms for sessions and revocations, and `default` for "
+            "everything else"
+        ),
     ] = "default"
     names: Annotated[
         tuple[Name, ...], Meta(description="channels, users, procedures and queues that the key may send messages to")

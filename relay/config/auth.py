@@ -251,6 +251,13 @@ class Jwt(Section, frozen=True, kw_only=True):
             "limit"
         ),
     ] = 0.0
+    lifetime_s: Annotated[
+        Seconds,
+        Meta(
+            description="for tokens without `iat`: how long before its `exp` the issuer signs each one. 0: unknown, so "
+            "a logout refuses all of the user's tokens that have no `iat`"
+        ),
+    ] = 0.0
     user_claim: Annotated[Text, Meta(description="claim that names the user")] = "sub"
     realm_claim: Annotated[
         Text, Meta(description="claim that names the realm; tokens without it use the listener's realm")
@@ -413,13 +420,12 @@ class Auth(Section, frozen=True, kw_only=True):
         Positive, Meta(description="concurrent password checks, each in its own thread"), NEEDS_RESTART
     ] = 2
     pending_max: Annotated[Positive, Meta(description="logins that may be waiting for an authenticator")] = 4096
-    revocations_max: Annotated[Positive, Meta(description="revoked tokens and users that the node remembers")] = 100_000
+    revocations_max: Annotated[
+        Positive, Meta(description="revoked token IDs; also, the logouts beyond which older ones are packed")
+    ] = 100_000
     logout_s_min: Annotated[
         Seconds,
-        Meta(
-            description="how long a logout is kept even if `revocations_max` is reached; it must cover the longest "
-            "lifetime of your tokens"
-        ),
+        Meta(description="the shortest time before a logout is packed or deleted"),
     ] = 86_400.0
     expiry_warning_s: Annotated[
         Seconds, Meta(description="how long before its token expires a client is asked for a new one")

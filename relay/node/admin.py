@@ -20,6 +20,7 @@ from relay.admin.handlers.messages import MessageOperations
 from relay.admin.handlers.node import NodeOperations
 from relay.admin.handlers.procedures import ProcedureOperations
 from relay.admin.handlers.queues import QueueOperations
+from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.handlers.rooms import RoomOperations
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.handlers.sessions import SessionOperations
@@ -98,7 +99,9 @@ class AdminService(NodeService):
         queues = QueueOperations(dispatcher, hub, core.router.queues, requester)
         self._samplers = channels.activity, queues.activity, OverdueScanner(core.router.queues.registry)
         auth = node[AuthService]
-        SessionOperations(dispatcher, hub, core.sessions, auth.revocations)
+        SessionOperations(dispatcher, hub, core.sessions)
+        problems = node[HealthService].current_problems
+        RevocationOperations(dispatcher, hub, core.sessions, auth.revocation_sync, auth.token_lifetime_s, problems)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
         ProcedureOperations(dispatcher, hub)
         RoomOperations(dispatcher, hub, _room_manager(node))

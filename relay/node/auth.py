@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
 from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
 from relay.core.auth.password_pool import PasswordCheckPool
+from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.errors import Unauthenticated
@@ -51,6 +53,7 @@ class AuthService(NodeService):
         self.revocations = Revocations(
             Path(config.data), core.hub.unix_time, in_thread, node.owns_data, core.is_time_trusted
         )
+        self.revocation_sync = RevocationSync(core.hub, core.sessions, self.revocations)
 
         self.api_keys = ApiKeySessions(config.api)
         self._redis_users = redis_user_directory(node)
@@ -81,10 +84,19 @@ class AuthService(NodeService):
         """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.identify_token``."""
         return await self._chain.identify_token(token, realm)
 
+    def token_lifetime_s(self) -> float:
+        """Return the longest time for which any token is accepted after it was issued, which may be infinite."""
+        if any(getattr(plugin, "authenticate", None) for plugin in self._node[CoreService].plugins):
+            return math.inf  # A plugin may have tokens of its own.
+        return max((issuer.age_s_max or math.inf for issuer in self._node.config.auth.jwt), default=0)
+
     def startService(self) -> None:
-        """Start the thread pool."""
+        """Start the thread pool, and accept revocations from other processes."""
         super().startService()
         self._threads.start()
+        requests = self._node[CoreService].hub.peer_requests
+        if requests is not None:
+            self.revocation_sync.serve(requests)
 
     def stopService(self) -> None:
         """Cancel pending authentication requests and stop the thread pool."""
@@ -93,8 +105,8 @@ class AuthService(NodeService):
         self._threads.stop()
 
     def tick(self, now_s: float) -> None:
-        """Remove the revocations that had expired at start-up, once the cluster's time is known."""
-        self.revocations.poll()
+        """Maintain the list of revocations."""
+        self.revocation_sync.poll(now_s)
 
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""
@@ -151,6 +163,7 @@ class AuthService(NodeService):
             self._passwords,
             factories=[integration.authenticators for integration in BUILTIN_INTEGRATIONS],
             hook_format=hook_format,
+            login_time=self.revocations.login_time,
         )
 
 

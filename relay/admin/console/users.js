@@ -105,7 +105,8 @@ class UserDetail extends Detail {
     if (sure === null) return;
     await this.change(async () => {
       const ended = await ask("token.revoke", { user: this.id });
-      notify(`The tokens of ${this.id} are revoked; ${several(ended.sessions, "session")} ended.`);
+      const warning = ended.missing.map(({ node, why }) => ` Node ${node} may not know yet: ${why}.`).join("");
+      notify(`The tokens of ${this.id} are revoked; ${several(ended.sessions, "session")} ended.${warning}`);
     });
   }
 }

@@ -123,9 +123,11 @@ class FanoutCoordinator:
             )
 
         if isinstance(reply, FromNodes):
-            missing = tuple(Missing(node=str(node), why=why) for node, why in _missing_nodes(answers).items())
-            node_count = len(set(map(node_of, answers)))
-            reply = structs.replace(reply, answered=node_count - len(missing), missing=missing)
+            # A handler can know of more missing nodes than those that did not answer this request.
+            missing = {entry.node: entry for entry in reply.missing}
+            missing |= {str(node): Missing(node=str(node), why=why) for node, why in _missing_nodes(answers).items()}
+            answered = {str(node_of(process)) for process in answers} - missing.keys()
+            reply = structs.replace(reply, answered=len(answered), missing=tuple(missing.values()))
         finalized: ReplyT = reply.finalized()
         return finalized
 

@@ -1,4 +1,4 @@
-"""Admin operations that list, inspect, refresh and end sessions, and revoke tokens."""
+"""Admin operations that list, inspect, refresh and end sessions."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import heapq
 import math
 from bisect import insort
 from collections.abc import AsyncIterator, Callable, Iterable
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,20 +21,16 @@ from relay.admin.schema.sessions import (
     EndSessions,
     ListSessions,
     RefreshSessions,
-    RevokeToken,
     SessionPage,
     SessionsChanged,
     SessionSeen,
     SessionShown,
     session_counter,
 )
-from relay.core.auth.revocations import Revocation, Revocations, replicate
-from relay.util.redaction import is_jwt
 from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.identity import Identity
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
@@ -49,20 +44,28 @@ NAMES_MAX: Final = 100
 """The maximum number of channels listed for one session. The same limit applies to its procedures."""
 
 
-class SessionOperations:
-    """Handles the ``session.*`` operations and ``token.revoke``."""
+async def change_sessions(hub: Hub, sessions: Iterable[Session], change: Callable[[Session], None]) -> SessionsChanged:
+    """Apply ``change`` to each session that has not ended, letting the reactor run in between."""
+    changed = 0
+    for number, session in enumerate(sessions, 1):
+        if not session.ended:
+            change(session)
+            changed += 1
+        if number % CHANGE_BATCH_SIZE == 0:
+            await deferLater(hub.clock, 0)
+    return SessionsChanged(sessions=changed)
 
-    def __init__(
-        self, dispatcher: AdminDispatcher, hub: Hub, sessions: SessionManager, revocations: Revocations
-    ) -> None:
+
+class SessionOperations:
+    """Handles the ``session.*`` operations."""
+
+    def __init__(self, dispatcher: AdminDispatcher, hub: Hub, sessions: SessionManager) -> None:
         self._hub = hub
         self._sessions = sessions
-        self._revocations = revocations
         dispatcher.register(schema.LIST_SESSIONS, self._list)
         dispatcher.register(schema.SHOW_SESSION, self._show)
         dispatcher.register(schema.END_SESSIONS, self._end)
         dispatcher.register(schema.REFRESH_SESSIONS, self._refresh)
-        dispatcher.register(schema.REVOKE_TOKEN, self._revoke)
 
     async def _list(self, request: ListSessions, caller: Caller) -> SessionPage:
         """Return a page of sessions, newest first. A cursor stays valid after the session that it names has ended."""
@@ -107,71 +110,16 @@ class SessionOperations:
                     session.peer.machine.dismiss(request.code)
 
         text = request.text or "ended by an operator"
-        return await self._change_sessions(sessions, lambda session: self._sessions.close(session, kinds.KICKED, text))
+        return await change_sessions(
+            self._hub, sessions, lambda session: self._sessions.close(session, kinds.KICKED, text)
+        )
 
     async def _refresh(self, request: RefreshSessions, caller: Caller) -> SessionsChanged:
         """Require sessions to present new credentials within a time limit."""
         sessions = await self._select_sessions(request, caller)
-        return await self._change_sessions(
-            sessions, lambda session: self._sessions.tokens.expire(session, request.within_s)
+        return await change_sessions(
+            self._hub, sessions, lambda session: self._sessions.tokens.expire(session, request.within_s)
         )
-
-    async def _revoke(self, request: RevokeToken, caller: Caller) -> SessionsChanged:
-        """Record a revocation, then close the affected sessions.
-
-        A client that can obtain a new token reconnects automatically.
-        """
-        if bool(request.token) == bool(request.user):
-            raise errors.BadBody("give either token or user")
-        if is_jwt(request.token):
-            raise errors.BadBody("give the token's id (its claim jti) or its user, not the whole token")
-
-        realm = caller.realm or "default"
-        settings = self._hub.config.auth
-        subscriptions = {}
-        if request.token:
-            sessions = self._sessions.tokens.of_token(realm, request.token)
-            subscriptions = self._sessions.token_subscriptions(realm, request.token)
-            tokens = [*(session.identity for session in sessions), *subscriptions.values()]
-            revocation = Revocation(realm=realm, token=request.token, until=self._token_expiry(request, tokens))
-        else:
-            sessions = self._sessions.tokens.of_user(realm, request.user)
-            is_logout = request.issuer_time_us > 0 and not self._revocations.is_permanent(realm, request.user)
-            revocation = Revocation.of_user(realm, request.user, self._user_cutoff(request), is_logout)
-
-        try:
-            # In a cluster, a forwarded revocation arrives through replication, once a majority has stored it.
-            if not caller.forwarded or self._hub.shared_tables is None:
-                await self._revocations.add(
-                    revocation, settings.revocations_max, settings.logout_s_min, self._hub.shared_tables
-                )
-            if self._hub.shared_tables is not None and not caller.forwarded:
-                await replicate(self._hub.shared_tables, revocation, self._hub.clock)
-        finally:
-            for session, name in subscriptions:
-                self._sessions.end_subscription(session, name, errors.Denied("the subscription token was revoked"))
-            changed = await self._change_sessions(
-                sessions, partial(self._sessions.rights.close, text="the token was revoked")
-            )
-        return changed
-
-    def _user_cutoff(self, request: RevokeToken) -> float:
-        """Return the earliest ``Identity.issued_at`` that stays valid. That attribute includes the leeway."""
-        now = self._hub.unix_time()
-        leeway_s = self._longest_leeway_s()
-        # A wrong time must not lock the user out for long.
-        issuer_time = min(request.issuer_time_us / 1_000_000, now + leeway_s)
-        return max(int(now), issuer_time + leeway_s)
-
-    def _longest_leeway_s(self) -> float:
-        return max((issuer.leeway_s for issuer in self._hub.config.auth.jwt), default=0)
-
-    def _token_expiry(self, request: RevokeToken, tokens: list[Identity]) -> int:
-        """Return the Unix time by which the revoked token will have expired, or 0 if that is unknown."""
-        expiry_times = [math.ceil(token.valid_until) for token in tokens if token.valid_until is not None]
-        if request.expires_at:
-            return max(request.expires_at + math.ceil(self._longest_leeway_s()), *expiry_times, 0)
-        return max(expiry_times, default=0) if len(expiry_times) == len(tokens) else 0
 
     # --- helpers -------------------------------------------------------------------------------------------------
 
@@ -179,16 +127,6 @@ class SessionOperations:
         if not request.everybody and not any(getattr(request, name) for name in schema.Sessions.__struct_fields__):
             raise errors.BadBody("select sessions with a filter, or set everybody")
         return [session async for batch in self._find_sessions(request, caller) for session in batch]
-
-    async def _change_sessions(self, sessions: Iterable[Session], change: Callable[[Session], None]) -> SessionsChanged:
-        changed = 0
-        for number, session in enumerate(sessions, 1):
-            if not session.ended:
-                change(session)
-                changed += 1
-            if number % CHANGE_BATCH_SIZE == 0:
-                await self._cooperate()
-        return SessionsChanged(sessions=changed)
 
     async def _find_sessions(
         self, request: schema.Sessions, caller: Caller, newest: NewestSessionsPage | None = None

@@ -96,7 +96,7 @@ def bytes_field(number: int, description: str) -> Meta:
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Base class of requests. They have no realm field, because a caller always acts in its own realm."""
+    """Base class of requests. A caller acts in its own realm, so most have no realm field."""
 
     def redacted(self) -> Request:
         """Return the request with any sensitive content removed, for logging."""

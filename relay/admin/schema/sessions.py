@@ -241,6 +241,9 @@ class RevokeToken(Request, frozen=True, kw_only=True):
             le=WHOLE_MAX,
         ),
     ] = 0
+    realm: Annotated[
+        str, field(5, "only in this realm; empty: in every realm that the caller may use", max_length=TEXT_LETTERS_MAX)
+    ] = ""
 
     def redacted(self) -> RevokeToken:
         """Mask a whole token that was given in place of its ID."""

@@ -14,6 +14,9 @@ dynamic                 Crossbar.io-style dynamic authenticators and authorizers
 principal               checks the credential that a dynamic authenticator returns
 grant                   validates an issuer's claims and builds an ``Identity``
 sources                 which configuration entry vouches for an identity
-revocations             the persistent list of revoked tokens
+revocations             the list of revoked tokens and logouts
+revocation_entries      the format of its entries
+revocation_file         its file
+revocation_sync         shares it with other processes
 token_issuer            creates tokens from a configured secret
 """

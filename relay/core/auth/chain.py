@@ -157,6 +157,7 @@ class AuthenticatorChain:
             that verified passwords do not have to be hashed again.
         factories: Create further authenticators from ``config`` and ``unix_time``. They precede ``config.order``.
         hook_format: Looks up the format of an auth webhook that does not use relay's own.
+        login_time: Returns the time to record for a login that begins now. The default is ``unix_time``.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -177,9 +178,10 @@ class AuthenticatorChain:
         passwords: PasswordCheckPool | None = None,
         factories: Iterable[Callable[[Auth, Callable[[], float]], Iterable[ConfiguredAuthenticator]]] = (),
         hook_format: Callable[[str], HookFormat] | None = None,
+        login_time: Callable[[], float] | None = None,
     ) -> None:
         self._pending_max = config.pending_max
-        self._unix_time = unix_time
+        self._login_time = login_time or unix_time
         self._check_not_revoked = check
         self._log_throttle = LogThrottle(reactor)
         self.pending = 0
@@ -248,11 +250,11 @@ class AuthenticatorChain:
         Raises:
             Unauthenticated, Expired, AuthUnavailable: Either directly or from the awaitable.
         """
-        return self._try_from(0, _Attempt(hello, realm, self._unix_time()), peer)
+        return self._try_from(0, _Attempt(hello, realm, self._login_time()), peer)
 
     async def identify_token(self, token: str, realm: str = "default") -> Identity:
         """Authenticate a bare token using only the JWT authenticators. See ``identify`` for ``realm`` and errors."""
-        attempt = _Attempt(Hello(token=token), realm, self._unix_time())
+        attempt = _Attempt(Hello(token=token), realm, self._login_time())
         for authenticator in self._chain:
             if isinstance(authenticator, JwtAuthenticator):
                 try:

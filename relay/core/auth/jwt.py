@@ -238,6 +238,9 @@ class JwtAuthenticator:
                 raise Unauthenticated("the token was issued in the future")
             too_old_at = issued + age_s_max
 
+        if issued is None and self.config.lifetime_s and expires <= now + leeway_s + self.config.lifetime_s:
+            issued = expires - self.config.lifetime_s
+
         expires = min(expires, too_old_at)
         if now >= expires + leeway_s:
             raise Expired("the token has expired")

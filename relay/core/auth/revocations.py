@@ -1,49 +1,29 @@
-"""The list of tokens that were revoked before their expiry.
+"""This process's list of revocations, against which every credential is checked.
 
-    by ID      (realm, token ID)     applies until the token expires, or forever if its expiry is unknown
-    by user    (realm, user)         applies to tokens issued before a given time, and to those with no issue time
+    by token ID    refuses that token
+    by user        refuses the user's tokens that were issued earlier, and every login of theirs that began earlier
 
-Revocations are stored as JSON lines in the data directory and loaded at start-up::
-
-    {"realm": "default", "token": "b7c1", "until": 1767225600}
-    {"realm": "default", "user": "ann", "issued_before": 1766966400}
-
-A revocation takes effect immediately and is confirmed once it is on disk. Expired entries are removed at the next
-start-up. A cluster node postpones that until it knows the cluster's time, because its own clock may be wrong.
-
-A *logout* is a revocation by user that the application makes routinely. The expiry of its tokens is unknown, so it is
-kept for as long as there is space. When the list is full, the oldest logouts are evicted.
+An entry leaves the list only when it has expired, or when a bucket holds it (see ``revocation_entries``). Neither
+changes the answer for a credential that is still valid. ``revocation_sync`` shares the list with other processes.
 """
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-import msgspec
-from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.defer import TimeoutError as DeferredTimeout
-from twisted.internet.interfaces import IReactorTime
-from twisted.logger import Logger
+from twisted.internet.defer import DeferredLock
 
-from relay.errors import ConfigError, Full, LimitExceeded, RelayError, Unauthenticated, Unavailable
-from relay.interfaces.cluster import ISharedTables
-from relay.util import platforms
-from relay.util.atomic_write import atomic_write, sync_directory
+from relay.core.auth.revocation_entries import ALL_REALMS, BUCKET_USERS_MAX, Key, Revocation
+from relay.core.auth.revocation_file import RevocationFile
+from relay.errors import ConfigError, LimitExceeded, Unauthenticated, Unavailable
 
-FILE: Final = "revoked.jsonl"
-TABLE: Final = "revoked"
-"""The name of the cluster-wide table of revocations."""
-REPLICATE_S: Final = 2.0
-"""How long a request waits for a majority to store its revocation. This is shorter than the request's deadline."""
-EVICTION_SHARE: Final = 0.001
-"""The share of a full list that is evicted at once, so that not every logout has to search it."""
-
-log = Logger()
+UNPACKED_USERS_MAX: Final = 1_000_000
+"""The most users that can be waiting to be packed or to expire, unless ``auth.revocations_max`` is higher."""
+BUCKETS_PER_SWEEP: Final = 16
+SAME_SECOND_RETRY_S: Final = 2.0
 
 
 class Revocable(Protocol):
@@ -61,40 +41,8 @@ class Revocable(Protocol):
     @property
     def issued_at(self) -> float | None: ...
 
-
-class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One line of the revocation file. Times are in Unix seconds, and an ``until`` of 0 means forever."""
-
-    realm: str
-    token: str = ""
-    user: str = ""
-    issued_before: int = 0
-    until: int = 0
-    fraction_s: float | None = None
-    """The fractional part of ``issued_before``, which earlier versions read as an integer."""
-    is_logout: bool = False
-    is_evicted: bool = False
-    """Marks a line of the file that cancels an earlier logout."""
-
-    @classmethod
-    def of_user(cls, realm: str, user: str, cutoff: float, is_logout: bool = False) -> Revocation:
-        """Return the revocation of the user's tokens that were issued before the Unix time ``cutoff``."""
-        return cls(
-            realm=realm, user=user, issued_before=int(cutoff), fraction_s=cutoff % 1 or None, is_logout=is_logout
-        )
-
     @property
-    def cutoff(self) -> float:
-        """The exact time before which the user's tokens are revoked."""
-        return self.issued_before + (self.fraction_s or 0)
-
-    @property
-    def row_name(self) -> str:
-        """The name of its row in the cluster-wide table."""
-        return f"{self.realm}\0{self.token}\0{self.user}"
-
-
-_LINE_DECODER: Final = msgspec.json.Decoder(Revocation)
+    def authenticated_at(self) -> float | None: ...
 
 
 class Revocations:
@@ -117,226 +65,227 @@ class Revocations:
         writes: bool = True,
         time_trusted: Callable[[], bool] = lambda: True,
     ) -> None:
-        self._file = directory / FILE
+        self.is_writer = writes
+        self.is_time_trusted = time_trusted
         self._unix_time = unix_time
         self._in_thread = in_thread
-        self._is_writer = writes
-        self._is_time_trusted = time_trusted
-        self._cleanup_postponed = not time_trusted()
-        self._token_expiries: dict[tuple[str, str], int] = {}
-        self._user_cutoffs: dict[tuple[str, str], float] = {}
-        self._logouts: set[tuple[str, str]] = set()
-        """The keys of ``_user_cutoffs`` that may be evicted."""
-        self._read()
+        self._file = RevocationFile(directory)
+        self._file_lock = DeferredLock()
+        self._unsaved: dict[Key, Revocation] = {}
+        self._entries: dict[Key, Revocation] = {}
+        self._unpacked: dict[Key, set[Key]] = {}
+        """For each bucket, its users that have an entry of their own."""
+        self._token_count = 0
+        self._user_count = 0
+        self._latest_revoked_at = 0.0
+        try:
+            self._load()
+        except OSError as error:
+            raise ConfigError(f"{error.filename or self._file.path}: {error.strerror}") from None
 
     def __len__(self) -> int:
-        return len(self._token_expiries) + len(self._user_cutoffs)
+        return len(self._entries)
 
     def __iter__(self) -> Iterator[Revocation]:
-        for (realm, token), until in self._token_expiries.items():
-            yield Revocation(realm=realm, token=token, until=until)
-        for (realm, user), cutoff in self._user_cutoffs.items():
-            yield Revocation.of_user(realm, user, cutoff, is_logout=(realm, user) in self._logouts)
+        return iter(self._entries.values())
 
-    @property
-    def awaits_time(self) -> bool:
-        """Whether this process has to wait for the cluster's time before it can remove expired revocations.
+    def get(self, key: Key) -> Revocation | None:
+        """Return the entry with this key, or None."""
+        return self._entries.get(key)
 
-        It is False in a worker that does not write the file, because such a worker never learns the cluster's time.
+    # --- checking -----------------------------------------------------------------------------------------------------
+
+    def login_time(self) -> float:
+        """Return the time to record for a login that begins now.
+
+        It is never before a revocation that is already known. A user can therefore log in again at once, even if
+        another node's clock is ahead, or this one was set back.
         """
-        return self._is_writer and not self._is_time_trusted()
+        return max(self._unix_time(), self._latest_revoked_at)
 
-    def has_expired(self, until: int) -> bool:
-        """Return whether a revocation that lasts until the Unix time ``until`` is known to have expired."""
-        return bool(until) and until <= self._unix_time() and self._is_time_trusted()
-
-    def poll(self) -> None:
-        """Remove expired revocations from memory and from the file, if that was postponed and is now possible."""
-        if not self._cleanup_postponed or not self._is_time_trusted():
-            return
-
-        self._cleanup_postponed = False
-        count_before = len(self)
-        self._remove_expired()
-        if self._is_writer and len(self) < count_before:
-            # A concurrent append is not lost: ``add`` applies a revocation first, so the new file includes it.
-            try:
-                self._rewrite()
-            except ConfigError as error:
-                log.warn("expired revocations could not be removed from the file: {error}", error=str(error))
+    def revocation_time(self) -> float:
+        """Return a time that is after every login that has begun in this process."""
+        return math.nextafter(self.login_time(), math.inf)
 
     def check(self, identity: Revocable) -> None:
-        """Raise ``Unauthenticated`` if the identity's token has been revoked."""
-        # Fast path: nothing has been revoked.
-        if not self._token_expiries and not self._user_cutoffs:
+        """Raise ``Unauthenticated`` if the identity's token or login has been revoked."""
+        if not self._entries:
             return
 
-        until = self._token_expiries.get((identity.realm, identity.token_id)) if identity.token_id else None
-        if until is not None and not self.has_expired(until):
-            raise Unauthenticated("the token was revoked")
+        for realm in (identity.realm, ALL_REALMS):
+            if identity.token_id:
+                entry = self._entries.get(Key(realm, token=identity.token_id))
+                if entry is not None and not self.has_expired(entry):
+                    raise Unauthenticated("the token was revoked")
+            if identity.owner:
+                key = Key(realm, user=identity.owner)
+                _check_user(identity, self._entries.get(key), self._unix_time())
+                bucket = self._entries.get(key.bucket_key())
+                if bucket is not None:
+                    _check_user(identity, bucket.unpack(identity.owner), self._unix_time())
 
-        issued_at = identity.issued_at
-        if issued_at is not None and issued_at < self._user_cutoffs.get((identity.realm, identity.owner), 0):
-            raise Unauthenticated("the user's tokens were revoked; a new one is needed")
+    def has_expired(self, entry: Revocation) -> bool:
+        """Return whether an entry is known to have expired."""
+        return 0 < entry.until <= self._unix_time() and self.is_time_trusted()
 
-    def has(self, revocation: Revocation) -> bool:
-        """Return whether this revocation is already recorded."""
-        if revocation.token:
-            until = self._token_expiries.get((revocation.realm, revocation.token))
-            return until is not None and _later_expiry(until, revocation.until) == until
-        key = (revocation.realm, revocation.user)
-        if key in self._logouts and not revocation.is_logout:
-            return False
-        return self._user_cutoffs.get(key, 0) >= revocation.cutoff
+    # --- adding -------------------------------------------------------------------------------------------------------
 
-    def is_permanent(self, realm: str, user: str) -> bool:
-        """Return whether the user has a revocation that must not be evicted, even after a later logout."""
-        key = (realm, user)
-        return key in self._user_cutoffs and key not in self._logouts
+    def check_space(self, key: Key, count_max: int) -> None:
+        """Raise ``LimitExceeded`` if there is no space for an entry. Tokens and users have separate limits."""
+        if key in self._entries:
+            return
+        if key.token and self._token_count >= count_max:
+            raise LimitExceeded(f"{count_max} tokens are revoked, which is the limit (auth.revocations_max)")
+        if key.user and self._user_count >= max(count_max, UNPACKED_USERS_MAX):
+            raise LimitExceeded(
+                f"{self._user_count} users have logged out recently, which is the limit; raise auth.revocations_max, "
+                "or lower auth.logout_s_min"
+            )
 
-    async def add(
-        self,
-        revocation: Revocation,
-        count_max: int,
-        logout_s_min: float = math.inf,
-        shared: ISharedTables | None = None,
-    ) -> None:
-        """Apply a revocation and write it to disk.
+    def apply(self, revocation: Revocation) -> bool:
+        """Put a revocation into effect, and return whether it added anything. ``save`` writes it to disk.
 
-        Args:
-            logout_s_min: The age from which logouts may be evicted to make space.
-            shared: The cluster's tables, from which evicted logouts are deleted too.
-
-        Raises:
-            LimitExceeded: If there are already ``count_max`` revocations.
-            Unavailable: If the file cannot be written. The revocation still applies until the node stops.
+        No limit applies here, because a revocation that one node has accepted must hold on all of them.
         """
-        # A worker that never learns the cluster's time has only its own clock with which to make space.
-        if len(self) >= count_max and not self.awaits_time:
-            self._remove_expired()
-        replaces_entry = (revocation.realm, revocation.user) in self._user_cutoffs
-        evicted = []
-        if len(self) >= count_max and not replaces_entry:
-            if not self.awaits_time:
-                evicted = self._evict_logouts(math.ceil(count_max * EVICTION_SHARE), logout_s_min, shared)
-            if not evicted:
-                raise LimitExceeded(f"{count_max} revocations are stored, which is the limit (auth.revocations_max)")
+        key = revocation.key
+        if self.has_expired(revocation) or (key.user and revocation.is_packed_in(self.get(key.bucket_key()))):
+            return False
+        previous = self.get(key)
+        merged = revocation.merged_with(previous)
+        if merged == previous:
+            return False
 
-        self._apply(revocation)
-        if not self._is_writer:
-            return
-        lines = b"\n".join(map(msgspec.json.encode, [*evicted, revocation]))
-        try:
-            await self._in_thread(_append, self._file, lines)
-        except OSError as error:
-            text = f"revoked until the node stops, but {self._file} cannot be written: {error.strerror}"
-            raise Unavailable(text, outcome="unknown") from None
+        self._store(key, merged)
+        if not key.bucket:
+            return True
 
-    def _evict_logouts(self, count: int, age_s_min: float, shared: ISharedTables | None) -> list[Revocation]:
-        """Remove up to ``count`` of the oldest logouts, and return the lines that record this in the file."""
-        evicted = []
-        for realm, user in heapq.nsmallest(count, self._logouts, key=self._user_cutoffs.__getitem__):
-            logout = Revocation.of_user(realm, user, self._user_cutoffs[realm, user])
-            if self._unix_time() - logout.cutoff < age_s_min:
-                break
+        # A bucket usually holds only what this process already had as separate entries.
+        users = [self._entries[user_key] for user_key in self._unpacked.get(key, ())]
+        known = Revocation.of_bucket(key, users).merged_with(previous)
+        for entry in users:
+            if entry.is_packed_in(merged):
+                self._remove(entry.key)
+        return merged.merged_with(known) != known
 
-            eviction = msgspec.structs.replace(logout, is_evicted=True)
-            self._apply(eviction)
-            evicted.append(eviction)
-            if shared is not None:
-                with suppress(Full):  # A remaining row is loaded at the next start-up, and evicted again.
-                    shared.want(TABLE, logout.row_name, None)
-        return evicted
+    def _store(self, key: Key, entry: Revocation) -> None:
+        if key not in self._entries:
+            if key.token:
+                self._token_count += 1
+            elif key.user:
+                self._user_count += 1
+                self._unpacked.setdefault(key.bucket_key(), set()).add(key)
+        self._entries[key] = entry
+        self._latest_revoked_at = max(self._latest_revoked_at, entry.revoked_at or 0)
+        if self.is_writer:
+            self._unsaved[key] = entry
 
-    def _apply(self, revocation: Revocation) -> None:
-        if revocation.token:
-            key = (revocation.realm, revocation.token)
-            self._token_expiries[key] = _later_expiry(self._token_expiries.get(key, revocation.until), revocation.until)
-            return
+    # --- removing -----------------------------------------------------------------------------------------------------
 
-        key = (revocation.realm, revocation.user)
-        if revocation.is_evicted:
-            # Threads append to the file in any order, so a newer logout may have been read already.
-            if key in self._logouts and self._user_cutoffs[key] == revocation.cutoff:
-                self._logouts.remove(key)
-                del self._user_cutoffs[key]
-            return
-
-        if not revocation.is_logout:
-            self._logouts.discard(key)
-        elif key not in self._user_cutoffs:
-            self._logouts.add(key)
-        self._user_cutoffs[key] = max(self._user_cutoffs.get(key, 0), revocation.cutoff)
-
-    def _remove_expired(self) -> None:
+    def remove_expired(self) -> list[Key]:
+        """Remove the entries that are known to have expired, and return their keys."""
+        if not self.is_time_trusted():
+            return []
         now = self._unix_time()
-        self._token_expiries = {key: until for key, until in self._token_expiries.items() if not until or now < until}
+        expired = [key for key, entry in self._entries.items() if 0 < entry.until <= now]
+        for key in expired:
+            self._remove(key)
+        return expired
 
-    def _read(self) -> None:
-        """Load the file, and rewrite it if it contains expired, duplicate or malformed lines."""
-        try:
-            data = self._file.read_bytes() if self._file.exists() else b""
-        except OSError as error:
-            raise ConfigError(f"{self._file}: {error.strerror}") from None
+    def confirm_expiry(self, key: Key) -> None:
+        """Remove an entry that another process has deleted, if it has expired by this process's clock too.
 
-        lines = data.splitlines()
-        for number, line in enumerate(lines, 1):
-            if not line:
-                continue
+        This is how a worker that never learns the cluster's time gets rid of expired entries.
+        """
+        entry = self.get(key)
+        if entry is not None and 0 < entry.until <= self._unix_time():
+            self._remove(key)
+
+    def pack(self, count_max: int, age_s_min: float) -> list[Key]:
+        """Move old entries into buckets if more than ``count_max`` users have one. Return the keys that changed."""
+        if self._user_count <= count_max:
+            return []
+
+        # Each call visits the next few buckets, so that the work is bounded and every bucket gets its turn.
+        changed = []
+        newest_cutoff = self._unix_time() - age_s_min
+        for key in list(self._unpacked)[:BUCKETS_PER_SWEEP]:
+            self._unpacked[key] = self._unpacked.pop(key)
+            entries = [self._entries[user_key] for user_key in self._unpacked[key]]
+            old = [entry for entry in entries if not entry.until and entry.cutoff <= newest_cutoff]
+            bucket = Revocation.of_bucket(key, old).merged_with(self.get(key))
+            if old and bucket.packed_count <= BUCKET_USERS_MAX:
+                self.apply(bucket)
+                changed += [key, *(entry.key for entry in old)]
+        return changed
+
+    def _remove(self, key: Key) -> None:
+        del self._entries[key]
+        self._unsaved.pop(key, None)
+        if key.token:
+            self._token_count -= 1
+        elif key.user:
+            self._user_count -= 1
+            bucket_key = key.bucket_key()
+            self._unpacked[bucket_key].remove(key)
+            if not self._unpacked[bucket_key]:
+                del self._unpacked[bucket_key]
+
+    # --- the file -----------------------------------------------------------------------------------------------------
+
+    def _load(self) -> None:
+        for entry in self._file.read():
+            self.apply(entry)
+        self._unsaved.clear()
+        if self.is_writer and len(self) < self._file.line_count:
+            self._file.replace(list(self))
+
+    @property
+    def needs_saving(self) -> bool:
+        """Whether the file is out of date, and nothing is writing it."""
+        return self.is_writer and not self._file_lock.locked and (bool(self._unsaved) or self._is_half_outdated())
+
+    def _is_half_outdated(self) -> bool:
+        return self._file.line_count >= max(1, 2 * len(self))
+
+    async def save(self) -> None:
+        """Wait until every entry is on disk. Raises ``Unavailable``, in which case the next call tries again."""
+        if not self.is_writer:
+            return
+
+        async with self._file_lock:
+            unsaved = dict(self._unsaved)
             try:
-                self._apply(_LINE_DECODER.decode(line))
-            except (msgspec.DecodeError, UnicodeDecodeError):
-                # A crash during a write can leave a partial line. That revocation was never confirmed.
-                log.warn("{file}:{number}: not a revocation; the line is ignored", file=str(self._file), number=number)
-
-        if not self._cleanup_postponed:
-            self._remove_expired()
-        stored_count = sum(1 for line in lines if line)
-        if self._is_writer and len(self) < stored_count:
-            self._rewrite()
-
-    def _rewrite(self) -> None:
-        try:
-            atomic_write(self._file, b"".join(msgspec.json.encode(revocation) + b"\n" for revocation in self))
-        except OSError as error:
-            raise ConfigError(f"{error.filename or self._file}: {error.strerror}") from None
+                # Append first, because a nearly full disk may have no space for a second copy of the file.
+                await self._in_thread(self._file.append, list(unsaved.values()))
+                self._unsaved = {key: entry for key, entry in self._unsaved.items() if entry is not unsaved.get(key)}
+                if self._is_half_outdated():
+                    await self._in_thread(self._file.replace, list(self))
+            except OSError as error:
+                text = f"revoked until the node stops, but {self._file.path} cannot be written: {error.strerror}"
+                raise Unavailable(text, outcome="unknown") from None
 
 
-async def replicate(shared: ISharedTables, revocation: Revocation, clock: IReactorTime) -> None:
-    """Store a revocation that already applies on this node in the cluster-wide table.
+def _check_user(identity: Revocable, entry: Revocation | None, now: float) -> None:
+    if entry is None:
+        return
 
-    Raises:
-        Unavailable: If no majority confirms it in time. It is then retried in the background until one does.
-    """
-    row = TABLE, revocation.row_name, msgspec.json.encode(revocation)
+    issued_at = identity.issued_at
+    if issued_at == 0:
+        raise Unauthenticated(
+            "the user's earlier tokens were revoked, and this one has no issue time; add the claim iat, or set "
+            "lifetime_s of auth.jwt"
+        )
+    if issued_at is not None and issued_at < entry.cutoff:
+        # With a whole-second ``iat``, a token from just after the logout looks older than it. A temporary refusal
+        # keeps its client trying until a new token has a later time.
+        is_same_second = issued_at == entry.issued_before
+        is_recent = now < (entry.revoked_at or 0) + SAME_SECOND_RETRY_S
+        text = "the user's tokens were revoked; a new one is needed"
+        raise Unauthenticated(text, temporary=is_same_second and is_recent)
 
-    async def put() -> None:
-        await shared.put(*row)
-
-    try:
-        await Deferred.fromCoroutine(put()).addTimeout(REPLICATE_S, clock)
-    except CancelledError:
-        shared.want(*row)
-        raise
-    except (RelayError, DeferredTimeout):
-        shared.want(*row)
-        raise Unavailable(
-            "revoked on this node, but no majority has confirmed it; the other nodes apply it when they can be reached",
-            outcome="unknown",
-        ) from None
-
-
-def _later_expiry(first: int, second: int) -> int:
-    """Return the later of two ``until`` values, so that revoking a token again never shortens its revocation."""
-    return max(first, second) if first and second else 0
-
-
-def _append(file: Path, lines: bytes) -> None:
-    """Append to ``file`` and sync it. The leading newline isolates any partial line left by a full disk."""
-    is_new = not file.exists()
-    with file.open("ab") as out:
-        out.write(b"\n" + lines + b"\n")
-        out.flush()
-        platforms.sync_file(out.fileno())
-    if is_new:
-        sync_directory(file.parent)
+    # A session from an earlier version has no time of login. Unless its token is newer, it counts as older.
+    login_time = identity.authenticated_at
+    if login_time is None:
+        login_time = 0 if issued_at is None else math.inf
+    if login_time < (entry.revoked_at or 0):
+        raise Unauthenticated("the user has logged out; log in again")

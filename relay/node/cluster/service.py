@@ -99,7 +99,7 @@ class ClusterNodeService(NodeService):
         self._config = config
         node[StorageService].shares_disk = True
 
-        self._tables = SharedTableSync(hub, core.sessions, node[AuthService].revocations)
+        self._tables = SharedTableSync(core.sessions, node[AuthService].revocation_sync)
         shared = self.shared = ReplicatedTables(reactor, self._tables.tables)
         coordination = self._coordination = CoordinationService(section, hub, shared)
         self._guards = {
@@ -273,12 +273,8 @@ class ClusterNodeService(NodeService):
             self.stores.reconfigure(config)
 
     def tick(self, now_s: float) -> None:
-        """Check whether the Raft groups have leaders, and whether this node has caught up with them.
-
-        Also delete expired revocations from the replicated table, if that had to wait for the cluster's time.
-        """
+        """Check whether the Raft groups have leaders, and whether this node has caught up with them."""
         self._health.poll()
-        self._tables.poll()
 
     def problems(self) -> Iterator[Problem]:
         """Yield this node's problems with cluster membership, its clock and the replicated stores."""

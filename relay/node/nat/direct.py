@@ -163,7 +163,9 @@ class DirectPathService(NodeService):
         servers = []
         if self.turn is not None and config.turn is not None:
             identity = session.identity
-            login = TurnClaims(realm, identity.token_id, identity.owner, identity.issued_at)
+            login = TurnClaims(
+                realm, identity.token_id, identity.owner, identity.issued_at, authenticated_at=identity.authenticated_at
+            )
             username, password = self.turn.credentials(realm, user, lifetime_s, login)
             urls = turn_urls(config, self._node.process.node_listeners(self._node.config))
             servers.append(Credentials(urls, username, password, min(config.turn.credentials_s, lifetime_s)))

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from functools import partial
 
-import msgspec
 from twisted.internet.threads import deferToThreadPool
 
+from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
-from relay.cluster.coordination.shared_tables import ReplicatedTables, row_key
+from relay.cluster.coordination.shared_tables import ReplicatedTables
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.core.auth.revocations import TABLE as REVOKED
 from relay.core.rpc.local_access import create_guard
-from relay.errors import Full
 from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX as CONFIG_PREFIX
 from relay.node.cluster.app_config import AppConfig
@@ -36,12 +34,9 @@ class RedisKeyValueStore:
         core = node[CoreService]
         storage = node[RedisStorageService]
         self._name = config.prefix
-        self._revocations = node[AuthService].revocations
-        self._may_lack_revocations = True
 
         machine = KeyValueMachine()
         self.log = RedisCommandLog(storage.client, storage.names, machine, roster, reactor)
-        self.log.on_rebuilt.append(self._state_rebuilt)
         self.client = KeyValueClient(
             machine,
             self.log,
@@ -50,8 +45,10 @@ class RedisKeyValueStore:
             writes_max=config.keys.writes_max,
             watches_max=config.keys.watches_max,
         )
-        self._lease_clock = LeaseClock(machine, self.client, reactor, config.keys.limits())
-        self.tables = ReplicatedTables(reactor, SharedTableSync(core.hub, core.sessions, self._revocations).tables)
+        self._lease_clock = LeaseClock(machine, self.client, reactor, with_shared_space(config.keys.limits()))
+        self.tables = ReplicatedTables(
+            reactor, SharedTableSync(core.sessions, node[AuthService].revocation_sync).tables
+        )
 
         for prefix in (PREFIX, CONFIG_PREFIX):
             core.hub.system_procedure_guards[prefix] = create_guard(core.hub, prefix, config.api)
@@ -67,24 +64,6 @@ class RedisKeyValueStore:
         """Stop writing in the background."""
         self.tables.stop()
         self._lease_clock.stop()
-
-    def restore_revocations(self) -> None:
-        """Write the revocations that this process knows to Redis, if Redis may have lost them or never had them."""
-        if not self._may_lack_revocations:
-            return
-        try:
-            for revocation in self._revocations:
-                value = msgspec.json.encode(revocation)
-                stored = self.client.state.keys.get(row_key(REVOKED, revocation.row_name))
-                is_missing = stored is None or stored.value != value
-                if is_missing and not self._revocations.has_expired(revocation.until):
-                    self.tables.want(REVOKED, revocation.row_name, value)
-        except Full:
-            return  # The next call continues, when some of the writes have finished.
-        self._may_lack_revocations = False
-
-    def _state_rebuilt(self) -> None:
-        self._may_lack_revocations = True
 
     def _describe(self) -> dict[str, object]:
         """Build the response to ``$raft.status``."""

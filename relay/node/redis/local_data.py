@@ -16,7 +16,8 @@ from typing import Final
 from twisted.internet.defer import maybeDeferred
 
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.core.auth.revocations import Revocation, Revocations
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocations import Revocations
 from relay.errors import ConfigError
 from relay.interfaces import backup_records as records
 from relay.interfaces.records import POSITIONS_PART, HistoryAppend, LastValue, Retention, SessionChange

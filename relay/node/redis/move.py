@@ -17,13 +17,14 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
+from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.shared_tables import row_key
 from relay.cluster.kv.commands import Put, SetLimits, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
-from relay.core.auth.revocations import TABLE as REVOKED
-from relay.core.auth.revocations import Revocation
+from relay.core.auth.revocation_entries import decode_revocation
+from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
 from relay.core.queues.schedules import LATE_S
 from relay.errors import ConfigError, NotFound, RelayError, Unavailable
@@ -112,16 +113,18 @@ class DataMove:
         log.poller.start()
         try:
             await keys.read_barrier()
-            await keys.execute(SetLimits(self._limits))
+            await keys.execute(SetLimits(with_shared_space(self._limits)))
             for record in self._data.keys:
                 if keys.state.keys.get(record.key) is None:
                     await keys.execute(Txn((Put(record.key, record.value),)))
                     self._counts["keys"] += 1
             for revocation in self._data.revocations:
-                key = row_key(REVOKED, revocation.row_name)
+                key = row_key(REVOKED, revocation.key.row_name)
                 stored = keys.state.keys.get(key)
-                if stored is None or _extent(msgspec.json.decode(stored.value, type=Revocation)) < _extent(revocation):
-                    await keys.execute(Txn((Put(key, msgspec.json.encode(revocation)),)))
+                previous = None if stored is None else decode_revocation(stored.value)
+                merged = revocation.merged_with(previous)
+                if merged != previous:
+                    await keys.execute(Txn((Put(key, msgspec.json.encode(merged)),)))
                     self._counts["revocations"] += 1
         finally:
             log.poller.stop()
@@ -271,8 +274,3 @@ def _raise_first_error(records: Sequence[Any]) -> None:
         # A dead letter that an earlier attempt has moved is not found among the waiting messages.
         if record.error is not None and not isinstance(record.error, NotFound):
             raise record.error
-
-
-def _extent(revocation: Revocation) -> tuple[float, bool, int]:
-    """Return a value that is greater for the stricter of two revocations of the same token or user."""
-    return revocation.cutoff, not revocation.until, revocation.until

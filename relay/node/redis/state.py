@@ -178,10 +178,8 @@ class RedisStateService(NodeService):
         self._history_interest.review()
 
     def tick(self, now_s: float) -> None:
-        """Review the subscriptions, restore lost revocations, and warn once about each unsafe setting of Redis."""
+        """Review the subscriptions, and warn once about each unsafe setting of Redis."""
         self._history_interest.review()
-        if self._is_loaded:
-            self.keys.restore_revocations()
         if self._is_primary_worker:
             risks = {risk for primary in self._client.primaries for risk in describe_risks(primary.info)}
             for risk in sorted(risks - self._logged_risks):

@@ -88,7 +88,7 @@ class WorkerLinkService(NodeService):
             MESSAGES,
         )
 
-        table_sync = SharedTableSync(node[CoreService].hub, node[CoreService].sessions, node[AuthService].revocations)
+        table_sync = SharedTableSync(node[CoreService].sessions, node[AuthService].revocation_sync)
         self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.rpc)
         self._connect(node, options)
 

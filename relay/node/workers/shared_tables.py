@@ -93,6 +93,8 @@ class WorkerTables:
 
     async def synchronize(self) -> None:
         """Wait for all committed changes. Worker 0 sends them ahead of its response."""
+        if not self._number:
+            return
         done: Deferred[None] = Deferred()
         self._rpc().request(0, "synchronize", None, None, partial(_fire, done))
         await done

@@ -54,11 +54,7 @@ _WRITE_SNAPSHOT: Final = _COMMON + read_lua("command_log/write_snapshot")
 
 @implementer(IRaftGroup)
 class RedisCommandLog:
-    """Keeps ``machine`` up to date with the log in Redis, and appends this process's commands.
-
-    Attributes:
-        on_rebuilt: Functions to call after the machine's state was replaced, which may have undone some commands.
-    """
+    """Keeps ``machine`` up to date with the log in Redis, and appends this process's commands."""
 
     number = 1
     term = TERM
@@ -70,7 +66,6 @@ class RedisCommandLog:
         self.leader = 0
         self.leading = False
         self.applied = 0
-        self.on_rebuilt: list[Callable[[], object]] = []
         self.poller = Poller(self._synchronize, clock)
         self._keyspace = Keyspace(client, names, TAG)
         self._machine = machine
@@ -214,8 +209,6 @@ class RedisCommandLog:
         self.applied = index
         self._machine.state = machine.state
         _report_new_state(self._machine)
-        for callback in self.on_rebuilt:
-            callback()
 
     async def _write_snapshot(self) -> None:
         chunks = []

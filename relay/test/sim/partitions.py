@@ -29,12 +29,15 @@ from typing import Final
 
 import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.task import LoopingCall
 
 from relay.cluster.coordination.shared_tables import ReplicatedTables
 from relay.cluster.slots.last_values import SlotLastValues
 from relay.config import ChannelRule, Config, Timing
 from relay.config.history import ChannelHistory
-from relay.core.auth.revocations import Revocation, Revocations, replicate
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_sync import RevocationSync
+from relay.core.auth.revocations import Revocations
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.errors import Unavailable
 from relay.node.cluster.shared_tables import SharedTableSync
@@ -142,7 +145,7 @@ class World:
         self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
         self.revocations: dict[int, Revocations] = {}
-        self.shared: dict[int, ReplicatedTables] = {}
+        self.revocation_syncs: dict[int, RevocationSync] = {}
         for node in NODES:
             self.cluster.share_histories(node)
             self._share_tables(node)
@@ -157,9 +160,13 @@ class World:
         values.start_reporting(replicated.apply_committed, replicated.merge_stored, lambda: None)
         replicated.reconcile(partial(values.reread, replicated.apply_committed))
         self.revocations[node] = Revocations(Path(self.directory), core.hub.unix_time, maybeDeferred, writes=False)
-        sync = SharedTableSync(core.hub, core.sessions, self.revocations[node])
-        self.shared[node] = ReplicatedTables(core.clock, sync.tables)
-        self.shared[node].start(member.keys)
+        sync = self.revocation_syncs[node] = RevocationSync(core.hub, core.sessions, self.revocations[node])
+        tables = ReplicatedTables(core.clock, SharedTableSync(core.sessions, sync).tables)
+        core.add_collaborators(shared_tables=tables)
+        tables.start(member.keys)
+        polling = LoopingCall(lambda: sync.poll(core.clock.seconds()))
+        polling.clock = core.clock
+        polling.start(1.0)
 
     def check(self, holds: object, text: str) -> None:
         """Record a violation unless ``holds`` is true."""
@@ -221,8 +228,7 @@ class World:
         node, self.number = self.dice.choice(NODES), self.number + 1
         revocation = Revocation(realm="default", token=str(self.number))
         self.counts["revoked"] += 1
-        Deferred.fromCoroutine(self.revocations[node].add(revocation, 1000))
-        replicating = replicate(self.shared[node], revocation, self.cluster.cores[node].clock)
+        replicating = self.revocation_syncs[node].store(revocation)
         Deferred.fromCoroutine(replicating).addErrback(lambda failure: failure.trap(Unavailable))
 
     def move(self) -> None:

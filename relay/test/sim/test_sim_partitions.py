@@ -7,7 +7,8 @@ import shutil
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.core.auth.revocations import REPLICATE_S, Revocation, replicate
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_sync import REPLICATE_S
 from relay.core.channels.continuity import Continuity
 from relay.errors import Unavailable
 from relay.test.sim.partitions import World
@@ -44,8 +45,7 @@ class ConvergenceTests(SynchronousTestCase):
         world.pass_time(8.0)
         for name in ("state", "new"):
             ann.send(kinds.PUBLISH, name, b"rejected", flags=kinds.RETAINED)
-        clock = world.cluster.cores[3].clock
-        revoking = Deferred.fromCoroutine(replicate(world.shared[3], Revocation(realm="default", token="t"), clock))
+        revoking = Deferred.fromCoroutine(world.revocation_syncs[3].store(Revocation(realm="default", token="t")))
         world.pass_time(REPLICATE_S + 0.1)
         self.assertEqual(self.failureResultOf(revoking, Unavailable).value.outcome, "unknown")
 

@@ -2,7 +2,7 @@
 
 ::
 
-    EXPIRY:REALM/USER?key=KEY_ID&token=TOKEN_ID&owner=USER&issued=UNIX_TIME
+    EXPIRY:REALM/USER?key=KEY_ID&token=TOKEN_ID&owner=USER&issued=UNIX_TIME&login=UNIX_TIME
 
 The password is a signature of the whole username, so a client cannot change the claims.
 """
@@ -10,6 +10,7 @@ The password is a signature of the whole username, so a client cannot change the
 from __future__ import annotations
 
 import hashlib
+import math
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
@@ -22,6 +23,8 @@ class TurnClaims(NamedTuple):
     owner: str
     issued_at: float | None
     key_id: str = ""
+    authenticated_at: float | None = math.inf
+    """Infinite for credentials that no session asked for, so that a logout does not lock their user out."""
 
 
 def key_id_of(key: bytes) -> str:
@@ -41,6 +44,8 @@ def encode_claims(user: str, login: TurnClaims | None, key_id: str) -> str:
             claims["owner"] = login.owner
         if login.issued_at is not None:
             claims["issued"] = str(login.issued_at)
+        if login.authenticated_at != math.inf:
+            claims["login"] = str(login.authenticated_at or login.issued_at or 0)
     return f"?{urlencode(claims)}" if claims else ""
 
 
@@ -49,15 +54,18 @@ def parse_claims(username: str) -> TurnClaims:
     account, _, query = username.partition(":")[2].partition("?")
     realm, user = account.split("/", 1) if "/" in account else ("default", account)
     claims = dict(parse_qsl(query))
-    try:
-        issued_at = float(claims["issued"])
-    except (KeyError, ValueError):
-        issued_at = None
-
     return TurnClaims(
         key_id=claims.get("key", ""),
         realm=unquote(realm),
         token_id=claims.get("token", ""),
         owner=claims.get("owner", unquote(user)),
-        issued_at=issued_at,
+        issued_at=_parse_time(claims.get("issued", ""), default=None),
+        authenticated_at=_parse_time(claims.get("login", ""), default=math.inf),
     )
+
+
+def _parse_time(text: str, default: float | None) -> float | None:
+    try:
+        return float(text)
+    except ValueError:
+        return default

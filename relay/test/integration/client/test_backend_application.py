@@ -16,6 +16,7 @@ from relay import errors
 from relay.admin.auth import hash_of
 from relay.backend import Backend, Worker
 from relay.client import ClientOptions, connect
+from relay.test.support.polling import until
 from relay.testing import RelayServer
 from relay.util.ports import free_port
 
@@ -170,6 +171,27 @@ class LogoutTests(SynchronousTestCase):
 
         self.assertRaises(errors.Unauthenticated, while_connected, earlier)
         while_connected(later)
+
+    def test_client_with_whole_second_tokens_reconnects(self):
+        issued = []
+
+        def fetch_token():
+            issued.append(int(time.time()))
+            return node().token("ann", iat=issued[-1])
+
+        async def run():
+            async with await connect(node().url, token=fetch_token) as client:
+                session = client.welcome.session
+                await asyncio.sleep(1 - time.time() % 1)  # The next token then has the second of the logout.
+                await asyncio.to_thread(self.backend.log_out, "ann")
+                await until(lambda: client.welcome.session != session)
+
+        time.sleep(1)  # Another test may have logged ann out in this second.
+        asyncio.run(run())
+        self.assertGreater(issued[-1], issued[0])
+
+    def test_key_is_limited_to_its_realm(self):
+        self.assertRaises(errors.Denied, self.backend.log_out, "ann", realm="acme")
 
     def test_key_needs_the_setting(self):
         with Backend(node().http_url, api_key=PLAIN_KEY) as backend:

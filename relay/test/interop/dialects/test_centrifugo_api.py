@@ -12,14 +12,12 @@ import subprocess
 import urllib.error
 import urllib.request
 from http.client import HTTPResponse
-from pathlib import Path
 from typing import Any
 
 import cent
 import jwt
 from hypothesis import given
 from hypothesis import strategies as st
-from twisted.internet.defer import maybeDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import ApiKeyAuthenticator, hash_of
@@ -28,7 +26,6 @@ from relay.admin.schema.catalog import OPERATIONS
 from relay.compat.centrifuge import api
 from relay.compat.centrifuge.api import METHODS, CentrifugoApi
 from relay.config.api import Api
-from relay.core.auth.revocations import Revocations
 from relay.errors import Unsupported
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.api import LOCAL_CLIENT, ApiCase
@@ -274,9 +271,7 @@ class BulkOperationTests(ApiCase):
         """A disconnect spares only the whitelisted sessions, on every page."""
         self.patch(api, "PAGE_MAX", 2)
         core = self.core
-        SessionOperations(
-            self.dispatcher, core.hub, core.sessions, Revocations(Path(), core.hub.unix_time, maybeDeferred)
-        )
+        SessionOperations(self.dispatcher, core.hub, core.sessions)
         names = [core.connect("joe").connection.session.id for _ in range(7)]
         other = core.connect("ann").connection.session.id
         keys = ApiKeyAuthenticator(Api(this_machine="admin"), core.hub.wheel)

@@ -17,6 +17,7 @@ from relay.admin.fanout.remote_requests import RemoteRequestHandler
 from relay.admin.handlers.channels import ChannelOperations
 from relay.admin.handlers.messages import MessageOperations
 from relay.admin.handlers.procedures import ProcedureOperations
+from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.handlers.sessions import SessionOperations
 from relay.admin.handlers.traces import TraceOperations
@@ -24,6 +25,7 @@ from relay.admin.handlers.users import UserOperations
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.traces import TraceShown
 from relay.config.api import Api
+from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
 from relay.test.support.clusters.message_cluster import MessageCluster
 
@@ -42,7 +44,9 @@ def build_dispatcher(cluster: MessageCluster, node: int, config: Api) -> AdminDi
     requester = RouterRequester(hub)
     memberships = core.sessions.memberships
     revocations = Revocations(Path(tempfile.mkdtemp(prefix="relay")), hub.unix_time, maybeDeferred)
-    SessionOperations(dispatcher, hub, core.sessions, revocations)
+    SessionOperations(dispatcher, hub, core.sessions)
+    revocation_sync = RevocationSync(hub, core.sessions, revocations)
+    RevocationOperations(dispatcher, hub, core.sessions, revocation_sync)
     UserOperations(dispatcher, hub, core.router, memberships)
     ChannelOperations(dispatcher, hub, core.router, memberships, requester)
     ProcedureOperations(dispatcher, hub)

@@ -15,6 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.handlers.sessions import SCAN_BATCH_SIZE, SessionOperations
 from relay.admin.key_sessions import ApiKeySessions
 from relay.admin.rpc import add_procedures
@@ -26,7 +27,10 @@ from relay.cli.main import COMMANDS
 from relay.config import Config, Handlers
 from relay.config.loader.schema import description, strip_metadata
 from relay.config_auth import Auth, Permit
-from relay.core.auth.revocations import FILE, Revocation, Revocations
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_file import FILE
+from relay.core.auth.revocation_sync import RevocationSync
+from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.core.node_api import NodeApi
 from relay.core.permissions import permissions_for
@@ -77,7 +81,9 @@ class OperationsCase(SynchronousTestCase):
         self.core.identify = lambda hello, peer: self.identify(hello)
         self.revocations = self.open_revocations()
         self.dispatcher = AdminDispatcher(self.core.clock)
-        SessionOperations(self.dispatcher, self.core.hub, self.core.sessions, self.revocations)
+        SessionOperations(self.dispatcher, self.core.hub, self.core.sessions)
+        self.revocation_sync = RevocationSync(self.core.hub, self.core.sessions, self.revocations)
+        RevocationOperations(self.dispatcher, self.core.hub, self.core.sessions, self.revocation_sync)
 
     def open_revocations(self) -> Revocations:
         return Revocations(self.folder, self.core.hub.unix_time, maybeDeferred)
@@ -310,7 +316,8 @@ class RevocationTests(OperationsCase):
         (self.folder / FILE).unlink()
         (self.folder / FILE).mkdir()
         self.assertRaises(ConfigError, self.open_revocations)
-        failed = Deferred.fromCoroutine(revocations.add(Revocation(realm="default", token="u"), 9))
+        revocations.apply(Revocation(realm="default", token="u"))
+        failed = Deferred.fromCoroutine(revocations.save())
         self.assertIn("revoked until the node stops", self.failureResultOf(failed, Unavailable).getErrorMessage())
 
 

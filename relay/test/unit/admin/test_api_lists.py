@@ -9,7 +9,7 @@ from time import thread_time
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from relay.admin.handlers.procedures import ProcedureOperations
@@ -17,7 +17,6 @@ from relay.admin.handlers.sessions import SessionOperations
 from relay.admin.handlers.users import UserOperations
 from relay.admin.pagination import SCAN_BATCH_SIZE, select_page
 from relay.config.api import Api as ApiConfig
-from relay.core.auth.revocations import Revocations
 from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
@@ -50,9 +49,7 @@ class ListTests(ApiCase):
         core = self.core
         folder = Path(tempfile.mkdtemp(prefix="relay"))
         self.addCleanup(shutil.rmtree, folder)
-        SessionOperations(
-            self.dispatcher, core.hub, core.sessions, Revocations(folder, core.hub.unix_time, maybeDeferred)
-        )
+        SessionOperations(self.dispatcher, core.hub, core.sessions)
         UserOperations(self.dispatcher, core.hub, core.router, core.sessions.memberships)
         ProcedureOperations(self.dispatcher, core.hub)
         self.use(ApiConfig(this_machine="read"))

@@ -16,7 +16,9 @@ from relay.cluster.coordination.shared_tables import ReplicatedTables, row_key
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
 from relay.config.auth import EVERYTHING, Auth
-from relay.core.auth.revocations import Revocation, Revocations
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_sync import SWEEP_S, RevocationSync
+from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.errors import Unauthenticated, Unavailable
@@ -33,6 +35,8 @@ class SharedTests(SynchronousTestCase):
         self.cluster = group_cluster.GroupCluster()
         self.cores: dict[int, Core] = {}
         self.revocations: dict[int, Revocations] = {}
+        self.syncs = {}
+        self.polled_s = 0.0
         self.shared: dict[int, ReplicatedTables] = {}
         for node in (1, 2, 3):
             self.attach_core(node)
@@ -47,9 +51,8 @@ class SharedTests(SynchronousTestCase):
         directory = Path(self.mktemp())
         directory.mkdir()
         self.revocations[node] = Revocations(directory, core.hub.unix_time, maybeDeferred)
-        shared = self.shared[node] = ReplicatedTables(
-            clock, SharedTableSync(core.hub, core.sessions, self.revocations[node]).tables
-        )
+        self.syncs[node] = RevocationSync(core.hub, core.sessions, self.revocations[node])
+        shared = self.shared[node] = ReplicatedTables(clock, SharedTableSync(core.sessions, self.syncs[node]).tables)
         core.add_collaborators(shared_tables=shared)
         shared.start(KeyValueClient(machine, member.group(), clock, write_timeout_s=2.0))
 
@@ -128,29 +131,98 @@ class SharedTests(SynchronousTestCase):
             [(client.inbox[-1].kind, client.peer.closed) for client in guests], [(kinds.UNSUBSCRIBE, None)] * 3
         )
 
-    def store_logout(self, user, age_s):
-        """Replicate a logout, and return the name of its row."""
-        logout = Revocation.of_user("default", user, self.cores[1].hub.unix_time() - age_s, is_logout=True)
-        self.wait(self.shared[1].put("revoked", logout.row_name, msgspec.json.encode(logout)))
-        return logout.row_name
+    def logout(self, user, age_s=0):
+        time = self.cores[1].hub.unix_time() - age_s
+        return Revocation.of_user("default", user, time, is_logout=True, revoked_at=time)
 
-    def has_revocation_row(self, name):
-        return self.cluster[1].machines[1].state.keys.get(row_key("revoked", name)) is not None
+    def stored_row(self, key):
+        pair = self.cluster[1].machines[1].state.keys.get(row_key("revoked", key.row_name))
+        return pair and msgspec.json.decode(pair.value, type=Revocation)
 
-    def test_evicted_logout_is_deleted_from_the_table(self):
+    def maintain(self, rounds=3):
+        for _ in range(rounds):
+            self.polled_s += SWEEP_S
+            for sync in self.syncs.values():
+                sync.poll(self.polled_s)
+            self.cluster.run(0.5)
+
+    def connect_with_cookie(self, node, user):
+        core = self.cores[node]
+        identity = Identity(user, "default", permissions_for(EVERYTHING, user), "http", authenticated_at=1.0)
+        core.identify = lambda hello, peer: identity
+        core.sessions.rights.reviewers[""] = lambda login: self.revocations[node].check(login) or login
+        return core.connect()
+
+    def test_row_alone_closes_a_cookie_session(self):
+        page = self.connect_with_cookie(3, "ann")
+        self.wait(self.syncs[1].store(self.logout("ann")))
+        self.cluster.run(1)
+        self.assertEqual(page.peer.closed, kinds.REVOKED)
+
+    def test_bucket_alone_closes_a_cookie_session(self):
+        page = self.connect_with_cookie(3, "ann")
+        logout = self.logout("ann")
+        self.wait(self.syncs[1].store(Revocation.of_bucket(logout.key.bucket_key(), [logout])))
+        self.cluster.run(1)
+        self.cores[3].pass_time(1)
+        self.assertEqual(page.peer.closed, kinds.REVOKED)
+
+    def test_packed_logout_reaches_a_new_node(self):
         for core in self.cores.values():
             core.hub.reconfigure(Config(auth=Auth(revocations_max=1, logout_s_min=60)))
-        old_row = self.store_logout("ann", age_s=100)
-        self.store_logout("bob", age_s=0)
-        self.cluster.run(2)
-        self.assertFalse(self.has_revocation_row(old_row))
-        self.assertEqual([revocation.user for revocation in self.revocations[3]], ["bob"])
+        old = self.logout("ann", age_s=100)
+        self.wait(self.syncs[1].store(old))
+        self.wait(self.syncs[1].store(self.logout("bob")))
+        self.maintain()
+        self.assertIsNone(self.stored_row(old.key))
 
-    def test_late_eviction_does_not_delete_a_new_logout(self):
-        row = self.store_logout("ann", age_s=0)
-        self.shared[2].want("revoked", row, None)
-        self.cluster.run(2)
-        self.assertTrue(self.has_revocation_row(row))
+        self.cluster.kill(2)
+        self.cluster.restart(2)
+        self.attach_core(2)
+        self.cluster.run(3)
+        self.assertTrue(old.is_packed_in(self.revocations[2].get(old.key.bucket_key())))
+
+    def test_row_stays_until_its_bucket_is_stored(self):
+        logout = self.logout("ann")
+        self.wait(self.syncs[1].store(logout))
+        self.revocations[1].apply(Revocation.of_bucket(logout.key.bucket_key(), [logout]))
+        del self.syncs[2], self.syncs[3]
+        self.maintain()
+        self.assertEqual(self.stored_row(logout.key), logout)
+
+    def test_deleted_row_is_restored(self):
+        logout = self.logout("ann")
+        self.wait(self.syncs[1].store(logout))
+        self.maintain()
+        self.wait(self.shared[2].put("revoked", logout.key.row_name, None))
+        self.maintain()
+        self.assertEqual(self.stored_row(logout.key), logout)
+
+    def test_row_that_was_overwritten_with_an_older_entry_is_restored(self):
+        logout = self.logout("ann")
+        self.wait(self.syncs[1].store(logout))
+        self.maintain()
+        self.wait(self.shared[2].put("revoked", logout.key.row_name, msgspec.json.encode(self.logout("ann", age_s=9))))
+        self.maintain()
+        self.assertEqual(self.stored_row(logout.key), logout)
+
+    def test_expired_row_is_deleted_without_a_restart(self):
+        revocation = Revocation(realm="default", token="t", until=int(self.cores[1].hub.unix_time()) + 60)
+        self.wait(self.syncs[1].store(revocation))
+        self.maintain()
+        for core in self.cores.values():
+            core.wall_offset_s += 61
+        self.maintain()
+        self.assertIsNone(self.stored_row(revocation.key))
+
+    def test_one_wrong_clock_does_not_delete_a_revocation(self):
+        revocation = Revocation(realm="default", token="t", until=int(self.cores[1].hub.unix_time()) + 60)
+        self.wait(self.syncs[1].store(revocation))
+        self.cores[3].wall_offset_s += 7200
+        self.maintain()
+        del self.syncs[3]
+        self.maintain()
+        self.assertEqual(self.stored_row(revocation.key), revocation)
 
     def test_writes_wait_until_cluster_starts(self) -> None:
         member: Any = self.cluster[1]

@@ -13,7 +13,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener
 from relay.config.direct import Direct, Turn
-from relay.core.auth.revocations import Revocation, Revocations
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocations import Revocations
 from relay.nat.ice import stun
 from relay.nat.ice.binding import AlternateAddresses, build_binding_response
 from relay.nat.ice.stun import HostPort, StunMessage
@@ -110,7 +111,7 @@ class RevocationTests(SynchronousTestCase):
         return TurnClient(self.harness, name="bound user", realm="a/b", login=login)
 
     def assert_ends_only_the_older_allocation(self, revocation):
-        self.successResultOf(self.revocations.add(revocation, count_max=1))
+        self.revocations.apply(revocation)
         self.harness.wait(1)
         self.assertEqual(list(self.harness.allocations), [self.newer.place])
         self.assertEqual(self.older.allocate(), UNAUTHENTICATED)
@@ -120,6 +121,16 @@ class RevocationTests(SynchronousTestCase):
 
     def test_revoking_a_user(self):
         self.assert_ends_only_the_older_allocation(Revocation.of_user("a/b", "ann", cutoff=10.5))
+
+    def test_logout_refuses_the_credentials_of_an_earlier_login(self):
+        self.revocations.apply(Revocation.of_user("a/b", "bob", cutoff=10.5, revoked_at=10.5))
+        for login_time, expected in ((10.25, UNAUTHENTICATED), (None, UNAUTHENTICATED), (10.75, 0)):
+            login = TurnClaims(realm="a/b", token_id="", owner="bob", issued_at=None, authenticated_at=login_time)
+            self.assertEqual(TurnClient(self.harness, name="bob", realm="a/b", login=login).allocate(), expected)
+
+    def test_logout_spares_credentials_that_the_application_signed(self):
+        self.revocations.apply(Revocation.of_user("a/b", "bob", cutoff=10.5, revoked_at=10.5))
+        self.assertEqual(TurnClient(self.harness, name="bob", realm="a/b").allocate(), 0)
 
     def test_tokens_of_one_user_share_a_quota(self):
         self.assertEqual(self.client_with_token("third", issued_at=11).allocate(), QUOTA_REACHED)

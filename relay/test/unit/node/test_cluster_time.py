@@ -5,20 +5,22 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import succeed
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.clock import OLDER_VOTER_S, ClusterClock
 from relay.config import Config
 from relay.config.cluster import Cluster, ClusterPeer
-from relay.core.auth.revocations import FILE, TABLE, Revocation, Revocations
+from relay.core.auth.revocation_entries import Key, Revocation
+from relay.core.auth.revocation_file import FILE
+from relay.core.auth.revocation_sync import RevocationSync
+from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions, Permit
 from relay.errors import LimitExceeded, Unauthenticated
 from relay.interfaces.records import HistoryAppend, HistoryQuery, LastValue, Retention
 from relay.node import auth, core
 from relay.node.cluster import deployment
-from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.service import NodeServices
 from relay.node.storage import StorageService
 from relay.test.support.fixtures.core import Core
@@ -40,7 +42,7 @@ class ClusterTimeTests(SynchronousTestCase):
     def test_revocation_lasts_as_long_as_its_token(self):
         revocations = self.node[auth.AuthService].revocations
         revocation = Revocation(realm="default", token="t", until=self.now_s + 60)
-        self.successResultOf(Deferred.fromCoroutine(revocations.add(revocation, 10)))
+        revocations.apply(revocation)
         identity = Identity("ann", "default", Permissions(Permit()), "jwt", token_id="t")
         self.assertRaises(Unauthenticated, revocations.check, identity)
 
@@ -91,6 +93,7 @@ class StartUpTests(SynchronousTestCase):
         config = Config(data=str(self.data), cluster=Cluster(node=1, peers=peers) if nodes else None)
         node = NodeServices(config, Core().clock, [StorageService, core.CoreService, auth.AuthService])
         self.core = node[core.CoreService]
+        self.core.hub.shared_tables = None
         self.auth = node[auth.AuthService]
         self.clock = self.core.cluster_clock
         if len(nodes) > 1:
@@ -108,16 +111,18 @@ class StartUpTests(SynchronousTestCase):
         self.assertEqual(in_file, list(tokens))
 
     def table_sync(self, revocations, count_max):
-        """Return a ``SharedTableSync`` that has received the rows, and the list of the rows that it deletes."""
+        """Return a ``RevocationSync`` that has received the rows, and the list of the rows that it deletes."""
         deleted = []
         hub = SimpleNamespace(
-            unix_time=self.core.hub.unix_time,
+            clock=self.core.hub.clock,
             config=SimpleNamespace(auth=SimpleNamespace(revocations_max=count_max, logout_s_min=60)),
-            shared_tables=SimpleNamespace(want=lambda table, name, value: deleted.append(name)),
+            shared_tables=SimpleNamespace(
+                put=lambda table, name, value: succeed(deleted.append(name)), synchronize=lambda: succeed(None)
+            ),
         )
-        sync = SharedTableSync(hub, self.core.sessions, revocations)
+        sync = RevocationSync(hub, self.core.sessions, revocations)
         for revocation in self.rows:
-            sync.tables[TABLE](msgspec.json.encode(revocation), None)
+            sync.row_changed(msgspec.json.encode(revocation), None)
         return sync, deleted
 
     def test_revocations_are_kept_until_the_time_is_known(self):
@@ -125,7 +130,7 @@ class StartUpTests(SynchronousTestCase):
         self.assert_kept("old", "live")
         identity = Identity("ann", "default", Permissions(Permit()), "jwt", token_id="live")
         self.assertRaises(Unauthenticated, self.auth.revocations.check, identity)
-        self.failureResultOf(self.auth.revocations.add(Revocation(realm="default", token="new"), 2), LimitExceeded)
+        self.assertRaises(LimitExceeded, self.auth.revocations.check_space, Key("default", token="new"), 2)
 
         self.hear_time_from_majority()
         self.assert_kept("live")
@@ -136,22 +141,24 @@ class StartUpTests(SynchronousTestCase):
         self.start()
         sync, deleted = self.table_sync(self.auth.revocations, count_max=1)
         self.assert_kept("old", "live")
-        sync.poll()
+        sync.poll(0)
+        sync.poll(1)
         self.assertEqual(deleted, [])
 
         self.hear_time_from_majority()
-        sync.poll()
-        self.assertEqual(deleted, [self.rows[0].row_name])
+        sync.poll(2)
+        self.assertEqual(deleted, [self.rows[0].key.row_name])
         self.assert_kept("live")
 
-    def test_other_workers_delete_no_rows_and_stay_within_the_limit(self):
+    def test_other_workers_delete_no_rows_and_follow_the_table(self):
         self.start()
         revocations = Revocations(self.data, time.time, None, False, lambda: False)
         sync, deleted = self.table_sync(revocations, count_max=2)
-        sync.poll()
+        sync.poll(0)
+        sync.poll(1)
         self.assertEqual((len(revocations), deleted), (2, []))
-        self.successResultOf(revocations.add(Revocation(realm="default", token="new"), 2))
-        self.assertEqual([revocation.token for revocation in revocations], ["new"])
+        sync.row_changed(None, msgspec.json.encode(self.rows[0]))
+        self.assertEqual([revocation.token for revocation in revocations], ["live"])
 
     def test_own_clock_is_used_with_older_voters(self):
         self.start()

@@ -1,47 +1,245 @@
-"""Tests that old logouts make space for new ones."""
+"""Tests which credentials a logout refuses, and for how long."""
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import attrs
+from twisted.internet.defer import Deferred, execute
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.errors import LimitExceeded
-from relay.test.support.fixtures.credentials import Credentials
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.revocations import RevocationOperations
+from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
+from relay.config.auth import Permit
+from relay.core.auth import revocation_entries, revocations
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_file import FILE
+from relay.core.auth.revocation_sync import SWEEP_S
+from relay.core.auth.revocations import Revocations
+from relay.core.identity import Identity
+from relay.core.permissions import Permissions
+from relay.errors import BadBody, Denied, LimitExceeded, Unauthenticated, Unavailable
+from relay.interfaces.problems import Problem
+from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.fixtures.credentials import Credentials, issuer, token
+from relay.wire import kinds
 
-HOUR_S = 3600
-TWO_DAYS_S = 48 * HOUR_S
+DAY_S = 86_400
 
 
-def revoked_users(credentials):
-    return {revocation.user for revocation in credentials.revocations}
-
-
-class LogoutTests(SynchronousTestCase):
+class LogoutCase(SynchronousTestCase):
     def setUp(self):
-        self.directory = self.mktemp()
+        self.directory = Path(self.mktemp())
         self.credentials = Credentials(self.directory)
-        self.credentials.reload(revocations_max=2)
+        self.core = self.credentials.core
+        self.revocations = self.credentials.revocations
 
-    def log_out(self, *users, interval_s=TWO_DAYS_S):
-        core = self.credentials.core
+    def now(self):
+        return self.core.hub.unix_time()
+
+    def log_out(self, *users, **fields):
         for user in users:
-            self.credentials.revoke(user=user, issuer_time_us=int(core.hub.unix_time() * 1_000_000))
-            core.wall_offset_s += interval_s
+            self.credentials.revoke(user=user, issuer_time_us=int(self.now() * 1_000_000), **fields)
 
-    def test_oldest_logout_is_evicted(self):
-        self.log_out("ann", "bob", "ann", "cy")
-        self.assertEqual(revoked_users(self.credentials), {"ann", "cy"})
+    def sweep(self, after_s=0):
+        self.core.wall_offset_s += after_s
+        self.core.clock.advance(SWEEP_S)
+        self.credentials.revocation_sync.poll(self.core.now)
 
-    def test_eviction_survives_a_restart(self):
-        self.log_out("ann", "bob", "cy")
-        restarted = Credentials(self.directory)
-        self.assertEqual(list(restarted.revocations), list(self.credentials.revocations))
+    def refusal_of(self, user, **claims):
+        """Log in with a token, and return the close reason, or None if it is accepted."""
+        self.client = FakeClient(self.core)
+        self.client.send(kinds.HELLO, "", {"token": token(user, **claims)}, seq=0)
+        return self.client.peer.closed
 
-    def test_recent_logout_is_kept(self):
-        self.log_out("ann", "bob", interval_s=HOUR_S)
-        self.assertRaises(LimitExceeded, self.log_out, "cy")
+    def begin_cookie_login(self, user):
+        return Identity(user, "default", Permissions(Permit()), "http", authenticated_at=self.revocations.login_time())
 
-    def test_revocation_by_an_operator_is_kept(self):
+    def reopened(self):
+        return Revocations(self.directory, self.now, execute)
+
+    def serve_revocations(self, **options):
+        dispatcher = self.credentials.dispatcher = AdminDispatcher(self.core.clock)
+        RevocationOperations(dispatcher, self.core.hub, self.core.sessions, self.credentials.revocation_sync, **options)
+
+
+class LoginTimeTests(LogoutCase):
+    def test_only_logins_that_began_earlier_are_refused(self):
+        earlier = self.begin_cookie_login("ann")
+        bystander = self.begin_cookie_login("bob")
         self.log_out("ann")
-        self.credentials.revoke(user="ann")
-        self.log_out("ann", "bob", "cy")
-        self.assertEqual(revoked_users(self.credentials), {"ann", "cy"})
+        later = self.begin_cookie_login("ann")
+
+        for stored in (self.revocations, self.reopened()):
+            self.assertRaises(Unauthenticated, stored.check, earlier)
+            stored.check(later)
+            stored.check(bystander)
+
+    def test_session_without_a_time_of_login_is_refused(self):
+        self.log_out("ann")
+        identity = attrs.evolve(self.begin_cookie_login("ann"), authenticated_at=None)
+        self.assertRaises(Unauthenticated, self.revocations.check, identity)
+
+    def test_clock_that_is_set_back_locks_nobody_out(self):
+        issued_at = self.now() + 1
+        self.log_out("ann")
+        self.core.wall_offset_s -= 60
+        self.assertIsNone(self.refusal_of("ann", iat=issued_at))
+
+    def test_older_entry_does_not_weaken_a_newer_one(self):
+        login = self.begin_cookie_login("ann")
+        self.log_out("ann")
+        self.revocations.apply(Revocation.of_user("default", "ann", self.now() - 60, revoked_at=self.now() - 60))
+        self.assertRaises(Unauthenticated, self.revocations.check, login)
+        self.assertEqual(self.refusal_of("ann", iat=self.now() - 1), kinds.UNAUTHORIZED)
+
+
+class IssueTimeTests(LogoutCase):
+    def test_token_without_an_issue_time_is_refused_with_the_remedy(self):
+        self.log_out("ann")
+        self.assertEqual(self.refusal_of("ann", exp=self.now() + 600), kinds.UNAUTHORIZED)
+        self.assertIn("lifetime_s", self.client.goodbye().text)
+
+    def test_lifetime_gives_the_issue_time(self):
+        self.credentials.reload(jwt=issuer(lifetime_s=600))
+        old_expiry = self.now() + 599
+        self.log_out("ann")
+        self.core.pass_time(1)
+        self.assertEqual(self.refusal_of("ann", exp=old_expiry), kinds.UNAUTHORIZED)
+        self.assertIsNone(self.refusal_of("ann", exp=self.now() + 600))
+
+    def test_lifetime_does_not_vouch_for_a_token_that_lasts_longer(self):
+        self.credentials.reload(jwt=issuer(lifetime_s=600))
+        self.log_out("ann")
+        self.assertEqual(self.refusal_of("ann", exp=self.now() + DAY_S), kinds.UNAUTHORIZED)
+        self.assertEqual(self.refusal_of("ann"), kinds.UNAUTHORIZED)
+
+    def test_client_with_a_token_of_the_same_second_is_told_to_retry(self):
+        self.core.pass_time(0.5)
+        second = int(self.now())
+        self.log_out("ann")
+        self.assertEqual(self.refusal_of("ann", iat=second), kinds.UNAVAILABLE)
+        self.core.pass_time(3)
+        self.assertEqual(self.refusal_of("ann", iat=second), kinds.UNAUTHORIZED)
+
+
+class RealmTests(LogoutCase):
+    def revoke_as(self, caller_realm, **fields):
+        caller = Caller(name="key", realm=caller_realm)
+        return self.credentials.dispatcher.execute(REVOKE_TOKEN, RevokeToken(**fields), caller)
+
+    def refusing_realms(self):
+        return [name for name in ("default", "acme") if self.refusal_of("ann", realm=name, jti="t", iat=self.now() - 9)]
+
+    def test_key_for_all_realms_logs_out_everywhere(self):
+        self.refusing_realms()
+        self.assertEqual(self.successResultOf(self.revoke_as("", user="ann")).sessions, 2)
+        self.assertEqual(self.refusing_realms(), ["default", "acme"])
+
+    def test_key_for_all_realms_revokes_a_token_everywhere(self):
+        self.successResultOf(self.revoke_as("", token="t"))
+        self.assertEqual(self.refusing_realms(), ["default", "acme"])
+
+    def test_request_can_name_one_realm(self):
+        self.successResultOf(self.revoke_as("", user="ann", realm="acme"))
+        self.assertEqual(self.refusing_realms(), ["acme"])
+
+    def test_key_for_one_realm_acts_only_there(self):
+        self.successResultOf(self.revoke_as("default", user="ann"))
+        self.assertEqual(self.refusing_realms(), ["default"])
+
+    def test_key_cannot_name_another_realm(self):
+        self.failureResultOf(self.revoke_as("default", user="ann", realm="acme"), Denied)
+        self.assertEqual(self.refusing_realms(), [])
+
+    def test_name_cannot_address_another_row(self):
+        self.failureResultOf(self.revoke_as("default", user="\x001"), BadBody)
+
+
+class AccumulationTests(LogoutCase):
+    def setUp(self):
+        self.patch(revocation_entries, "BUCKETS", 2)
+        super().setUp()
+        self.credentials.reload(revocations_max=2)
+        self.users = [f"user{number}" for number in range(20)]
+
+    def test_packing_changes_no_answer(self):
+        logout_time = self.now()
+        self.log_out(*self.users)
+        self.sweep(after_s=2 * DAY_S)
+
+        self.assertEqual(len(self.revocations), 2)
+        for user in self.users:
+            self.assertEqual(self.refusal_of(user, iat=logout_time - 0.25), kinds.UNAUTHORIZED)
+            self.assertIsNone(self.refusal_of(user, iat=logout_time + 0.25))
+        self.assertIsNone(self.refusal_of("bystander", iat=logout_time - DAY_S))
+
+    def test_packed_logouts_survive_a_restart(self):
+        login = self.begin_cookie_login("user3")
+        self.log_out(*self.users)
+        self.sweep(after_s=2 * DAY_S)
+        self.assertEqual(len((self.directory / FILE).read_text().split()), 2)
+        self.assertRaises(Unauthenticated, self.reopened().check, login)
+
+    def test_second_logout_replaces_the_packed_one(self):
+        self.log_out(*self.users)
+        self.sweep(after_s=2 * DAY_S)
+        between = self.now() - 5
+        self.log_out(*self.users)
+        self.sweep(after_s=2 * DAY_S)
+        self.assertEqual(sum(entry.packed_count for entry in self.revocations), len(self.users))
+        self.assertEqual(self.refusal_of("user3", iat=between), kinds.UNAUTHORIZED)
+
+    def test_recent_logouts_stay_readable_for_earlier_versions(self):
+        self.log_out(*self.users)
+        self.sweep(after_s=60)
+        self.assertEqual([entry.user for entry in self.revocations], self.users)
+
+    def test_logouts_leave_space_for_revoked_tokens(self):
+        self.log_out(*self.users)
+        self.credentials.revoke(token="t")
+        self.assertEqual(self.refusal_of("ann", jti="t"), kinds.UNAUTHORIZED)
+
+    def test_recent_logouts_are_bounded(self):
+        self.patch(revocations, "UNPACKED_USERS_MAX", 3)
+        self.log_out("ann", "bob", "cy", "ann")
+        self.assertRaises(LimitExceeded, self.log_out, "dan")
+
+    def test_logout_is_deleted_when_its_tokens_have_expired(self):
+        self.serve_revocations(token_lifetime_s=lambda: 7 * DAY_S)
+        self.log_out("ann")
+        self.sweep(after_s=6 * DAY_S)
+        self.assertEqual(len(self.revocations), 1)
+        self.sweep(after_s=2 * DAY_S)
+        self.assertEqual(len(self.revocations), 0)
+        self.assertEqual((self.directory / FILE).read_text(), "")
+
+
+class FailureTests(LogoutCase):
+    def test_failed_write_is_repeated(self):
+        (self.directory / FILE).mkdir()
+        self.assertRaises(Unavailable, self.log_out, "ann")
+        (self.directory / FILE).rmdir()
+        self.sweep()
+        self.assertEqual([entry.user for entry in self.reopened()], ["ann"])
+
+    def test_entry_that_changes_during_a_write_is_written_again(self):
+        gate = Deferred()
+
+        async def in_thread(function, *arguments):
+            await gate
+            function(*arguments)
+
+        stored = Revocations(self.directory, self.now, in_thread)
+        for cutoff in (10, 20):
+            stored.apply(Revocation.of_user("default", "ann", cutoff))
+            saving = Deferred.fromCoroutine(stored.save())
+        gate.callback(None)
+        self.successResultOf(saving)
+        self.assertEqual([entry.cutoff for entry in self.reopened()], [20])
+
+    def test_lost_node_is_reported(self):
+        self.serve_revocations(problems=lambda: [Problem("missing-node", "one went silent"), Problem("redis", "slow")])
+        reply = self.credentials.ask("token.revoke", user="ann")
+        self.assertEqual([entry.why for entry in reply.missing], ["one went silent"])

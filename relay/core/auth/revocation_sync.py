@@ -1,0 +1,250 @@
+"""Shares revocations between processes, and ends the sessions that they refuse.
+
+Each process merges every entry that it sees into its own list, and nothing that happens to the shared table weakens
+that list. The table brings an entry to the nodes that were paused, cut off or not yet running.
+
+The table keeps only the last write to a row, so a row can be overwritten with an older entry, deleted by a node that
+had not seen its replacement or has a wrong clock, or lost by Redis. Each node therefore compares a changed row with
+its own list, and writes the row again if something is missing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, DeferredList, gatherResults
+from twisted.internet.defer import TimeoutError as DeferredTimeout
+from twisted.logger import Logger
+
+from relay.core.auth.revocation_entries import Key, Revocation, decode_revocation
+from relay.errors import LimitExceeded, NotFound, RelayError, Unauthenticated, Unavailable
+from relay.util.log_throttle import LogThrottle
+
+if TYPE_CHECKING:
+    from relay.core.auth.revocations import Revocations
+    from relay.core.hub import Hub
+    from relay.core.identity import Identity
+    from relay.core.internode.interfaces import ISynchronizedTables, PeerRequests
+    from relay.core.sessions.manager import SessionManager
+    from relay.core.sessions.session import Session
+    from relay.util.node_ids import NodeId
+
+TABLE: Final = "revoked"
+APPLY: Final = "revocations.apply"
+REPLICATE_S: Final = 2.0
+"""How long a request waits for the table, and then for the other processes. Both fit within a request's deadline."""
+SWEEP_S: Final = 10.0
+ROWS_PER_POLL: Final = 2000
+WRITES_MAX: Final = 32
+
+log = Logger(namespace="relay.core.auth.revocations")
+
+
+class RevocationSync:
+    """Keeps one process's list, its sessions and the shared table in step."""
+
+    def __init__(self, hub: Hub, sessions: SessionManager, revocations: Revocations) -> None:
+        self.revocations = revocations
+        self._hub = hub
+        self._sessions = sessions
+        self._rows: dict[Key, Revocation] = {}
+        self._unchecked: dict[Key, None] = {}
+        """The rows that may differ from the list, oldest first."""
+        self._is_repairing = False
+        self._next_sweep_s = 0.0
+        self._log_throttle = LogThrottle(hub.clock, period_s=60.0)
+        self._check_later(entry.key for entry in revocations)
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Accept the revocations that other processes send."""
+        requests.register(APPLY, Revocation, self._apply_and_save)
+
+    # --- new revocations ----------------------------------------------------------------------------------------------
+
+    async def store(self, revocation: Revocation) -> None:
+        """Put a revocation into effect here, and write it to the shared table and to disk.
+
+        Raises:
+            LimitExceeded: If the list is full.
+            Unavailable: If it could not be written. It applies here, and is written as soon as that is possible.
+        """
+        key = revocation.key
+        self._make_space(key)
+        self.revocations.apply(revocation)
+        try:
+            await self.revocations.save()
+        finally:
+            # A full disk on this node must not keep the revocation from the others.
+            if self._hub.shared_tables is not None:
+                await self._write_row(self._hub.shared_tables, revocation.merged_with(self.revocations.get(key)))
+
+    def _make_space(self, key: Key) -> None:
+        count_max = self._hub.config.auth.revocations_max
+        try:
+            self.revocations.check_space(key, count_max)
+        except LimitExceeded:
+            self._sweep()
+            self.revocations.check_space(key, count_max)
+
+    async def _write_row(self, tables: ISynchronizedTables, entry: Revocation) -> None:
+        try:
+            await Deferred.fromCoroutine(_put(tables, entry.key, entry)).addTimeout(REPLICATE_S, self._hub.clock)
+        except (RelayError, DeferredTimeout) as error:
+            self._unchecked[entry.key] = None
+            cause = error if isinstance(error, RelayError) else f"no confirmation within {REPLICATE_S:g} s"
+            raise Unavailable(
+                f"revoked on this node, but not yet stored for the others ({cause}); they apply it when they can be "
+                "reached",
+                outcome="unknown",
+            ) from None
+
+    async def confirm(self, revocation: Revocation) -> dict[NodeId, str]:
+        """Wait until the linked processes have a revocation. Return those that may not, each with the reason."""
+        requests = self._hub.peer_requests
+        if requests is None:
+            return {}
+
+        peers = requests.peers()
+        calls = [requests.call(peer, APPLY, revocation, None, REPLICATE_S) for peer in peers]
+        results = await DeferredList(calls, consumeErrors=True)
+        # An earlier version does not know this request, and gets the revocation from the table.
+        return {
+            peer: result.getErrorMessage()
+            for peer, (succeeded, result) in zip(peers, results, strict=True)
+            if not succeeded and not result.check(NotFound)
+        }
+
+    # --- revocations from other processes -----------------------------------------------------------------------------
+
+    def row_changed(self, value: bytes | None, before: bytes | None) -> None:
+        """Apply a change to the shared table."""
+        if value is not None:
+            row = decode_revocation(value)
+            self._rows[row.key] = row
+            self._apply(row)
+            self._check_later([row.key])
+        elif before is not None:
+            key = decode_revocation(before).key
+            self._rows.pop(key, None)
+            self.revocations.confirm_expiry(key)
+            self._check_later([key])
+
+    async def _apply_and_save(self, revocation: Revocation) -> None:
+        self._apply(revocation)
+        await self.revocations.save()
+
+    def _apply(self, revocation: Revocation) -> None:
+        if not self.revocations.apply(revocation):
+            return
+        if revocation.bucket:
+            # This process missed a logout until it was packed, and a bucket does not have the users' names.
+            self._sessions.rights.review_all()
+            return
+
+        key = revocation.key
+        subscribers = [session for session, _ in self.subscriptions_of(key)]
+        for session in dict.fromkeys(self.sessions_of(key) + subscribers):
+            try:
+                self.revocations.check(session.identity)
+            except Unauthenticated as error:
+                self._sessions.rights.close(session, str(error))
+            else:
+                self._sessions.rights.review(session)
+
+    def sessions_of(self, key: Key) -> list[Session]:
+        """Return this process's sessions of a token or a user."""
+        tokens = self._sessions.tokens
+        sessions = []
+        for realm in self._realms_of(key):
+            sessions += tokens.of_token(realm, key.token) if key.token else tokens.of_user(realm, key.user)
+        return sessions
+
+    def subscriptions_of(self, key: Key) -> dict[tuple[Session, str], Identity]:
+        """Return the subscriptions that were made with a token. See ``SubscriptionGrants.of_token``."""
+        subscriptions: dict[tuple[Session, str], Identity] = {}
+        if key.token:
+            for realm in self._realms_of(key):
+                subscriptions |= self._sessions.token_subscriptions(realm, key.token)
+        return subscriptions
+
+    def _realms_of(self, key: Key) -> Iterable[str]:
+        return [key.realm] if key.realm else self._hub.realms
+
+    # --- maintenance --------------------------------------------------------------------------------------------------
+
+    def poll(self, now_s: float) -> None:
+        """Sweep the list, repair the table and save the file, as far as each is due. Call this about once a second."""
+        if now_s >= self._next_sweep_s and self.revocations.is_time_trusted():
+            self._next_sweep_s = now_s + SWEEP_S
+            self._sweep()
+
+        tables = self._hub.shared_tables
+        if tables is None:
+            self._unchecked.clear()
+        elif self._unchecked and not self._is_repairing:
+            Deferred.fromCoroutine(self._repair(tables))
+
+        if self.revocations.needs_saving:
+            Deferred.fromCoroutine(self._save())
+
+    def _sweep(self) -> None:
+        self._check_later(self.revocations.remove_expired())
+        if self.revocations.is_writer:  # The other workers get the buckets from the table.
+            settings = self._hub.config.auth
+            self._check_later(self.revocations.pack(settings.revocations_max, settings.logout_s_min))
+
+    def _check_later(self, keys: Iterable[Key]) -> None:
+        if self.revocations.is_writer:
+            self._unchecked.update(dict.fromkeys(keys))
+
+    async def _repair(self, tables: ISynchronizedTables) -> None:
+        """Make the oldest unchecked rows equal to the list's entries."""
+        keys = []
+        for key in list(islice(self._unchecked, ROWS_PER_POLL)):
+            del self._unchecked[key]
+            if self.revocations.get(key) != self._rows.get(key):
+                keys.append(key)
+        # They go to the back until a later poll finds them equal, so one that keeps failing holds up no other.
+        self._unchecked.update(dict.fromkeys(keys))
+
+        self._is_repairing = True
+        try:
+            for start in range(0, len(keys), WRITES_MAX):
+                # A row may only seem to be missing because this node has just started, or is behind.
+                await tables.synchronize()
+                writes = [self._repair_row(tables, key) for key in keys[start : start + WRITES_MAX]]
+                await gatherResults(map(Deferred.fromCoroutine, writes))
+        except RelayError as error:
+            log.debug("the shared revocations cannot be read; retrying: {error}", error=str(error))
+        finally:
+            self._is_repairing = False
+
+    async def _repair_row(self, tables: ISynchronizedTables, key: Key) -> None:
+        entry = self.revocations.get(key)
+        row = self._rows.get(key)
+        if entry == row or (entry is None and row is not None and not self._may_delete(row)):
+            return
+        try:
+            await _put(tables, key, entry)
+        except RelayError as error:
+            if self._log_throttle.check("repair") is not None:
+                log.warn("updating the shared revocations failed; retrying: {error}", error=str(error))
+
+    def _may_delete(self, row: Revocation) -> bool:
+        # The bucket must reach the table first, or a node that starts in between would find neither.
+        return self.revocations.has_expired(row) or row.is_packed_in(self._rows.get(row.key.bucket_key()))
+
+    async def _save(self) -> None:
+        try:
+            await self.revocations.save()
+        except Unavailable as error:
+            if self._log_throttle.check("save") is not None:
+                log.warn("saving the revocations failed: {error}", error=str(error))
+
+
+async def _put(tables: ISynchronizedTables, key: Key, entry: Revocation | None) -> None:
+    # A background write would hide the row's changes from this process, including a newer entry of another node.
+    await tables.put(TABLE, key.row_name, None if entry is None else msgspec.json.encode(entry))
