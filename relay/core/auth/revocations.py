@@ -283,9 +283,5 @@ def _check_user(identity: Revocable, entry: Revocation | None, now: float) -> No
         text = "the user's tokens were revoked; a new one is needed"
         raise Unauthenticated(text, temporary=is_same_second and is_recent)
 
-    # A session from an earlier version has no time of login. Unless its token is newer, it counts as older.
-    login_time = identity.authenticated_at
-    if login_time is None:
-        login_time = 0 if issued_at is None else math.inf
-    if login_time < (entry.revoked_at or 0):
+    if identity.authenticated_at is not None and identity.authenticated_at < (entry.revoked_at or 0):
         raise Unauthenticated("the user has logged out; log in again")

@@ -37,6 +37,9 @@ class IdentityRecord(msgspec.Struct, frozen=True):
         for name, json_key in JSON_KEYS.items():
             if json_key in self.said:
                 fields.setdefault(name, msgspec.json.decode(self.said[json_key]))
+        if fields.get("issued_at") is None:
+            # Earlier versions record no time of login. Without a token's time either, any logout may be later.
+            fields.setdefault("authenticated_at", 0.0)
         fields["subscriptions"] = tuple(fields.get("subscriptions", ()))
         fields["granted_channels"] = tuple(fields.get("granted_channels", ()))
         return Identity(permissions=permissions_for(self.permit, fields["user"]), **fields)

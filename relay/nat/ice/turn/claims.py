@@ -10,7 +10,6 @@ The password is a signature of the whole username, so a client cannot change the
 from __future__ import annotations
 
 import hashlib
-import math
 from typing import NamedTuple
 from urllib.parse import parse_qsl, unquote, urlencode
 
@@ -23,8 +22,7 @@ class TurnClaims(NamedTuple):
     owner: str
     issued_at: float | None
     key_id: str = ""
-    authenticated_at: float | None = math.inf
-    """Infinite for credentials that no session asked for, so that a logout does not lock their user out."""
+    authenticated_at: float | None = None
 
 
 def key_id_of(key: bytes) -> str:
@@ -44,8 +42,8 @@ def encode_claims(user: str, login: TurnClaims | None, key_id: str) -> str:
             claims["owner"] = login.owner
         if login.issued_at is not None:
             claims["issued"] = str(login.issued_at)
-        if login.authenticated_at != math.inf:
-            claims["login"] = str(login.authenticated_at or login.issued_at or 0)
+        if login.authenticated_at is not None:
+            claims["login"] = str(login.authenticated_at)
     return f"?{urlencode(claims)}" if claims else ""
 
 
@@ -59,13 +57,13 @@ def parse_claims(username: str) -> TurnClaims:
         realm=unquote(realm),
         token_id=claims.get("token", ""),
         owner=claims.get("owner", unquote(user)),
-        issued_at=_parse_time(claims.get("issued", ""), default=None),
-        authenticated_at=_parse_time(claims.get("login", ""), default=math.inf),
+        issued_at=_parse_time(claims.get("issued", "")),
+        authenticated_at=_parse_time(claims.get("login", "")),
     )
 
 
-def _parse_time(text: str, default: float | None) -> float | None:
+def _parse_time(text: str) -> float | None:
     try:
         return float(text)
     except ValueError:
-        return default
+        return None

@@ -116,7 +116,7 @@ class LoginTimeTests(SynchronousTestCase):
         self.assertEqual(stored(identity_of(self.client)).authenticated_at, self.began_at)
 
     def test_is_unknown_in_older_records(self):
-        self.assertIsNone(stored(identity_of(self.client), without=["authenticated_at"]).authenticated_at)
+        self.assertEqual(stored(identity_of(self.client), without=["authenticated_at"]).authenticated_at, 0)
 
 
 class RefusalTests(SynchronousTestCase):

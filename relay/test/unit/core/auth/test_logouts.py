@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import attrs
 from twisted.internet.defer import Deferred, execute
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -19,6 +18,7 @@ from relay.core.auth.revocation_sync import SWEEP_S
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
+from relay.core.sessions.identity_record import IdentityRecord
 from relay.errors import BadBody, Denied, LimitExceeded, Unauthenticated, Unavailable
 from relay.interfaces.problems import Problem
 from relay.test.support.fixtures.core import FakeClient
@@ -76,10 +76,14 @@ class LoginTimeTests(LogoutCase):
             stored.check(later)
             stored.check(bystander)
 
-    def test_session_without_a_time_of_login_is_refused(self):
+    def test_session_that_an_earlier_version_stored_is_refused(self):
         self.log_out("ann")
-        identity = attrs.evolve(self.begin_cookie_login("ann"), authenticated_at=None)
-        self.assertRaises(Unauthenticated, self.revocations.check, identity)
+        record = IdentityRecord(Permit(), {"user": "ann", "realm": "default", "method": "http"})
+        self.assertRaises(Unauthenticated, self.revocations.check, record.identity())
+
+    def test_user_that_a_trusted_link_names_is_not_locked_out(self):
+        self.log_out("ann")
+        self.assertIsNone(self.revocations.check(Identity("ann", "default", Permissions(Permit()), "majula")))
 
     def test_clock_that_is_set_back_locks_nobody_out(self):
         issued_at = self.now() + 1
