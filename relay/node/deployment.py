@@ -59,7 +59,7 @@ class Deployment:
 
     def link_services(self) -> ServiceClasses:
         """Return the services that connect this process to the others."""
-        return self.process.link_services
+        return self.process.worker_services()
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
         """Build the core's stores. ``run_id`` changes whenever the node restarts."""

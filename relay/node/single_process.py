@@ -10,7 +10,7 @@ from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config, Listener
 from relay.core.stores import Stores, local_histories
 from relay.node.local_keys.service import LocalKeyValueService
-from relay.node.service import NodeServices, ServiceClasses
+from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
 
@@ -25,7 +25,7 @@ class SingleProcess:
         number: This process's number among the node's ``count`` processes.
         owns_data: Whether it owns the data directory.
         instance_suffix: Follows the node's ID in exported logs and traces.
-        link_services, key_services: The defaults for ``Deployment``.
+        key_services: The default for ``Deployment``.
         counting_services: The services that count connections across the node's processes.
         supervisor_services: The services that run the other processes, once this one listens.
     """
@@ -35,10 +35,17 @@ class SingleProcess:
     count = 1
     owns_data = True
     instance_suffix = ""
-    link_services: ServiceClasses = ()
     key_services: ServiceClasses = (LocalKeyValueService,)
     counting_services: ServiceClasses = ()
     supervisor_services: ServiceClasses = ()
+
+    def worker_services(self, *replacements: type[NodeService]) -> ServiceClasses:
+        """Return the services that link this process to the node's other workers.
+
+        Args:
+            replacements: The deployment's subclasses of ``WorkerLinkService`` and ``SharedStateService``, if any.
+        """
+        return ()
 
     def create_stores(self, node: NodeServices, run_id: str, disk_id: str) -> Stores:
         """Build the node's own stores, as this process reaches them. ``local_histories`` explains the IDs."""

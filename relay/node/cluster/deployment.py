@@ -13,11 +13,11 @@ from relay.core.stores import Stores
 from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster import workers
 from relay.node.cluster.service import ClusterNodeService
+from relay.node.cluster.slot_stores import SlotStores
 from relay.node.data_layout import is_replicated
 from relay.node.deployment import Deployment
 from relay.node.service import NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
-from relay.node.workers.health import WorkerHealthService
 from relay.util.monotonic_clock import monotonic_with_suspend
 
 
@@ -36,9 +36,7 @@ class _ClusterDeployment(Deployment):
         self.key_services = ()
 
     def link_services(self) -> ServiceClasses:
-        services = self._raft_services
-        if self.process.worker is not None:
-            services += self._worker_services
+        services = self._raft_services + self.process.worker_services(*self._worker_services)
         return services if self._section.alone else (*services, WebhookHandoverService)
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
@@ -58,18 +56,23 @@ class RaftDeployment(_ClusterDeployment):
     """The process that runs Raft: the node's only process, or its primary worker."""
 
     _raft_services = (ClusterNodeService,)
-    _worker_services = (workers.ClusterPrimaryLinkService, WorkerHealthService, workers.ClusterPrimaryStateService)
+    _worker_services = (workers.ClusterPrimaryLinkService, workers.ClusterPrimaryStateService)
 
     def __init__(self, config: Config, process: SingleProcess) -> None:
         super().__init__(config, process)
         self.cluster_clock = ClusterClock(self._section.node, time.time, monotonic_with_suspend)
 
     def _create_replicated_stores(self, node: NodeServices) -> Stores:
+        def slots() -> SlotStores:
+            slot_stores = node[ClusterNodeService].stores
+            assert slot_stores is not None
+            return slot_stores
+
         stores = super()._create_replicated_stores(node)
-        stores.replace_history("memory", lambda: node[ClusterNodeService].memory())
-        stores.replace_history("durable", lambda: node[ClusterNodeService].history())
+        stores.replace_history("memory", lambda: slots().memory_history)
+        stores.replace_history("durable", lambda: slots().history)
         # ``ClusterNodeService`` loads the last values and sessions, and imports those of the node's own store.
-        return attrs.evolve(stores, queues=lambda: node[ClusterNodeService].queues(), last_values=None, sessions=None)
+        return attrs.evolve(stores, queues=lambda: slots().queues, last_values=None, sessions=None)
 
     def cluster_backend(self, node: NodeServices) -> ClusterBackend:
         return node[ClusterNodeService]
@@ -78,7 +81,7 @@ class RaftDeployment(_ClusterDeployment):
 class ClusterWorkerDeployment(_ClusterDeployment):
     """A secondary worker, which reaches the cluster through the primary worker."""
 
-    _worker_services = (workers.ClusterSecondaryLinkService, WorkerHealthService, workers.ClusterSecondaryStateService)
+    _worker_services = (workers.ClusterSecondaryLinkService, workers.ClusterSecondaryStateService)
 
     def cluster_backend(self, node: NodeServices) -> ClusterBackend:
         return node[workers.ClusterSecondaryStateService].member

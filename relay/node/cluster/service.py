@@ -36,7 +36,7 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.local_access import create_guard
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import NotFound, Unavailable
-from relay.interfaces import IHistory, IQueueStore, IRaftGroup
+from relay.interfaces import IRaftGroup
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.auth import AuthService
@@ -148,7 +148,7 @@ class ClusterNodeService(NodeService):
             self.stores.share_queues(section.node, core, self.exchange)
             assert core.cluster_clock is not None
             history = partial(node[StorageService].stores.transferable_history, core.cluster_clock.confirmed_now)
-            self._memory_history = self.stores.share_memory_history(core, self.exchange, history)
+            self.stores.share_memory_history(core, self.exchange, history)
             self._sessions = self.stores.share_sessions(core, self.exchange, node[StorageService].sessions)
             self.connector.migrations.set_catch_up(self.stores.catch_up)
 
@@ -287,20 +287,6 @@ class ClusterNodeService(NodeService):
         """Yield the stores of cluster histories that are on this node."""
         if self.stores is not None:
             yield from self.stores.catalogs()
-
-    def history(self) -> IHistory:
-        """Return the cluster-wide durable history store. Do not call this in a single-node cluster, which has none."""
-        assert self.stores is not None
-        return self.stores.history
-
-    def memory(self) -> IHistory:
-        """Return the cluster-wide in-memory history store."""
-        return self._memory_history
-
-    def queues(self) -> IQueueStore:
-        """Return the cluster-wide queue store."""
-        assert self.stores is not None
-        return self.stores.queues
 
     def elections(self) -> RaftElections:
         """Return the node's leader elections. Raise ``Unavailable`` during start-up."""

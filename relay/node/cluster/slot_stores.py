@@ -41,7 +41,6 @@ from relay.config import Config
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import RelayError, Unavailable
-from relay.interfaces import IHistory
 from relay.interfaces.backup_records import KeyRecord
 from relay.interfaces.problems import Problem
 from relay.interfaces.records import LastValue, Publication
@@ -211,15 +210,15 @@ class SlotStores:
 
     def share_memory_history(
         self, core: CoreService, exchange: MessageExchange, new_store: Callable[[], TransferableStore]
-    ) -> IHistory:
-        """Return an in-memory history store that all nodes share.
+    ) -> None:
+        """Create ``memory_history``, an in-memory history store that all nodes share.
 
         ``new_store`` is a function that creates an empty local store.
         """
         memory = MemoryNode(SlotLeaders(self.slots), exchange, core.router.histories, core.hub.wheel, self._reactor)
         self._memory = memory
         memory.create_leader(self.slots, new_store)
-        return memory.history
+        self.memory_history = memory.history
 
     def catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the undamaged replicas of the durable histories, and the in-memory histories that this node serves."""

@@ -18,7 +18,6 @@ from relay.node.redis.workers import RedisWorkerLinkService, RedisWorkerStateSer
 from relay.node.service import NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.storage import StorageService
-from relay.node.workers.health import WorkerHealthService
 
 
 class RedisDeployment(Deployment):
@@ -57,9 +56,7 @@ class RedisStoreDeployment(RedisDeployment):
         return *storage, CoreService, RedisLookupService, RedisUserService, AuthService, RedisStateService
 
     def link_services(self) -> ServiceClasses:
-        if self.process.worker is None:
-            return ()
-        return RedisWorkerLinkService, WorkerHealthService, RedisWorkerStateService
+        return self.process.worker_services(RedisWorkerLinkService, RedisWorkerStateService)
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
         history = HistoryStore(

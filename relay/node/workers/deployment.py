@@ -10,7 +10,7 @@ from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config, Listener
 from relay.config.types import WHOLE_MAX
 from relay.core.stores import Stores
-from relay.node.service import NodeServices
+from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.workers.connection_counts import ConnectionCountService
 from relay.node.workers.datagram_handoff import install_handoff
@@ -28,6 +28,7 @@ class _Worker(SingleProcess):
     """What the primary and the secondary workers have in common."""
 
     worker: WorkerIdentity
+    _state_service: type[SharedStateService]
     counting_services = (ConnectionCountService,)
 
     def __init__(self, worker: WorkerIdentity) -> None:
@@ -35,6 +36,10 @@ class _Worker(SingleProcess):
         self.number = worker.number
         self.count = worker.count
         self.instance_suffix = f".{worker.number}"
+
+    def worker_services(self, *replacements: type[NodeService]) -> ServiceClasses:
+        links, state = replacements or (WorkerLinkService, self._state_service)
+        return links, WorkerHealthService, state
 
     def create_stores(self, node: NodeServices, run_id: str, disk_id: str) -> Stores:
         stores = super().create_stores(node, run_id, disk_id)
@@ -66,7 +71,7 @@ class _Worker(SingleProcess):
 class PrimaryWorker(_Worker):
     """Worker 0, which owns the stores and starts the others."""
 
-    link_services = (WorkerLinkService, WorkerHealthService, PrimaryStateService)
+    _state_service = PrimaryStateService
     key_services = (PrimaryKeyValueService,)
     supervisor_services = (WorkerSupervisor,)
 
@@ -81,7 +86,7 @@ class SecondaryWorker(_Worker):
     """Any other worker. It reaches the stores through the primary worker, and runs no queues."""
 
     owns_data = False
-    link_services = (WorkerLinkService, WorkerHealthService, SecondaryStateService)
+    _state_service = SecondaryStateService
     key_services = (SecondaryKeyValueService,)
 
     def node_listeners(self, config: Config) -> tuple[Listener, ...]:
