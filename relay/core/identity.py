@@ -42,6 +42,7 @@ class Identity:
         has_configured_authrole: Whether ``authrole`` came from the configuration, and so changes with it.
         needs_new_credential: Whether the client was told to authenticate again, so that no hook may extend the session.
         dropped_user: The user that the client logged in as, if it has dropped its name with an empty ``bind``.
+        plugin_index: Which of this process's authenticator plugins accepted the client, if any. relay sets it.
     """
 
     user: str
@@ -69,6 +70,7 @@ class Identity:
     has_configured_authrole: bool = False
     needs_new_credential: bool = False
     dropped_user: str = ""
+    plugin_index: int | None = None
 
     @property
     def owner(self) -> str:

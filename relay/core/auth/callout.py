@@ -11,7 +11,7 @@ Any other status, a timeout, or an oversized or malformed response results in ``
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 from uuid import uuid4
 
@@ -21,6 +21,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 from zope.interface import implementer
 
+from relay.config import Listener
 from relay.config.auth import CallOut
 from relay.core.auth.grant import (
     Declined,
@@ -90,11 +91,15 @@ class CallOutAuthenticator:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
         is_login = hello.is_login if isinstance(hello, Decoy) else not isinstance(hello, TokenCheck)
         header_source = peer if is_login else None
-        return self._request_identity(self._encode_request(hello, peer), header_source)
+        return self._request_identity(self._encode_request(hello, peer), header_source, self._realm_header(peer))
 
-    async def _request_identity(self, body: bytes, peer: IPeer | None) -> Identity:
+    def _realm_header(self, peer: IPeer) -> str:
+        """Return the value of ``X-Relay-Realm``. relay's format has none, because its response chooses the realm."""
+        return ""
+
+    async def _request_identity(self, body: bytes, peer: IPeer | None, realm: str) -> Identity:
         try:
-            return await self._endpoint.post(body, peer, self._decode_response)
+            return await self._endpoint.post(body, peer, self._decode_response, realm=realm)
         except Unavailable:
             raise AuthUnavailable() from None
 
@@ -146,15 +151,21 @@ class ForeignCallOutAuthenticator(CallOutAuthenticator):
         agent: IAgent,
         clock: IReactorTime,
         unix_time: Callable[[], float],
+        listeners: Sequence[Listener] = (),
     ) -> None:
         super().__init__(config, agent=agent, clock=clock, unix_time=unix_time)
         self._format = hook_format
+        self._realms = {listener.label: listener.realm for listener in listeners}
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
         """Send ``hello`` to the webhook, unless it has a token or password, for which the format has no place."""
         if hello.token or hello.password:
             return None
         return super().authenticate(hello, peer)
+
+    def _realm_header(self, peer: IPeer) -> str:
+        """Return the realm that the session will have, which is always the listener's."""
+        return self._realms.get(peer.listener, "default")
 
     def _encode_request(self, hello: Hello, peer: IPeer) -> bytes:
         request = HookRequest(

@@ -198,7 +198,7 @@ class AuthenticatorChain:
             self._chain += create_authenticators(config, unix_time)
 
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
-        by_name = _build_authenticators(config, reactor, agent, passwords, unix_time, hook_format)
+        by_name = _build_authenticators(config, reactor, agent, passwords, unix_time, hook_format, listeners)
         is_anonymous_default = allows_anonymous(config, sole_source)
         anonymous: IAuthenticator = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=is_anonymous_default),
@@ -255,7 +255,7 @@ class AuthenticatorChain:
     async def identify_token(self, token: str, realm: str = "default") -> Identity:
         """Authenticate a bare token using only the JWT authenticators. See ``identify`` for ``realm`` and errors."""
         attempt = _Attempt(Hello(token=token), realm, self._login_time())
-        for authenticator in self._chain:
+        for index, authenticator in enumerate(self._chain):
             if isinstance(authenticator, JwtAuthenticator):
                 try:
                     result = authenticator.identify(attempt.hello)
@@ -264,7 +264,7 @@ class AuthenticatorChain:
                     attempt.record_decline(error)
                     continue
                 if identity is not None:
-                    return self._finalize(authenticator, identity, attempt, None)
+                    return self._finalize(index, identity, attempt, None)
         raise attempt.rejection("no token issuer is configured (auth.jwt)")
 
     def revalidate(self, identity: Identity) -> Identity:
@@ -294,10 +294,11 @@ class AuthenticatorChain:
         Once an issuer's keys have been unavailable, only other issuers are tried, so that an outage does not turn its
         users into anonymous clients.
         """
+        addressee = self._find_addressee(attempt.hello) if isinstance(attempt.hello, Decoy) else None
         for index in range(first, len(self._chain)):
             if isinstance(attempt.declined, KeysUnavailable) and not isinstance(self._chain[index], JwtAuthenticator):
                 continue
-            if isinstance(attempt.hello, Decoy) and not self._is_addressee(index, attempt.hello):
+            if addressee is not None and index != addressee:
                 continue  # Its refusal would be mistaken for that of the authenticator in question.
             try:
                 result = self._chain[index].authenticate(attempt.hello, peer)
@@ -310,19 +311,22 @@ class AuthenticatorChain:
                 raise self._record_failure(index) from error
 
             if isinstance(result, Identity):
-                return self._finalize(self._chain[index], result, attempt, peer)
+                return self._finalize(index, result, attempt, peer)
             if result is not None:
                 return self._start_waiting(result, index, attempt, peer)
         if attempt.hello.password or attempt.hello.token:
             raise attempt.rejection(f"this kind of login is not accepted (auth.order){self._accepted_credentials}")
         raise attempt.rejection(f"a token or password is needed{self._accepted_credentials}")
 
-    def _is_addressee(self, index: int, decoy: Decoy) -> bool:
-        """Return whether ``decoy`` is meant for an authenticator. Plugins have no source that tells them apart."""
-        kind, _, name = decoy.source.partition(":")
-        if kind != "http":
-            return index < self._plugin_count
-        return isinstance(self._chain[index], CallOutAuthenticator) and self._chain[index].name == name
+    def _find_addressee(self, decoy: Decoy) -> int:
+        """Return the index of the plugin or webhook that accepted the original of ``decoy``."""
+        if decoy.plugin_index is not None:
+            return decoy.plugin_index
+        for index, authenticator in enumerate(self._chain):
+            if isinstance(authenticator, CallOutAuthenticator) and decoy.source == f"http:{authenticator.name}":
+                return index
+        # ``Unauthenticated`` would count as proof that the original was verified.
+        raise AuthUnavailable("the authenticators changed while the token was checked; try again")
 
     def _start_waiting(
         self, pending_identity: Awaitable[Identity | None], index: int, attempt: _Attempt, peer: IPeer
@@ -352,13 +356,11 @@ class AuthenticatorChain:
             self.pending -= 1
 
         if identity is not None:
-            return self._finalize(self._chain[index], identity, attempt, peer)
+            return self._finalize(index, identity, attempt, peer)
         result = self._try_from(index + 1, attempt, peer)
         return result if isinstance(result, Identity) else await result
 
-    def _finalize(
-        self, authenticator: IAuthenticator, identity: Identity, attempt: _Attempt, peer: IPeer | None
-    ) -> Identity:
+    def _finalize(self, index: int, identity: Identity, attempt: _Attempt, peer: IPeer | None) -> Identity:
         """Fill in the identity's realm, source and time of login.
 
         Raises ``Unauthenticated`` if the identity has been revoked, or if the hello asks for a different realm.
@@ -367,8 +369,13 @@ class AuthenticatorChain:
         if attempt.hello.realm not in ("", granted_realm):
             raise Unauthenticated("the credentials are not valid for this realm")
 
-        source = self._sources.source_of(authenticator, identity, peer)
-        completed = attrs.evolve(identity, realm=granted_realm, source=source, authenticated_at=attempt.began_at)
+        completed = attrs.evolve(
+            identity,
+            realm=granted_realm,
+            source=self._sources.source_of(self._chain[index], identity, peer),
+            authenticated_at=attempt.began_at,
+            plugin_index=index if index < self._plugin_count else None,
+        )
         self._check_not_revoked(completed)
         return completed
 
@@ -399,6 +406,7 @@ def _build_authenticators(
     passwords: PasswordCheckPool,
     unix_time: Callable[[], float],
     hook_format: Callable[[str], HookFormat] | None,
+    listeners: Sequence[Listener],
 ) -> dict[str, list[IAuthenticator]]:
     """Build the authenticators for the configured credentials.
 
@@ -423,7 +431,12 @@ def _build_authenticators(
         else:
             assert hook_format is not None
             callout = ForeignCallOutAuthenticator(
-                webhook, hook_format(webhook.format), agent=agent, clock=reactor, unix_time=unix_time
+                webhook,
+                hook_format(webhook.format),
+                listeners=listeners,
+                agent=agent,
+                clock=reactor,
+                unix_time=unix_time,
             )
         _add_named_authenticator(by_name, "http", callout)
     return by_name

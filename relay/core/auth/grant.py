@@ -56,10 +56,12 @@ class Decoy(Hello, frozen=True):
 
     Attributes:
         source: The ``Identity.source`` of its answer.
+        plugin_index: The ``Identity.plugin_index`` of its answer.
         is_login: Whether the original came with a login, and so with the connection's cookies and headers.
     """
 
     source: str = ""
+    plugin_index: int | None = None
     is_login: bool = False
 
 

@@ -120,7 +120,9 @@ def _judge(
             return Guest(identity)
 
     async def compare_with_decoy() -> Verdict:
-        if await _rejects_decoy(identity, identify, _make_decoy(hello, identity, purpose), peer):
+        # Other built-in authenticators know nothing of a token's signature. A plugin's identity has no source.
+        may_check_tokens = not identity.source or identity.source.startswith("http:")
+        if may_check_tokens and await _rejects_decoy(identity, identify, _make_decoy(hello, identity, purpose), peer):
             channel = "" if claims is None else claims.channel
             return Verified(attrs.evolve(identity, channel=channel), purpose, _SEAL)
         if claims is not None:
@@ -138,7 +140,9 @@ def _make_decoy(hello: Hello, identity: Identity, purpose: Purpose) -> Decoy:
     signed, dot, signature = hello.token.rpartition(".")
     fields = {name: getattr(hello, name) for name in Hello.__struct_fields__}
     fields["token"] = signed + dot + _SIGNATURE_CHARACTER.sub("1", signature)
-    return Decoy(**fields, source=identity.source, is_login=purpose is Purpose.LOGIN)
+    return Decoy(
+        **fields, source=identity.source, plugin_index=identity.plugin_index, is_login=purpose is Purpose.LOGIN
+    )
 
 
 async def _rejects_decoy(identity: Identity, identify: Identify, decoy: Decoy, peer: IPeer) -> bool:

@@ -49,11 +49,17 @@ class HttpEndpoint:
         self.failures = 0
 
     async def post(
-        self, body: bytes, peer: IPeer | None, decode: Callable[[int, bytes], T], session: Session | None = None
+        self,
+        body: bytes,
+        peer: IPeer | None,
+        decode: Callable[[int, bytes], T],
+        session: Session | None = None,
+        realm: str = "",
     ) -> T:
         """Post ``body`` with the forwarded headers of ``peer``, and return ``decode(status, response_body)``.
 
         A request about a ``session`` names its realm. Without a peer, it has the headers of the last connection.
+        Other requests name ``realm``, if it is given.
 
         Raises:
             Unavailable: If too many requests are in flight, or there is no usable response.
@@ -66,7 +72,9 @@ class HttpEndpoint:
         available = session.http_headers if peer is None and session is not None else forwarded_headers_of(peer)
         headers = dict(self._header_filter.select(available))
         if session is not None:
-            headers[b"x-relay-realm"] = quote(session.realm.name, safe="").encode()
+            realm = session.realm.name
+        if realm:
+            headers[b"x-relay-realm"] = quote(realm, safe="").encode()
         self.pending += 1
         try:
             response = await fetch(

@@ -307,3 +307,13 @@ class SettingsTests(SynchronousTestCase):
         for options in ({"url": "ftp://a"}, {"headers": ["Host"]}, {"names": ["**.a"]}, {"names": ["a.{user}"]}):
             (problem,) = problems(config_with_hook("subscribe", **options))
             self.assertIn("http_hooks[0]", problem)
+
+
+class ConnectProxyTests(SynchronousTestCase):
+    def test_request_names_the_realm_of_the_listener(self):
+        webhook = {"url": "http://127.0.0.1:1/", "format": "centrifugo"}
+        listener = {"name": "test", "address": "tcp:0", "realm": "acme"}
+        node = ConfiguredCore(msgspec.convert({"auth": {"http": [webhook]}, "listeners": [listener]}, Config))
+        FakeClient(node.core).send(kinds.HELLO, "", {"realm": "other"}, seq=0)
+        _, _, headers, _ = node.agent.seen[-1]
+        self.assertEqual(headers.getRawHeaders("X-Relay-Realm"), ["acme"])

@@ -2,15 +2,17 @@
 
 from itertools import count
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import jwt
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.auth import Permit
 from relay.core.auth.verification import Guest, Purpose, Verified, verify
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
-from relay.errors import Unauthenticated, Unavailable
+from relay.errors import AuthUnavailable, Denied, Unauthenticated, Unavailable
 from relay.test.support.fixtures.centrifuge import CentrifugeClient
 from relay.test.support.fixtures.core import FakePeer
 from relay.test.support.fixtures.credentials import token
@@ -72,6 +74,11 @@ class VerdictTests(VerificationTestCase):
         for purpose in set(Purpose) - {Purpose.BIND}:
             self.assertRaises(Unauthenticated, verdict.identity_for, purpose)
 
+    def test_anonymous_client_is_verified_for_no_purpose(self):
+        identify = LoginNode(self.mktemp()).core.identify
+        verdict = self.successResultOf(verify(identify, Hello(user="ann"), FakePeer(), Purpose.BIND))
+        self.assertIsInstance(verdict, Guest)
+
     def test_claimed_name_is_a_guest(self):
         identify = LoginNode(self.mktemp()).core.identify
         self.assertIsInstance(verify(identify, Hello(user="ann"), FakePeer(), Purpose.LOGIN), Guest)
@@ -130,6 +137,30 @@ class SubscriptionTokenTests(VerificationTestCase):
 
         self.start(lambda body: GUEST, plugin(authenticate))
         self.assertFalse(self.opens_channel(forged("", channel="secret"), ""))
+
+    def test_another_plugin_cannot_reject_the_decoy(self):
+        def authenticate(text):
+            if "11111111" in text:
+                raise Unauthenticated("wrong signature")
+
+        self.start(None, plugin(authenticate), plugin(lambda text: ANN))
+        self.assertFalse(self.opens_channel(forged("ann", channel="secret")))
+
+    def test_removed_webhook_has_not_rejected_the_decoy(self):
+        self.start(None)
+        pending = verify(self.node.core.identify, Hello(token="junk"), FakePeer(), Purpose.SUBSCRIPTION)
+        verdict = Deferred.fromCoroutine(pending)
+        self.node.reconfigure(http=[WEBHOOK | {"name": "other"}])
+        self.node.application.respond(GUEST)
+        self.failureResultOf(verdict, AuthUnavailable)
+
+    def test_public_key_does_not_verify_claims(self):
+        peer = FakePeer()
+        peer.key = "A" * 43 + "="
+        peer.machine = SimpleNamespace(claims_in_use=lambda text: SimpleNamespace(channel="secret"))
+        identity = LoginNode(self.mktemp(), keys=[{"name": "ann", "key": peer.key}]).chain.identify(Hello(), peer)
+        identify = Mock(side_effect=[identity, Unauthenticated("nothing accepts the decoy")])
+        self.failureResultOf(verify(identify, Hello(token=forged("ann")), peer, Purpose.SUBSCRIPTION), Denied)
 
     def test_malformed_token_gets_a_malformed_decoy(self):
         self.start(lambda body: GUEST if "!" in body["token"] else verifying_view()(body))
