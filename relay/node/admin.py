@@ -38,7 +38,7 @@ from relay.config import Config
 from relay.core.auth.chain import allows_anonymous, external_credential_setting
 from relay.core.collaborators import HubCollaborators
 from relay.core.queues.overdue import OverdueScanner
-from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.rpc.local_access import AnonymousLocalGuard
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
 from relay.node.bridges.webhooks import WebhookService
@@ -175,7 +175,7 @@ class AdminService(NodeService):
             sampler.tick(now_s)
 
     def _install_guard(self, config: Config) -> None:
-        self._core.hub.system_procedure_guards[PREFIX] = SystemProcedureGuard(
+        self._core.hub.system_procedure_guards[PREFIX] = AnonymousLocalGuard(
             PREFIX, allows_anonymous(config.auth, not external_credential_setting(config))
         )
 

@@ -22,7 +22,14 @@ def create_guard(hub: Hub, segment: str, access: LocalAccess, closed: str = "") 
     return SystemProcedureGuard(segment, access == "local", closed)
 
 
-class _AutomaticGuard(SystemProcedureGuard):
+class AnonymousLocalGuard(SystemProcedureGuard):
+    """Extends local access only to anonymous clients. A user who has logged in needs an explicit permission."""
+
+    def _is_local(self, identity: Identity, peer: IPeer | None) -> bool:
+        return identity.method == ANONYMOUS and super()._is_local(identity, peer)
+
+
+class _AutomaticGuard(AnonymousLocalGuard):
     """Allows local clients only while the node has no credentials, since a plain proxy makes every user local."""
 
     def __init__(self, hub: Hub, segment: str, closed: str) -> None:
@@ -33,5 +40,5 @@ class _AutomaticGuard(SystemProcedureGuard):
         config = self._hub.config  # A reload may have added credentials.
         if credential_settings(config.auth) or external_credential_setting(config):
             return False
-        # Plugins and API keys authenticate clients without appearing in the ``auth`` section.
-        return identity.method == ANONYMOUS and super()._is_local(identity, peer)
+        # The base class refuses the users of plugins and API keys, which do not appear in the ``auth`` section.
+        return super()._is_local(identity, peer)

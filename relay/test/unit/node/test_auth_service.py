@@ -1,7 +1,9 @@
-"""Tests that the authentication service accepts an API key only where the configuration says so."""
+"""Tests for the authentication service: where API keys count, how long tokens last, and who is a local operator."""
 
+import math
 from types import SimpleNamespace
 
+import msgspec
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -9,11 +11,15 @@ from relay.admin.auth import hash_of
 from relay.config import Config
 from relay.config.api import Api, ApiKey
 from relay.config.auth import Auth
-from relay.errors import Unauthenticated
+from relay.errors import Denied, Unauthenticated
+from relay.node.assembly import service_classes
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
-from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.credentials import ISSUER
+from relay.node.deployment import choose_deployment
+from relay.node.service import NodeServices
+from relay.test.support.fixtures.core import Core, FakePeer
+from relay.test.support.fixtures.credentials import ISSUER, token
+from relay.test.support.fixtures.logins import JWT
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 
@@ -60,3 +66,59 @@ class ApiKeyTests(SynchronousTestCase):
             service.reconfigure(self.config(session_listeners=listeners))
             self.core.clock.advance(0)
             self.assertEqual(guest.peer.closed, closed)
+
+
+class AssembledNodeCase(SynchronousTestCase):
+    """Builds all the services of a node, without starting them."""
+
+    def build(self, **auth):
+        config = msgspec.convert({"data": self.mktemp(), "auth": auth}, Config)
+        reactor = MemoryReactorClock()
+        reactor.getThreadPool = reactor.callFromThread = lambda *args: None
+        deployment = choose_deployment(config, None)
+        return NodeServices(config, reactor, service_classes(config, deployment), deployment=deployment)
+
+
+class TokenLifetimeTests(AssembledNodeCase):
+    def lifetime_s(self, *issuers):
+        named = [JWT | issuer | {"name": f"issuer{index}"} for index, issuer in enumerate(issuers)]
+        return self.build(jwt=named)[AuthService].token_lifetime_s()
+
+    def test_is_zero_without_issuers(self):
+        self.assertEqual(self.lifetime_s(), 0)
+
+    def test_is_the_longest_maximum_age(self):
+        self.assertEqual(self.lifetime_s({"age_s_max": 60}, {"age_s_max": 600}), 600)
+
+    def test_is_unlimited_if_one_issuer_has_no_maximum_age(self):
+        self.assertEqual(self.lifetime_s({"age_s_max": 60}, {}), math.inf)
+
+    def test_is_unlimited_only_with_a_plugin_that_authenticates(self):
+        node = self.build(jwt=[JWT | {"age_s_max": 60}])
+        for plugin, expected in ((SimpleNamespace(), 60), (SimpleNamespace(authenticate=lambda *args: None), math.inf)):
+            node[CoreService].plugins = [plugin]
+            self.assertEqual(node[AuthService].token_lifetime_s(), expected)
+
+
+class LocalAdminTests(AssembledNodeCase):
+    """A client connects over plain TCP from the host of a node that has both tokens and anonymous access."""
+
+    def may_issue_tokens(self, **hello):
+        node = self.build(jwt=[JWT], order=["jwt", "anonymous"])
+        peer = FakePeer()
+        peer.transport = "tcp"
+        session = SimpleNamespace(identity=node[AuthService].identify(Hello(**hello), peer), peer=peer)
+        try:
+            node[CoreService].hub.system_procedure_guards["$admin"](session, "$admin.token.issue")
+        except Denied:
+            return False
+        return True
+
+    def test_anonymous_client_is_admitted(self):
+        self.assertTrue(self.may_issue_tokens())
+
+    def test_user_who_may_call_everything_is_refused(self):
+        self.assertFalse(self.may_issue_tokens(token=token("ann", {"call": ["**"]}, exp=2**33)))
+
+    def test_permission_that_names_the_operations_suffices(self):
+        self.assertTrue(self.may_issue_tokens(token=token("ops", {"call": ["$admin.**"]}, exp=2**33)))
