@@ -53,7 +53,9 @@ class Reason(StrEnum):
     TOKEN = "token"
     HOOK = "hook"
     SERVER = "server"
-    """A plugin or a membership. The subscriptions that the configuration makes are looked up there instead."""
+    """A plugin. The subscriptions that the configuration makes are looked up there instead."""
+    MEMBERSHIP = "membership"
+    """A membership of the user. ``SessionRights`` checks it again when the client of a stored session returns."""
     PENDING = "pending"
     """It was restored without an approval. The hook must be asked before the client receives anything."""
 
@@ -119,7 +121,7 @@ def check_subscription(session: Session, name: str, grant: SubscriptionGrant | N
         require(grant.permissions, *subscription_request(name))
         return
 
-    is_by_server = grant is not None and grant.reason is Reason.SERVER
+    is_by_server = grant is not None and grant.reason in (Reason.SERVER, Reason.MEMBERSHIP)
     if not is_by_server and not login_allows(identity, name):
         raise denial(identity.permissions, *subscription_request(name))
 

@@ -234,7 +234,7 @@ class NodeApi:
 
     def unsubscribe_user(self, realm: str, user: str, channel: str) -> bool:
         """Remove a user's subscription. Return False if there was none."""
-        was_subscribed = channel in self._sessions.memberships.channel_roles(realm, user)
+        was_subscribed = self._sessions.memberships.leave(realm, user, channel)
         if was_subscribed:
             self._sessions.memberships.change_soon(realm, user, channel, None)
         return was_subscribed

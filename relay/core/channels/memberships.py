@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
+from relay.core.channel_access import Reason, grant_of
 from relay.wire.handshake import SubscribeOptions
 from relay.wire.names import check_pattern
 
@@ -36,6 +37,8 @@ class Memberships:
         self._count = 0
         # By realm and user: channel -> role.
         self._by_user: dict[tuple[str, str], dict[str, str]] = {}
+        self.directory_realms: set[str] = set()
+        """The realms whose memberships are read from a user directory at each login."""
 
     def __len__(self) -> int:
         return self._count
@@ -94,9 +97,7 @@ class Memberships:
 
         # A repeated request leaves the table unchanged, but must restore the subscriptions that have since ended.
         realm, user, channel = membership
-        role = self.channel_roles(realm, user).get(channel)
-        if role is not None:
-            self.join(realm, user, channel, role)
+        self._apply(realm, user, channel, self.channel_roles(realm, user).get(channel))
 
     # --- this process -----------------------------------------------------------------------------------------------
 
@@ -124,28 +125,37 @@ class Memberships:
 
         for session in self._sessions(realm, user):
             self._channels.join(session, channel, SubscribeOptions(role=role))
-            self._channels.grants.set_by_server(session, channel)
+            self._channels.grants.set_by_membership(session, channel)
             if session.peer is not None and session.peer.machine is not None:
                 session.peer.machine.joined(channel)
 
     def leave(self, realm: str, user: str, channel: str) -> bool:
         """Unsubscribe a user. Return False if the user was not subscribed."""
         channels = self._by_user.get((realm, user), {})
-        if channels.pop(channel, None) is None:
-            return False
-        self._count -= 1
-        if not channels:
-            del self._by_user[realm, user]
+        was_member = channels.pop(channel, None) is not None
+        sessions = self._sessions(realm, user)
+        if was_member:
+            self._count -= 1
+            if not channels:
+                del self._by_user[realm, user]
+        else:
+            # A stored session outlives a membership that was only in memory.
+            sessions = [session for session in sessions if _is_by_membership(session, channel)]
 
-        for session in self._sessions(realm, user):
+        for session in sessions:
             self._channels.leave(session, channel)
             if session.peer is not None and session.peer.machine is not None:
                 session.peer.machine.parted(channel)
-        return True
+        return was_member or bool(sessions)
 
     def _sessions(self, realm: str, user: str) -> list[Session]:
         local_realm = self._hub.realms.get(realm)
         return [] if local_realm is None else list(local_realm.users.get(user, ()))
+
+
+def _is_by_membership(session: Session, channel: str) -> bool:
+    grant = grant_of(session, channel)
+    return grant is not None and grant.reason is Reason.MEMBERSHIP
 
 
 def _encode_row(realm: str, user: str, channel: str, role: str | None) -> tuple[str, bytes | None]:

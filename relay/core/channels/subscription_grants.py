@@ -17,6 +17,7 @@ from relay import errors
 from relay.core.authorization import require
 from relay.core.channel_access import Reason, SubscriptionGrant, grant_of, is_admitted, subscribe_hook_for
 from relay.core.identity import Identity
+from relay.dialects.base import PersistentSessionState
 from relay.wire import names
 
 if TYPE_CHECKING:
@@ -93,11 +94,20 @@ class SubscriptionGrants:
             self._timers[session, name] = self._hub.wheel.call_later(remaining_s, lambda: self.expire(session, name))
 
     def set_by_server(self, session: Session, name: str) -> None:
-        """Record that a plugin or a membership made a subscription, unless the login or a token admits it anyway."""
+        """Record that a plugin made a subscription, unless the login or a token admits it anyway."""
         grant = grant_of(session, name)
         has_token = grant is not None and grant.token is not None
         if not has_token and not is_admitted(session, name, None):
             self.set(session, name, SubscriptionGrant(Reason.SERVER, session.user))
+
+    def set_by_membership(self, session: Session, name: str) -> None:
+        """Record that a membership made a subscription, unless a token admits it."""
+        grant = grant_of(session, name)
+        if grant is not None and grant.token is not None:
+            return
+        # A stored session can miss the membership's removal, so it needs the record even if its login suffices.
+        if isinstance(session.protocol_state, PersistentSessionState) or not is_admitted(session, name, None):
+            self.set(session, name, SubscriptionGrant(Reason.MEMBERSHIP, session.user))
 
     def forget(self, session: Session, name: str) -> None:
         """Remove a subscription's grant, if it has one."""

@@ -3,7 +3,7 @@
     1. resume         a session that the hello names, from this node or another; if that succeeds, the login is done
     2. authenticate
     3. fetch          the device's earlier session from another node
-    4. approve        that session's stored subscriptions, by asking the HTTP hooks
+    4. approve        that session's stored subscriptions, by asking the HTTP hooks and catching up on memberships
     5. announce       the user to the other nodes, claim the device, and count the user's sessions
     6. start          the session, after a last check for revocations
 
@@ -53,6 +53,7 @@ class PendingLogin:
         self._peer = connection.peer
         self._hello = hello
         self._wants_to_continue = isinstance(hello, Login) and hello.go_on
+        self._has_current_memberships = False
 
     # --- 1. resume ------------------------------------------------------------------------------------------------
 
@@ -177,10 +178,20 @@ class PendingLogin:
         has_unique_device = isinstance(self._hello, Login) and self._hello.device  # It is unique even without a user.
         if continued is not None and pending_approvals(continued, self._identity):
             self._ask_hooks(continued, self._identity, approved)
+        elif continued is not None and self._may_lack_memberships(continued):
+            assert self._hub.shared_tables is not None
+            self._has_current_memberships = True
+            self._wait("approval", self._hub.shared_tables.synchronize(), lambda _: approved())
         elif self._hub.remote_nodes is not None and (self._identity.user or has_unique_device):
             self._announce(self._hub.remote_nodes)
         else:
             self._start_session(remote_sessions=0)
+
+    def _may_lack_memberships(self, session: Session) -> bool:
+        """Return whether a membership may look removed only because this node lags behind the others."""
+        if self._has_current_memberships or self._hub.shared_tables is None:
+            return False
+        return bool(self._sessions.rights.removed_memberships(session))
 
     def _ask_hooks(self, session: Session, identity: Identity, then: Callable[[], None]) -> None:
         settle = self._sessions.rights.settle_approvals

@@ -102,6 +102,7 @@ class SessionManager:
             if pending_approvals(existing, identity):  # The session arrived on this node during the login.
                 raise errors.Unavailable("the session's subscriptions need approval (http_hooks); reconnect")
             self.replace_identity(existing, identity)
+            self.rights.end_removed_memberships(existing)
             self.rights.discard_undelivered(existing)
             self.resume(existing, connection, hello)
             return existing
@@ -212,7 +213,7 @@ class SessionManager:
             channels.join(session, name, SubscribeOptions(role=role))
             # A node that restores the session may not know its memberships yet.
             if name in self.memberships.of(session):
-                channels.grants.set_by_server(session, name)
+                channels.grants.set_by_membership(session, name)
 
     # --- detach and resume ----------------------------------------------------------------------------------------
 

@@ -21,9 +21,10 @@ import attrs
 
 from relay import errors
 from relay.core.auth.grant import KeyReplaced
-from relay.core.authorization import allows_everything, session_may
+from relay.core.authorization import allows_everything, session_may, subscription_request
 from relay.core.channel_access import (
     NO_PERMISSIONS,
+    Reason,
     SubscriptionGrant,
     check_subscription,
     grant_of,
@@ -40,7 +41,7 @@ from relay.core.rpc.system_access import check_provider
 from relay.core.sessions.grant_records import GrantRecord, restore_grant
 from relay.core.sessions.undelivered import discard_events
 from relay.dialects.base import PersistentSessionState
-from relay.wire import kinds
+from relay.wire import kinds, names
 
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
@@ -165,6 +166,35 @@ class SessionRights:
         for recheck in self._hub.on_identity_changed:
             recheck(session, before)
 
+    def removed_memberships(self, session: Session) -> list[str]:
+        """Return the subscriptions of a restored session whose memberships no longer exist.
+
+        A node that does not store memberships forgets them when it restarts, which is not a removal.
+        """
+        if not session.grants or not self._stores_memberships(session.realm.name):
+            return []
+        current = self._sessions.server_subscriptions(session)
+        return [
+            name for name, grant in session.grants.items() if grant.reason is Reason.MEMBERSHIP and name not in current
+        ]
+
+    def _stores_memberships(self, realm: str) -> bool:
+        return self._sessions.persistence.replicated is not None or realm in self._sessions.memberships.directory_realms
+
+    def end_removed_memberships(self, session: Session) -> None:
+        """End the subscriptions in ``removed_memberships``, and drop the events that they have buffered.
+
+        This waits for the client's login, because a node that restores a session may not have its memberships yet.
+        """
+        removed = self.removed_memberships(session)
+        if not removed:
+            return
+        channels = self._router.channels
+        for name in removed:
+            channels.leave(session, name)
+        remaining = [subscription_request(name).name for name in channels.names_of(session)]
+        discard_events(session, lambda channel: _matches_any(removed, channel) and not _matches_any(remaining, channel))
+
     def discard_undelivered(self, session: Session) -> None:
         """Drop the buffered events of a persistent session that the client's new login is not allowed to read."""
         is_persistent = isinstance(session.protocol_state, PersistentSessionState)
@@ -263,6 +293,10 @@ def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayE
     if prefix:
         message.fields = {**(message.fields or {}), kinds.BEYOND: prefix}
     session.send(message)
+
+
+def _matches_any(patterns: list[str], channel: str) -> bool:
+    return any(names.matches(pattern, channel) for pattern in patterns)
 
 
 def _permission_lost_error(action: str, name: str) -> errors.Denied:

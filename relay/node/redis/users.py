@@ -24,6 +24,8 @@ class RedisUserService(NodeService):
             return realm is not None and user in realm.users
 
         self.users = RedisUserDirectory(section, redis.client, core.sessions.memberships, is_online, node.reactor)
+        if section.join_prefix:
+            core.sessions.memberships.directory_realms.add(section.realm)
 
     def startService(self) -> None:
         super().startService()

@@ -440,3 +440,84 @@ class AdoptionTests(Qos2Case):
     def test_rejection(self):
         self.continue_session(403)
         self.assertEqual(self.delivered, [b"open"])
+
+
+class ForgottenMembershipTests(RestartCase):
+    """``alerts`` comes from a membership and ``tips`` from a plugin."""
+
+    def setUp(self):
+        super().setUp()
+        self.core.node.subscribe_user("default", "ann", "alerts")
+        self.log_in({})
+        (session,) = self.core.hub.sessions.values()
+        self.core.node.subscribe(session, "tips")
+        self.device.lose()
+
+    def assert_returns_to(self, *topics):
+        self.log_in({})
+        (session,) = self.core.hub.sessions.values()
+        self.assertEqual(set(session.subscriptions), set(topics))
+
+    def test_restart_is_no_removal(self):
+        self.restart()
+        self.assert_returns_to("alerts", "tips")
+
+    def test_it_can_be_removed_after_a_restart(self):
+        self.restart()
+        self.assertTrue(self.core.node.unsubscribe_user("default", "ann", "alerts"))
+        self.assertFalse(self.core.node.unsubscribe_user("default", "ann", "tips"))
+        self.assert_returns_to("tips")
+
+    def test_it_ends_if_the_user_directory_lacks_it(self):
+        self.restart()
+        self.core.sessions.memberships.directory_realms.add("default")
+        self.assert_returns_to("tips")
+
+    def test_its_queued_messages_are_dropped(self):
+        self.store_session("alerts", "news")
+        self.log_in()
+        self.device.lose()
+        self.restart()
+        self.core.sessions.memberships.directory_realms.add("default")
+        self.publish("alerts", "news")
+        self.log_in()
+        self.assert_continues_with("news")
+
+    def test_directory_of_another_realm_does_not_decide(self):
+        self.restart()
+        self.core.sessions.memberships.directory_realms.add("other")
+        self.assert_returns_to("alerts", "tips")
+
+
+class AdoptedMembershipTests(Qos2Case):
+    """The node of a member's session has failed, so that the session exists only in storage."""
+
+    def setUp(self):
+        super().setUp()
+        for node, core in self.all.cores.items():
+            self.all.share_journal(node)
+            core.sessions.memberships.join("default", "ann", "alerts", "")
+        self.exchange(self.connected(1, "ann", user="ann", clean=False), subscribe(1, "plain/a", options=2))
+        self.all.kill(1)
+        self.memberships = self.all.cores[3].sessions.memberships
+
+    def subscriptions_after_login(self):
+        self.reconnect(user="ann")
+        (session,) = self.all.cores[3].hub.realms["default"].users["ann"]
+        return set(session.subscriptions)
+
+    def test_membership_continues(self):
+        self.assertEqual(self.subscriptions_after_login(), {"alerts", "plain.a"})
+
+    def test_removed_membership_ends(self):
+        for core in self.all.cores.values():
+            core.sessions.memberships.leave("default", "ann", "alerts")
+        self.assertEqual(self.subscriptions_after_login(), {"plain.a"})
+
+    def test_node_catches_up_before_it_decides(self):
+        async def catch_up():
+            self.memberships.join("default", "ann", "alerts", "")
+
+        self.memberships.leave("default", "ann", "alerts")
+        self.patch(self.all.cores[3].hub.shared_tables, "synchronize", catch_up)
+        self.assertEqual(self.subscriptions_after_login(), {"alerts", "plain.a"})
