@@ -17,8 +17,9 @@ from relay.compat.fabrica.protocol import packets
 from relay.compat.fabrica.protocol.keys import decrypt, load_keys
 from relay.compat.fabrica.protocol.packets import Packet
 from relay.config import Config, Listener
-from relay.config.auth import JanusTokens
+from relay.config.auth import Auth, JanusTokens
 from relay.config.fabrica import Fabrica, Janus
+from relay.core.auth.chain import AuthenticatorChain
 from relay.core.identity import Identity
 from relay.node.checks.config import problems
 from relay.protocols.listener_context import ListenerContext
@@ -134,6 +135,17 @@ class JanusTests(FramedCase):
         transport = self.door.connect()
         self.assertEqual(self.exchange(transport, HANDSHAKE), ANSWER)
         return transport
+
+    def test_session_has_the_configured_role(self) -> None:
+        tokens = JanusAuthenticator(JanusTokens(key=TOKEN_KEY, authrole="player"), self.core.hub.unix_time)
+        chain = AuthenticatorChain(
+            Auth(), self.core.clock, None, None, (), self.core.hub.unix_time, factories=[lambda *args: [tokens]]
+        )
+        self.core.identify = chain.identify
+        self.client()
+        (session,) = (session for session in self.core.hub.sessions.values() if session.identity.method == "janus")
+        self.assertEqual(session.identity.known_as, "player")
+        self.assertEqual(chain.revalidate(session.identity).known_as, "player")
 
     def packets(self, client: WireTransport, *data: bytes) -> Iterator[Packet]:
         unread = self.exchange(client, *data)

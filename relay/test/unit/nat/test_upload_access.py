@@ -2,7 +2,9 @@
 
 import base64
 
+from relay.http.site import Site
 from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.uploads import UploadCase
 
 
@@ -31,3 +33,14 @@ class UploadAccessTests(UploadCase):
         for method in ("GET", "DELETE"):
             self.assertEqual(self.request(method, f"/files/{stored}", token("bob", channel="chat.1"))[0], 401)
         self.assertEqual(self.request("DELETE", f"/files/{stored}", token("bob"))[0], 204)
+
+    def test_token_without_a_realm_gets_the_listeners(self):
+        self.request("POST", "/files", token("ann"))
+        (stored,) = self.store.files
+        for realm, status in (("acme", b"404"), ("default", b"204")):
+            transport = ListenerHarness("http", site=Site(self.routes), realm=realm).connect()
+            transport.feed(
+                f"DELETE /files/{stored} HTTP/1.1\r\nHost: localhost\r\nTus-Resumable: 1.0.0\r\n"
+                f"Authorization: Bearer {token('bob')}\r\n\r\n".encode()
+            )
+            self.assertEqual(transport.take().split()[1], status)

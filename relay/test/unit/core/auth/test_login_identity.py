@@ -1,23 +1,32 @@
 """Tests for the role, realm and time of login that an identity gets, and for how long it keeps them."""
 
 import msgspec
-from twisted.internet.defer import Deferred
+from h2.connection import H2Connection
+from twisted.internet.defer import Deferred, succeed
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
+from relay.admin.dispatcher import AdminDispatcher
+from relay.admin.grpc.schema import method_name
+from relay.admin.grpc.service import GrpcAdminService
 from relay.admin.key_sessions import ApiKeySessions
-from relay.config.api import Api, ApiKey
+from relay.admin.schema.sessions import REVOKE_TOKEN, SessionsChanged
+from relay.config.api import Api, ApiCertificate, ApiKey
 from relay.config.auth import Anonymous, ListenerAnonymous
 from relay.core.auth.passwords import generate_password
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.errors import Unauthenticated
-from relay.http.message import Response
+from relay.http.message import HttpPeer, Response
 from relay.http.site import Route, Site
+from relay.protocols.grpc import GrpcServer
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.http import DeferredHandler, HttpConversation
 from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.logins import JWT, WEBHOOK, LoginNode, identity_of, succeeds
+from relay.test.support.samples.grpc_headers import HEAD
 from relay.wire import kinds
+from relay.wire.grpc_lengths import add_length_prefix
 from relay.wire.handshake import Hello
 
 PASSWORD, HASH = generate_password()
@@ -73,6 +82,20 @@ class RoleTests(SynchronousTestCase):
         keys = ApiKeySessions(api("staff"))
         identity = keys.identify(Hello(token="relay_k"), "a")
         self.assertEqual(identity.known_as, "staff")
+        keys.configure(api("intern"))
+        self.assertRaises(Unauthenticated, keys.review, identity)
+
+    def test_certificate_session_ends_when_its_role_changes(self):
+        def api(role):
+            return Api(certificates=(ApiCertificate(name="ops", role="read", authrole=role),))
+
+        keys = LoginNode(self.mktemp()).keys
+        keys.configure(api("staff"))
+        handler = DeferredHandler()
+        client = HttpPeer(host="192.0.2.7", secure=True, certificate="ops")
+        HttpConversation(Route("GET", "/", handler), client=client).transport.feed(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+        identity = keys.identify_subscriber(handler.requests[0])
+        self.assertEqual(keys.review(identity).known_as, "staff")
         keys.configure(api("intern"))
         self.assertRaises(Unauthenticated, keys.review, identity)
 
@@ -157,6 +180,28 @@ class ApiRealmTests(SynchronousTestCase):
 
     def test_token_without_a_realm_gets_the_listeners(self):
         self.assertEqual(self.caller_for(token("ann", role="publish"), "acme").realm, "acme")
+
+    def test_grpc_call_gets_the_listeners_realm(self):
+        realms = []
+
+        async def revoke(request, caller):
+            realms.append(caller.realm)
+            return SessionsChanged(sessions=0)
+
+        listener = ListenerHarness("grpc", realm="acme")
+        dispatcher = AdminDispatcher(listener.clock)
+        dispatcher.register(REVOKE_TOKEN, revoke)
+        service = GrpcAdminService(dispatcher, self.node.keys, 1000, bool, listener.wheel, {})
+        listener.listener_context.grpc = GrpcServer(listener.listener_context, lambda: succeed(service))
+        (path,) = (path for path in service.methods if path.endswith(method_name(REVOKE_TOKEN)))
+
+        client = H2Connection()
+        client.initiate_connection()
+        client.send_headers(1, [(":path", path), *HEAD, ("authorization", f"Bearer {token('ann', role='admin')}")])
+        client.send_data(1, add_length_prefix(b""), end_stream=True)
+        listener.connect().feed(client.data_to_send())
+        listener.turn()
+        self.assertEqual(realms, ["acme"])
 
     def test_claim_overrides_the_listener(self):
         self.assertEqual(self.caller_for(token("ann", role="publish", realm="lab"), "acme").realm, "lab")

@@ -256,6 +256,12 @@ class TopicTests(MajulaCase):
         self.n1.send(frames.PUBLISH, "t|1")
         self.assertEqual((len(self.eve.receive(kinds.EVENT)), n2.take(frames.PUBLISH)), (1, []))
 
+    def test_remote_node_has_the_configured_role(self) -> None:
+        self.use(authrole="partner")
+        self.assertEqual(self.relay.nodes(), ["majula:n1"])
+        (session,) = self.relay.core.hub.realms["default"].users["majula:n1"]
+        self.assertEqual(session.identity.known_as, "partner")
+
     def test_denied_topics_are_not_forwarded(self) -> None:
         self.use(permissions=Permit(publish=("open",), subscribe=("open",)), topics=("always",))
         for topic in ("open", "secret"):
