@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from relay.core.auth.dynamic import authorizer_for
 from relay.core.authorization import is_explicitly_allowed, session_may
 from relay.core.channel_access import may_see_members
 from relay.core.realm import Channel, Procedure
@@ -20,10 +21,16 @@ class Viewer:
         self.session = session
         self.realm = session.realm
         self._is_monitor = is_explicitly_allowed(session.identity.permissions, action, name.removeprefix("$"), "wamp.")
+        self._has_authorizer = authorizer_for(session.hub.config.auth, session.identity.known_as) is not None
 
     def sees_members(self, target: Channel | Procedure) -> bool:
         """Return whether it may know who subscribes to a channel, or provides a procedure."""
-        return isinstance(target, Procedure) or may_see_members(self.session, target.name, is_monitor=self._is_monitor)
+        if isinstance(target, Procedure):
+            return True
+        # The authorizer has approved only the meta procedure or topic, and the session's own subscriptions.
+        if self._has_authorizer and not self._is_monitor and target.name not in self.session.subscriptions:
+            return False
+        return may_see_members(self.session, target.name, is_monitor=self._is_monitor)
 
     def sees_target(self, target: Channel | Procedure) -> bool:
         """Return whether it may know that a channel or procedure is in use."""

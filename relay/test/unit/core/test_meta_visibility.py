@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 
 import attrs
+from msgspec.structs import replace
 
+from relay.config.auth import Procedures
 from relay.core.wamp.meta_api import add_procedures
 from relay.dialects.wamp.uris import wamp_id_of
 from relay.test.support.fixtures.channel_access import ChannelAccessCase
@@ -71,6 +73,33 @@ class MetaVisibilityTests(ChannelAccessCase):
         self.eve.send(kinds.SUBSCRIBE, "private.1")
         self.node.respond()
         self.assertEqual(self.call("subscription.count_subscribers", wamp_id_of("exact private.1")), 2)
+
+    def add_authorizer(self, role):
+        """Make an authorizer responsible for ``role``. Its plugin is left out, as if it approved every request."""
+        hub = self.core.hub
+        procedures = Procedures(authorizer="may", authorized_roles=(role,))
+        hub.config = replace(hub.config, auth=replace(hub.config.auth, procedures=procedures))
+
+    def test_channels_that_the_authorizer_was_not_asked_about_are_hidden(self):
+        self.add_authorizer("user")
+        self.log_in(presence=["room.1"])
+        self.assertEqual(self.answers_about_the_room(), [None] * 6)
+
+    def test_authorized_subscriber_sees_the_channel(self):
+        self.add_authorizer("user")
+        self.log_in(presence=["room.1"])
+        self.eve.send(kinds.SUBSCRIBE, "room.1")
+        self.assertNotIn(None, self.answers_about_the_room())
+
+    def test_authorized_monitor_needs_no_subscription(self):
+        self.add_authorizer("user")
+        self.log_in(call=["wamp.**"])
+        self.assertEqual(self.listed(), ["room.1", "quiet"])
+
+    def test_authorizer_of_another_role_hides_nothing(self):
+        self.add_authorizer("anonymous")
+        self.log_in(presence=["room.1"])
+        self.assertEqual(self.listed(), ["room.1"])
 
     def test_own_subscription_is_listed_without_its_members(self):
         self.log_in()
