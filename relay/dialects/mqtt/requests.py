@@ -57,13 +57,13 @@ class PendingRequest(msgspec.Struct, frozen=True):
         name: The channel or pattern.
         ack: The acknowledgement that the request contributes to.
         code_index: The index of its reason code in that acknowledgement.
-        filter: The topic filter that this request helps to decide, or "" if a failure affects no filter.
+        subscription: The subscription that this request helps to decide, or None if a failure affects none.
     """
 
     name: str
     ack: PendingAck
     code_index: int = 0
-    filter: str = ""
+    subscription: MqttSubscription | None = None
     wants_retained: bool = False
     """Whether to send retained messages."""
 
@@ -80,6 +80,7 @@ class SubscribeHandler:
 
     __slots__ = (
         "_bridge",
+        "_last_accepted",
         "_options",
         "_pending",
         "_refresh_seq",
@@ -109,6 +110,8 @@ class SubscribeHandler:
         self.refusal = ""
         self._pending: dict[int, PendingRequest] = {}
         """The requests that an acknowledgement is waiting for, by sequence number."""
+        self._last_accepted: dict[str, MqttSubscription | None] = {}
+        """For each filter that is being decided, the subscription to go back to if it is refused."""
 
     def subscribe(self, packet: Subscribe, identity: Any) -> Iterator[Message]:
         """Yield the requests for a SUBSCRIBE packet. Raises ``MqttProtocolError`` for invalid options.
@@ -127,7 +130,7 @@ class SubscribeHandler:
                 body = RETAINED_OPTIONS if request.wants_retained else b""
                 if packet.token:
                     body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
-                yield self._build_request(kinds.SUBSCRIBE, request, bool(request.filter), body)
+                yield self._build_request(kinds.SUBSCRIBE, request, request.subscription is not None, body)
 
     def _subscribe_requests(self, packet: Subscribe, ack: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
@@ -156,12 +159,14 @@ class SubscribeHandler:
 
             ack.codes.append(request.qos)
             wants_retained = self._should_send_retained(request, topic_filter)
-            self.session_state.subscriptions.add(MqttSubscription(topic_filter, request, packet.number))
+            subscription = MqttSubscription(topic_filter, request, packet.number)
+            self._last_accepted.setdefault(request.filter, self.session_state.subscriptions.get(request.filter))
+            self.session_state.subscriptions.add(subscription)
             deciding_names = topic_filter.core_names if topic_filter.narrowed else topic_filter.core_names[:1]
             ack.undecided[index] = len(deciding_names)
             for name in topic_filter.core_names:
-                deciding_filter = request.filter if name in deciding_names else ""
-                yield PendingRequest(name, ack, index, deciding_filter, wants_retained)
+                decided = subscription if name in deciding_names else None
+                yield PendingRequest(name, ack, index, decided, wants_retained)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Yield the requests for an UNSUBSCRIBE packet."""
@@ -169,6 +174,7 @@ class SubscribeHandler:
         ack = PendingAck(UNSUBACK, packet.id)
         to_unsubscribe: list[str] = []
         for text in packet.filters:
+            self._last_accepted.pop(text, None)
             names = self.session_state.subscriptions.remove(text)
             ack.codes.append(codes.NO_SUBSCRIPTION if names is None else codes.SUCCESS)
             to_unsubscribe += names or ()
@@ -195,8 +201,10 @@ class SubscribeHandler:
             return
 
         ack = pending.ack
-        if pending.filter and not self._decide_filter(pending, reply):
-            return
+        if pending.subscription is not None:
+            if not self._decide_filter(pending, reply):
+                return
+            self._settle_subscription(pending.subscription, is_accepted=reply.kind != kinds.ERROR)
         ack.missing -= 1
         if not ack.missing:
             self._send_ack(ack)
@@ -217,9 +225,26 @@ class SubscribeHandler:
             if ack.undecided[index] and not is_unavailable:
                 return False
             ack.codes[index] = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
-            self.session_state.subscriptions.remove(pending.filter)
         del ack.undecided[index]
         return True
+
+    def _settle_subscription(self, subscription: MqttSubscription, is_accepted: bool) -> None:
+        """Keep a subscription that was added in advance, or go back to the earlier one, which the core still has."""
+        subscriptions = self.session_state.subscriptions
+        text = subscription.request.filter
+        if subscriptions.get(text) is not subscription:
+            # The client has since unsubscribed, or sent another request for this filter.
+            if is_accepted and text in self._last_accepted:
+                self._last_accepted[text] = subscription
+            return
+
+        earlier = self._last_accepted.pop(text, None)
+        if is_accepted:
+            return
+        if earlier is None:
+            subscriptions.remove(text)
+        else:
+            subscriptions.add(earlier)
 
     def _handle_refresh_reply(self, reply: Message) -> None:
         if reply.kind != kinds.ERROR:

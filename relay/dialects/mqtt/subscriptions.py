@@ -109,6 +109,10 @@ class Subscriptions:
     def __contains__(self, text: str) -> bool:
         return text in self._entries
 
+    def get(self, text: str) -> MqttSubscription | None:
+        """Return the subscription with this topic filter, if there is one."""
+        return self._entries.get(text)
+
     def add(self, entry: MqttSubscription) -> None:
         """Add a subscription, replacing any that has the same filter."""
         self._drop(entry.filter.text)

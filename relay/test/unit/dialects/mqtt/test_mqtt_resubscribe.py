@@ -1,0 +1,49 @@
+"""Tests repeated MQTT subscriptions to one filter, of which some are refused."""
+
+from relay.test.support.fixtures.channel_access import ChannelAccessCase
+from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.mqtt import UNSUBACK, V5, MqttNode, subscribe, unsubscribe
+from relay.wire import kinds
+
+TOPIC = "private/1"
+NO_SUBSCRIPTION = 0x11
+
+
+class ResubscribeTests(ChannelAccessCase):
+    def setUp(self):
+        super().setUp()
+        self.client = MqttNode(core=self.core).connected(level=V5, password=token("ann").encode())
+
+    def subscribe(self, *statuses):
+        """Send a SUBSCRIBE for each status at once, the first with QoS 0, and let the hook respond with them."""
+        self.client.send_raw(*(subscribe(qos + 1, TOPIC, options=qos, level=V5) for qos in range(len(statuses))))
+        for status in statuses:
+            self.node.respond(status)
+            self.client.receive()
+
+    def delivered_qos(self):
+        self.result(self.connect("bob"), kinds.PUBLISH, "private.1", "hello")
+        return [packet.qos for packet in self.client.receive()]
+
+    def test_refusal_keeps_the_earlier_subscription(self):
+        self.subscribe(200)
+        self.subscribe(403)
+        self.assertEqual(self.delivered_qos(), [0])
+
+    def test_client_can_leave_the_channel_after_a_refusal(self):
+        self.subscribe(200)
+        self.subscribe(403)
+        self.client.exchange(unsubscribe(9, TOPIC, level=V5))
+        self.assertEqual([list(session.subscriptions) for session in self.core.hub.sessions.values()], [[]])
+
+    def test_pipelined_refusal_keeps_the_earlier_options(self):
+        self.subscribe(200, 403)
+        self.assertEqual(self.delivered_qos(), [0])
+
+    def test_refusal_does_not_affect_a_later_request(self):
+        self.subscribe(403, 200)
+        self.assertEqual(self.delivered_qos(), [1])
+
+    def test_two_refusals_leave_no_subscription(self):
+        self.subscribe(403, 403)
+        self.assertEqual(self.client.exchange(unsubscribe(9, TOPIC, level=V5)), [(UNSUBACK, 9, NO_SUBSCRIPTION)])
