@@ -14,7 +14,7 @@ from relay.wire.handshake import Hello, Login, Resume, write
 SECRET = "do-not-show-this"
 SECRET_FIELD = re.compile(r"(\w+_)?(token|password|secret|ticket|credential)")
 TEXT_TYPE = re.compile(r"(Annotated\[)?(str|bytes)\b")
-TOKEN_IDS = {"Sessions.token", "SessionShown.token", "RevokeToken.token", "Revocation.token"}
+TOKEN_IDS = {"Sessions.token", "SessionShown.token", "RevokeToken.token", "Revocation.token", "Key.token"}
 
 
 def unmasked_fields(record):

@@ -27,6 +27,7 @@ from relay.core.system_topics import NAME as SYSTEM
 from relay.core.system_topics import SystemTopics
 from relay.node.core import CoreService
 from relay.node.nat.direct import DirectPathService
+from relay.node.single_process import SingleProcess
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.fixtures.core import Core, FakeClient
@@ -66,10 +67,10 @@ class TurnCredentialTests(RightsCase):
         core = SimpleNamespace(hub=hub, node_api=None, hooks=set(), provide=partial(application.add, own=True))
         node = Services({CoreService: core})
         node.config = msgspec.structs.replace(CONFIG, direct=Direct(turn=turn))
+        node.process = SingleProcess()
         node.collaborators = HubCollaborators
         service = DirectPathService(node)
         service.turn = TurnHarness(credentials_s=turn.credentials_s).server
-        self.patch(service, "_listeners", tuple)
         hub.add_local_providers(application.providers())
 
         now = hub.unix_time()
