@@ -102,7 +102,9 @@ class Context:
         message = self._build_message(kinds.PUBLISH, channel, value, metadata, extras)
         if as_caller:
             message.sender = self.session.sender
-        reached: int | Awaitable[int] = self._application.node.publish(self.session.realm.name, message)
+        node = self._application.node
+        publish = getattr(node, "publish_and_confirm", node.publish)  # ``INode`` does not require it.
+        reached: int | Awaitable[int] = publish(self.session.realm.name, message)
         return await reached if isinstance(reached, Awaitable) else reached
 
     async def push_user(

@@ -40,6 +40,7 @@ from relay.core.sessions.outbox import (
     Flusher,
 )
 from relay.core.sessions.session import Session, buffered_bytes
+from relay.core.sessions.stored_subscriptions import StoredSubscriptions
 from relay.core.stores import Stores
 from relay.interfaces import ILocalProvider
 from relay.util.clock_watch import ClockWatch
@@ -166,6 +167,7 @@ class Hub:
         "sessions",
         "shared_tables",
         "signaling",
+        "stored_subscriptions",
         "stores",
         "system_channels",
         "system_procedure_guards",
@@ -199,6 +201,7 @@ class Hub:
         """This process's part of the node's memory budget (``relay.core.sessions.memory_budget``)."""
         self.realms: dict[str, Realm] = {}
         self.sessions: dict[str, Session] = {}
+        self.stored_subscriptions = StoredSubscriptions()
         self.fan_out = FanOutQueue(clock, self.metrics, self.sessions, flusher.backlog)
         self.local_providers: dict[str, ILocalProvider] = {}
         """Procedures implemented inside this node, available in every realm."""

@@ -156,8 +156,23 @@ class NodeApi:
         message = compose(kinds.PUBLISH, channel, value, extras, codec, flags)
         if sender is not None:
             message.sender = sender.sender
-        reached = self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
+        reached = self.publish_and_confirm(realm, message)
         return reached if isinstance(reached, Deferred) else succeed(reached)
+
+    def publish_and_confirm(self, realm: str, message: Message) -> int | Deferred[int]:
+        """Like ``publish(realm, message)``, but also wait until the persistent sessions that it reaches are stored."""
+        reached = self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
+        stored = self._hub.stored_subscriptions
+        if stored.counts and stored.matches(realm, message.name):
+            return Deferred.fromCoroutine(self._wait_for_sessions(reached))
+        return reached
+
+    async def _wait_for_sessions(self, reached: int | Deferred[int]) -> int:
+        count = await reached if isinstance(reached, Deferred) else reached
+        error = await self._hub.stored_subscriptions.wait_for_store()
+        if error is not None:
+            raise error
+        return count
 
     def history(
         self,

@@ -67,7 +67,7 @@ class RecordImporter:
             message.flags = kinds.RETAINED if record.retained else 0
             if key:
                 fields[kinds.IDEMPOTENCY_KEY] = key
-            reached = self._node.publish(config.realm, message)
+            reached = self._node.publish_and_confirm(config.realm, message)
             return reached if isinstance(reached, Deferred) else None
 
         if config.queue:

@@ -1,6 +1,6 @@
 """The last steps of every publication, after it has been authorized and, if necessary, stored.
 
-local subscribers ─▶ shared subscriptions ─▶ other nodes ─▶ the reply to the publisher
+local subscribers ─▶ shared subscriptions ─▶ other nodes ─▶ the sync of stored sessions ─▶ the reply to the publisher
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from relay.core.channels.shared_subscriptions import SharedSubscriptions
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
+    from relay.errors import RelayError
 
 # The receivers that a publication has yet to reach. These are plain bits, because an enum is too slow here.
 SUBSCRIBERS: Final = 1
@@ -39,6 +40,7 @@ class Distributor:
         self._hub = hub
         self._shared_subscriptions = shared_subscriptions
         self._last_values = last_values
+        self._stored = hub.stored_subscriptions
 
     def distribute(
         self,
@@ -83,13 +85,16 @@ class Distributor:
         reply: Done | None = None
         if publisher is not None and request.seq:
             awaits_last_value = is_stored and position is None and self._last_values.store is not None
-            if not (forwards or awaits_last_value):
+            awaits_sessions = self._stored.counts and self._stored.matches(realm_name, event.name)
+            if not (forwards or awaits_last_value or awaits_sessions):
                 fields = {kinds.REACHED: reached} if position is None else {kinds.REACHED: reached, **position}
                 publisher.send(Message(kinds.REPLY, seq=request.seq, fields=fields))
                 return reached
             reply = make_reply_callback(publisher, request, None, reached, position)
             if journal_entry:
                 reply = partial(_reply_without_error, reply)
+            if awaits_sessions:
+                reply = self._after_sessions_stored(publisher, request, reply)
             if awaits_last_value:
                 reply = self._last_values.when_stored(publisher, request, reply)
 
@@ -98,6 +103,20 @@ class Distributor:
         if reply is not None:
             reply(EMPTY_TALLY)
         return reached
+
+    def _after_sessions_stored(self, publisher: Session, request: Message, reply: Done) -> Done:
+        """Wrap ``reply`` so that the publisher receives it only once the stored sessions are on disk."""
+        if self._stored.writes.disconnect_unless_stored(publisher, is_exactly_once=request.get(kinds.LEVEL) == 2):
+            return reply
+
+        def finish(error: RelayError | None, tally: DeliveryTally) -> None:
+            if error is None:
+                reply(tally)
+            else:
+                self._hub.send_error(publisher, request, error)
+
+        written = self._stored.wait_for_store()
+        return lambda tally: written.addCallback(finish, tally)
 
 
 def _reply_without_error(reply: Done, tally: DeliveryTally) -> None:

@@ -109,7 +109,8 @@ class PublishBatch:
         has_groups = hub.may_have_shared_subscriptions and histories.shared_subscriptions.applies_to(
             run.realm, run.channel
         )
-        if run.error is None and not needs_delivery and not has_groups:
+        awaits_sessions = hub.stored_subscriptions.matches(run.realm, run.channel)
+        if run.error is None and not (needs_delivery or has_groups or awaits_sessions):
             reached = len(list(subscribers or ()))
             epoch = run.epoch
             replies = [

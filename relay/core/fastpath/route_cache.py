@@ -8,7 +8,7 @@ A ``CachedRoute`` holds only data that is derived from a name and the configurat
 permissions that allowed the route. The configuration, permissions, hooks and list of observers are never modified in
 place. They are replaced as a whole, so the C code can detect a change by comparing object identity. Everything else is
 read when the frame arrives: sessions, registrations, subscribers, rate limits, migrations and other nodes. Because
-routes do not cache their receivers, the core never has to invalidate them.
+routes do not cache their receivers, a subscription invalidates them only if it belongs to a stored session.
 
 The cache holds 10,000 routes, and is cleared when the configuration, the hooks or the traces change. A miss is cheap,
 because a channel's route is copied from a template for its rule.
@@ -81,7 +81,7 @@ class CachedRoute(msgspec.Struct, eq=False):
 
     Attributes:
         is_eligible: Whether these frames may use the fast path.
-        inspected: Whether a hook, an observer or a limit must see the frames that this node's clients send.
+        inspected: Whether Python must see the frames that this node's clients send, for example for a hook or a limit.
         echo: Whether the sender also receives its own publications.
         durable: Whether publications must be stored before delivery.
         has_memory_history: Whether publications are added to an in-memory history. If so, ``history`` holds its store.
@@ -168,7 +168,14 @@ class FastPath:
         self._router = router
         self._journal_filters = router.channels.journal.filters
         self._journal_filters.on_changed.append(self.refresh)
+        hub.stored_subscriptions.on_changed.append(self._drop_routes_to)
         self.refresh()
+
+    def _drop_routes_to(self, realm: str, name: str, is_added: bool) -> None:
+        if names.is_pattern(name):
+            self.routes.clear()
+        else:
+            self.routes.pop(bytes([kinds.PUBLISH]) + name.encode(), None)
 
     def refresh(self) -> None:
         """Drop the cached routes and reread the limits after the configuration, hooks or observers changed."""
@@ -210,6 +217,9 @@ class FastPath:
             if template is None:
                 template = self._publish_templates[rule.pattern] = self._build_route(kind, name, rule)
             route = msgspec.structs.replace(template, name=name)
+            stored = hub.stored_subscriptions
+            if stored.counts and not route.durable and stored.matches_in_any_realm(name):
+                route.inspected = True  # The C code would acknowledge before the sessions are synced.
         else:
             route = self._build_route(kind, name, rule)
 

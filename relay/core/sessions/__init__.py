@@ -9,5 +9,7 @@ manager, tokens             the session lifecycle and credential expiry
 internal_session            a session for requests made from inside the node
 wills                       messages published when a client is lost
 persistence, replication    sessions that survive a restart or a node failure
+stored_subscriptions        which publications must wait until such sessions are on the node's disk
+local_writes                that wait, and the retries of failed writes
 migration                   moving sessions between nodes
 """

@@ -9,9 +9,9 @@ Anything that a client has received is therefore already on disk. After a crash,
 received may be retransmitted, but it is never presented as a new message. Nothing is lost either, because a publisher
 whose message was not stored has received no reply, and retries.
 
-If the write fails, the output is released anyway and the session continues in memory. The exception is a cluster in
-which another node could restore the session from the outdated stored copy. The client is then disconnected (see
-``ReplicatedSessions.on_batch_written``).
+If the write fails, the output is released anyway and the session continues in memory, but publishers get an error (see
+``local_writes``). In a cluster, another node could restore the session from the outdated stored copy. The client is
+then disconnected (see ``ReplicatedSessions.on_batch_written``).
 
 A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``), and if
 it would be kept for at least ``stored_sessions.away_s_min`` seconds after its client disconnects.
@@ -36,6 +36,7 @@ from relay.core.overload import OverloadAction
 from relay.core.sessions.change_batch import ChangeBatch
 from relay.core.sessions.grant_records import GrantRecord, dump_reasons, dump_tokens
 from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.local_writes import LocalSessionWrites
 from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
 from relay.core.sessions.record_repair import extract_infos
@@ -256,6 +257,7 @@ class PersistentSession:
         self.is_in_store = True
         self._parts = record.parts
         self._has_core_changes = False
+        self._owner.list_subscriptions(self.session)
         self.load_positions(record.parts, stored=True)
         if not record.ends_ms:
             self.mark_core_changed()
@@ -342,7 +344,11 @@ class PersistentSession:
         protocol_state = session.protocol_state
         assert isinstance(protocol_state, PersistentSessionState)
         parts = {**protocol_state.dump(), **self.dump_positions()}
-        parts[CORE_PART] = self._encode_core_state() if self._has_core_changes else self._parts[CORE_PART]
+        if self._has_core_changes:
+            parts[CORE_PART] = self._encode_core_state()
+            self._owner.list_subscriptions(session)  # The reply to a new subscription waits for this batch.
+        else:
+            parts[CORE_PART] = self._parts[CORE_PART]
         self._has_core_changes = False
 
         if not self.is_in_store:
@@ -421,6 +427,7 @@ class SessionPersistence:
         """Set if the store is shared by a cluster."""
         self.will_observers: list[Callable[[Session], object]] = []
         """Functions that copy the wills of a non-persistent session to another process."""
+        self._local_writes = LocalSessionWrites(hub, sessions)
         self._batch_number = 1
         self._number = 0
         self._count = 0
@@ -546,6 +553,11 @@ class SessionPersistence:
             output.on_state_changed = partial(self.will_changed, session)
         self.will_changed(session)
 
+    def list_subscriptions(self, session: Session) -> None:
+        """Make publishers wait for the store if ``session`` subscribes to their channel."""
+        if self.replicated is None and session.persistent is not None:
+            self._local_writes.set_subscriptions(session, self._router.channels.names_of(session))
+
     def allocate_number(self) -> int:
         """Allocate an unused session number."""
         self._number += 1
@@ -555,6 +567,7 @@ class SessionPersistence:
         """Schedule the removal of an ended session from the store."""
         if session.persistent is not None:
             self._count -= 1
+            self._local_writes.set_subscriptions(session, ())
             self.journal.close_cursor(session)
             session.persistent.mark_changed()
 
@@ -583,6 +596,7 @@ class SessionPersistence:
             self._batch = ChangeBatch(self.encode_for_storage)
             self._hub.flusher.at_turn_end(self._submit_in_slices)
             if self._store is not None:
+                self._local_writes.on_batch_opened(self._batch_number)
                 self._hub.on_sent += (self._hold_reply,)
                 if self._hub.migrations is not None:
                     self._hub.migrations.source.when_stored = self._after_write.append
@@ -597,7 +611,7 @@ class SessionPersistence:
 
     def _hold_reply(self, session: Session, message: Message) -> None:
         """Hold back a reply until the changes made in this reactor iteration are stored."""
-        if message.seq and session.persistent is None:
+        if message.seq and session.persistent is None and not self._local_writes.is_replying:
             self._hold_output(session)
 
     def _hold_output(self, session: Session) -> None:
@@ -654,12 +668,15 @@ class SessionPersistence:
         changed = dict.fromkeys(batch.changes)
 
         def done(error: RelayError | None) -> None:
-            self.last_stored_batch = batch_number
             if error is not None:
                 for stored in changed:
                     stored.is_in_store = False  # rewrite the whole session on its next change
                 if self._log_throttle.check("store") is not None:
                     log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
+            if self.replicated is None:
+                # This comes first, so that its replies cannot overtake the output that the barriers hold.
+                self._local_writes.on_batch_written(batch_number, batch.changes, error)
+            self.last_stored_batch = batch_number
             if self.replicated is not None:
                 self.replicated.on_batch_written(changed, error)
 
@@ -689,6 +706,7 @@ class SessionPersistence:
     def load(self, store: ISessionStore, first: int = 0) -> None:
         """Restore the sessions in ``store`` and use it from now on. New sessions get numbers above ``first``."""
         self._store = store
+        self._hub.stored_subscriptions.writes = self._local_writes
         self._number = first
         records = store.take_one_by_one() if isinstance(store, StreamingSessionStore) else store.take()
         for stored in records:

@@ -26,6 +26,7 @@ Modules:
     links: Message links between the workers, using ``relay.cluster.routing``.
     http_handoff, datagram_handoff: Pass connections and datagrams to the worker that must handle them.
     shared_state, remote_stores: Access to the primary worker's histories, queues and last values.
+    session_writes: Makes publishers wait until the primary worker has stored its sessions.
     shared_tables: Memberships and revoked tokens, replicated to all workers.
     keys, wills: The key-value store and the wills, which the primary worker keeps for all.
     cluster, procedures: Access to the cluster and its procedures through the primary worker.

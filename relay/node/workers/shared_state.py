@@ -34,6 +34,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.sharing import share_queues
 from relay.node.storage import StorageService
 from relay.node.workers.links import WorkerLinkService
+from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
 from relay.node.workers.wills import WillKeeper, WillSender
 from relay.wire import kinds
 
@@ -110,6 +111,8 @@ class PrimaryStateService(SharedStateService):
     def _share_stores(self) -> None:
         super()._share_stores()
         self.wills = WillKeeper(self._core, self._rpc)
+        session_writes = SessionWriteServer(self._core.hub, self._rpc)
+        self._links.observe_workers(session_writes.worker_lost, session_writes.worker_ready)
         stores = self._node[StorageService].stores
         for kind, store in zip(HISTORIES, (stores.history_memory, stores.history_durable), strict=True):
             server = self.histories[kind] = HistoryServer(store, self._fanout.send_batch, self._fanout.when_synced)
@@ -179,6 +182,7 @@ class SecondaryStateService(SharedStateService):
     def _share_stores(self) -> None:
         super()._share_stores()
         WillSender(self._core, self._rpc)
+        RemoteSessionWrites(self._core.hub, self._rpc)
 
     def _catch_up(self, callback: Callable[[bool], object]) -> None:
         """Call ``callback(True)`` once every publication stored so far has been sent to this worker's clients.

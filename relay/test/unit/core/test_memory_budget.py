@@ -201,6 +201,7 @@ class SpillTests(BudgetTestCase):
         self.store.failing = Full("the disk is full")
         self.publish([12])
         self.store.failing = None
+        self.publisher = self.node.connected("backend")  # The failure has disconnected it.
         self.publish([13])
 
         self.start_node()
