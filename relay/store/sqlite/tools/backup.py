@@ -32,9 +32,9 @@ from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import prepare_schema
 from relay.store.sqlite.rollback_markers import advance_counter, generation_of
 from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
-from relay.store.sqlite.tools.key_backup import add_keys, extract_keys
+from relay.store.sqlite.tools.keys import add_keys, extract_keys
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
-from relay.store.sqlite.tools.revocation_backup import add_revocations, extract_revocations
+from relay.store.sqlite.tools.revocations import add_revocations, extract_revocations
 
 PART_SUFFIX: Final = ".part"
 RESTORED_SUFFIX: Final = ".restored"
