@@ -27,6 +27,7 @@ from relay.store.sqlite.tools.dump import messages, publications
 from relay.store.sqlite.tools.export import stage_for_import
 from relay.store.sqlite.tools.repair import compact as compact_file
 from relay.store.sqlite.tools.repair import repair as repair_file
+from relay.store.sqlite.tools.side_files import check_side_files, check_side_tables, repair_side_files
 
 DATABASE_SUFFIXES: Final = (".db", ".sqlite", ".sqlite3")
 
@@ -52,16 +53,18 @@ def store() -> None:
 @click.argument("file", metavar="FILE", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def check(file: str, as_json: bool) -> int:
-    """Verify the whole store in FILE, and exit with 1 if it is damaged."""
+    """Verify the whole store in FILE, with its keys and revocations, and exit with 1 if it is damaged."""
     path = _database_path(file)
+    side_problems = check_side_files(path)
+    if side_problems and not os.path.exists(path):  # A node with another kind of store still has revocations.
+        _print_problems(file, side_problems, as_json)
+        return 1
     try:
         report = check_file(path)
+        report.problems.extend(side_problems + check_side_tables(path))
     except sqlite3.Error as error:
         _raise_unless_damage(path, error)
-        if as_json:
-            click.echo(json.dumps({"sound": False, "problems": [str(error)]}, ensure_ascii=False))
-        else:
-            click.echo(f"{path}: {error}", err=True)
+        _print_problems(path, [str(error), *side_problems], as_json)
         return 1
 
     if as_json:
@@ -155,9 +158,15 @@ def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool) -
 def repair(file: str) -> int:
     """Repair the store in FILE so that the node can start. The node must be stopped.
 
-    Unreadable data is lost. The damaged file is kept under another name.
+    Unreadable data is lost, including keys and revocations. The damaged file is kept under another name.
     """
     path = _database_path(file)
+    side_repairs = repair_side_files(path)
+    for line in side_repairs:
+        click.echo(line, err=True)
+    if side_repairs and not os.path.exists(path):
+        return 0
+
     report = repair_file(path)
     for problem in report.problems:
         click.echo(f"{path}: {problem}", err=True)
@@ -270,6 +279,14 @@ def move_to_redis(directories: tuple[str, ...], file: str) -> int:
         for path in data.retire_files():
             click.echo(f"the previous store is {path} now: remove it when you do not need it")
     return 0
+
+
+def _print_problems(path: str, problems: list[str], as_json: bool) -> None:
+    if as_json:
+        click.echo(json.dumps({"sound": False, "problems": problems}, ensure_ascii=False))
+        return
+    for problem in problems:
+        click.echo(f"{path}: {problem}", err=True)
 
 
 def _locate_store(files: tuple[str, ...], config_file: str | None) -> tuple[str, str]:

@@ -54,7 +54,7 @@ class Revocations:
         time_trusted: Returns whether ``unix_time`` can be trusted. Until it can, no revocation counts as expired.
 
     Raises:
-        ConfigError: If the file cannot be read.
+        ConfigError: If the file cannot be read or is damaged.
     """
 
     def __init__(
@@ -233,10 +233,11 @@ class Revocations:
     # --- the file -----------------------------------------------------------------------------------------------------
 
     def _load(self) -> None:
-        for entry in self._file.read():
+        contents = self._file.read()
+        for entry in contents.entries:
             self.apply(entry)
         self._unsaved.clear()
-        if self.is_writer and len(self) < self._file.line_count:
+        if self.is_writer and (contents.needs_migration or len(self) < self._file.line_count):
             self._file.replace(list(self))
 
     @property

@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+import sqlite3
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from relay.core.rpc.local_access import create_guard
-from relay.errors import Unavailable, Unsupported
+from relay.errors import ConfigError, Unavailable, Unsupported
+from relay.interfaces.problems import Problem
 from relay.node.core import CoreService
 from relay.node.data_layout import has_separate_stores
 from relay.node.service import NodeService, NodeServices
+from relay.store.key_log import FILE, is_damage
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.node.local_keys.store import LocalKeyValueStore
+
+log = Logger()
 
 PREFIX: Final = "$raft"
 NOT_SHARED: Final = "these nodes share no key-value store; use store.kind: redis or a cluster"
@@ -26,6 +33,7 @@ class LocalKeyValueService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._store: LocalKeyValueStore | None = None
+        self._damage = ""
         self._guard = create_guard(node[CoreService].hub, PREFIX, node.config.store.keys_api)
         node[CoreService].hub.system_procedure_guards[PREFIX] = self._check_access
 
@@ -38,10 +46,28 @@ class LocalKeyValueService(NodeService):
             raise Unsupported(NOT_SHARED)
         if not self.running:
             raise Unavailable("the node is stopping")
-        if self._store is None:
-            from relay.node.local_keys.store import LocalKeyValueStore
+        if self._damage:
+            raise Unavailable(self._damage)
+        if self._store is not None:
+            return
 
+        from relay.node.local_keys.store import LocalKeyValueStore
+
+        try:
             self._store = LocalKeyValueStore(self._node)
+        except ConfigError as error:
+            raise Unavailable(str(error)) from None
+        except sqlite3.Error as error:
+            if not is_damage(error):
+                raise Unavailable(f"{FILE} in the data directory cannot be opened: {error}") from None
+            self._damage = f"{FILE} is damaged; stop the node, and restore a backup or run `relay store repair`"
+            log.error("{damage} ({error})", damage=self._damage, error=str(error))
+            raise Unavailable(self._damage) from None
+
+    def problems(self) -> Iterator[Problem]:
+        """Report a damaged file."""
+        if self._damage:
+            yield Problem("damage", self._damage)
 
     def stopService(self) -> Deferred[None] | None:
         """Close the store."""

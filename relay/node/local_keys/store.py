@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from pathlib import Path
 
 from twisted.internet.defer import Deferred
@@ -12,25 +11,26 @@ from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.cluster import ClusterKeys
-from relay.errors import Unavailable
 from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices
-from relay.store.key_log import FILE, KeyLogFile, keys_path_for
+from relay.store.key_log import KeyLogFile, keys_path_for
 
 
 class LocalKeyValueStore:
-    """The open store. The constructor raises ``Unavailable`` if the file cannot be read."""
+    """The open store. The constructor raises the errors of ``KeyLogFile``."""
 
     def __init__(self, node: NodeServices) -> None:
         machine = KeyValueMachine()
         path = ":memory:"
         if node.config.store.kind != "memory":
             path = keys_path_for(str(Path(node.config.data, node.config.store.file)))
+        file = KeyLogFile(path)
         try:
-            self._log = LocalCommandLog(machine, KeyLogFile(path), node.reactor)
-        except sqlite3.Error as error:
-            raise Unavailable(f"{FILE} in the data directory cannot be opened: {error}") from None
+            self._log = LocalCommandLog(machine, file, node.reactor)
+        except BaseException:
+            file.close()
+            raise
 
         defaults = ClusterKeys()
         client = KeyValueClient(machine, self._log, node.reactor, write_timeout_s=defaults.write_timeout_s)

@@ -158,7 +158,7 @@ def _read_keys(path: str) -> list[records.KeyRecord]:
         with closing(KeyLogFile(path)) as file:
             restore_machine(machine, *file.read())
     except sqlite3.Error as error:
-        raise ConfigError(f"{path}: {error}; restore a backup, or move the file away") from None
+        raise ConfigError(f"{path}: {error}; restore a backup, or run `relay store repair`") from None
     return key_records(machine.state)
 
 

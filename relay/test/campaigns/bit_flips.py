@@ -1,4 +1,6 @@
-"""Flips single bits in a SQLite store that holds every kind of data. Each flip must be reported or harmless.
+"""Flips single bits in a store with every kind of data, its keys and its revocations.
+
+Each flip must be reported or harmless.
 
     python -m relay.test.campaigns.bit_flips --flips 1000 --seed 1
 
@@ -11,10 +13,13 @@ import random
 import sqlite3
 import sys
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from relay.config.store import Store
+from relay.core.auth import revocation_file
+from relay.core.auth.revocation_entries import Key, Revocation
 from relay.errors import ConfigError
 from relay.interfaces.records import (
     DEAD,
@@ -27,11 +32,13 @@ from relay.interfaces.records import (
     Retention,
     SessionChange,
 )
+from relay.store import key_log
 from relay.store.rollback_markers import MARKER_SUFFIX
 from relay.store.sqlite.errors import StoreFailed
 from relay.store.sqlite.schema import PURGE_COUNTER, TABLES
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import check_file
+from relay.store.sqlite.tools.side_files import check_side_files
 
 NOW_MS = 1_700_000_000_000
 LATER_MS = NOW_MS + 3_600_000
@@ -129,9 +136,20 @@ def classify(path, expected):
         return f"unreported failure: {error}"
 
 
+def flip_bits(intact, flips, seed):
+    """Yield up to ``flips`` different copies of ``intact`` with one flipped bit, each with a description of it."""
+    positions = [position for position in range(len(intact)) if any(intact[position : position + 3])]
+    bit_count = 8 * len(positions)
+    for choice in random.Random(seed).sample(range(bit_count), min(flips, bit_count)):
+        index, bit = divmod(choice, 8)
+        position = positions[index]
+        damaged = bytearray(intact)
+        damaged[position] ^= 1 << bit
+        yield damaged, f" (bit {bit} of byte {position}, after {intact[max(0, position - 30) : position]})"
+
+
 def run(flips, seed):
     """Return the number of flips with each outcome. A wrong outcome includes the position of its flip."""
-    rng = random.Random(seed)
     outcomes = Counter()
     with TemporaryDirectory() as directory:
         path = Path(directory, "relay.db")
@@ -144,12 +162,7 @@ def run(flips, seed):
         assert not is_reported(path), "the intact store fails its check"
         expected = observe(path)
 
-        positions = [position for position in range(len(intact)) if any(intact[position : position + 3])]
-        for choice in rng.sample(range(8 * len(positions)), flips):
-            index, bit = divmod(choice, 8)
-            position = positions[index]
-            damaged = bytearray(intact)
-            damaged[position] ^= 1 << bit
+        for damaged, place in flip_bits(intact, flips, seed):
             for file in list(path.parent.glob(f"{path.name}*")):
                 file.unlink()
             marker.hardlink_to(saved_marker)
@@ -157,7 +170,67 @@ def run(flips, seed):
 
             outcome = classify(path, expected)
             if outcome.startswith("unreported"):
-                outcome += f" (bit {bit} of byte {position}, after {intact[max(0, position - 30) : position]})"
+                outcome += place
+            outcomes[outcome] += 1
+    return outcomes
+
+
+def use_keys(path):
+    """Add to the keys as a node does, and return them all."""
+    with closing(key_log.KeyLogFile(str(path))) as file:
+        snapshot, commands = file.read()
+        if snapshot is None:
+            file.append([(8, b"pay-100"), (9, b"pay-200")], snapshot=(7, b"state"))
+        else:
+            file.append([(8 + len(commands), b"pay-300")])
+        return file.read()
+
+
+def use_revocations(path):
+    """Add to the revocations as a node does, and return them all."""
+    file = revocation_file.RevocationFile(path.parent)
+    file.read()
+    logout = Revocation.of_user("shop", "ann", 1_700_000_000.5)
+    file.append([Revocation(realm="shop", token="t1"), logout, Revocation.of_bucket(Key("shop", bucket=1), [logout])])
+    return file.read().entries
+
+
+SIDE_FILES = {key_log.FILE: use_keys, revocation_file.FILE: use_revocations}
+
+
+def classify_side_file(path, expected):
+    """Like ``classify``. In addition, a node must not use wrong data even if nobody runs the check."""
+    try:
+        is_found = bool(check_side_files(str(path.with_name("relay.db"))))
+    except ConfigError:
+        is_found = True
+    try:
+        if SIDE_FILES[path.name](path) != expected:
+            return "unreported change"
+    except (sqlite3.Error, ConfigError) as error:
+        if not is_found:
+            return f"unreported failure: {error}"
+    return "reported" if is_found else "harmless"
+
+
+def run_on_side_file(name, flips, seed):
+    """Like ``run``, for one of ``SIDE_FILES``."""
+    outcomes = Counter()
+    with TemporaryDirectory() as directory:
+        path = Path(directory, name)
+        SIDE_FILES[name](path)
+        intact = path.read_bytes()
+        expected = SIDE_FILES[name](path)
+        path.write_bytes(intact)
+        assert classify_side_file(path, expected) == "harmless", "the intact file fails its check"
+
+        for damaged, place in flip_bits(intact, flips, seed):
+            for file in list(path.parent.iterdir()):
+                file.unlink()
+            path.write_bytes(damaged)
+            outcome = classify_side_file(path, expected)
+            if outcome.startswith("unreported"):
+                outcome += f" in {name}{place}"
             outcomes[outcome] += 1
     return outcomes
 
@@ -169,6 +242,8 @@ def main():
     options = parser.parse_args()
 
     outcomes = run(options.flips, options.seed)
+    for name in SIDE_FILES:
+        outcomes += run_on_side_file(name, options.flips, options.seed)
     for outcome, count in outcomes.most_common():
         print(count, outcome)
     return 0 if outcomes.keys() <= {"reported", "harmless"} else 1

@@ -34,7 +34,8 @@ from relay.store.sqlite.rollback_markers import advance_counter, generation_of
 from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
 from relay.store.sqlite.tools.keys import add_keys, extract_keys
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
-from relay.store.sqlite.tools.revocations import add_revocations, extract_revocations
+from relay.store.sqlite.tools.revocations import add_revocations, check_revocations, extract_revocations
+from relay.store.sqlite.tools.side_files import check_side_tables
 
 PART_SUFFIX: Final = ".part"
 RESTORED_SUFFIX: Final = ".restored"
@@ -72,7 +73,7 @@ def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tup
     keys_path = keys_path_for(path)
     try:
         add_keys(keys_path, temporary_path)
-    except sqlite3.Error as error:
+    except (ConfigError, sqlite3.Error) as error:
         remove_database(temporary_path)
         raise ConfigError(f"{keys_path} cannot be copied to {target}: {error}") from None
 
@@ -87,6 +88,7 @@ def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tup
         report = check_database(connection)
     finally:
         connection.close()
+    report.problems.extend(check_side_tables(temporary_path))
 
     _sync_and_rename(temporary_path, target)
     return target, report
@@ -105,7 +107,11 @@ def restore(
     """
     if os.path.exists(path) and os.path.exists(source_path) and os.path.samefile(source_path, path):
         raise ConfigError(f"{path} is the store itself, not a copy")
+    damage = check_revocations(revocations)
+    if damage:  # The lost revocation may be newer than the backup.
+        raise ConfigError(f"{damage[0]}; run `relay store repair {revocations.parent}` first")
     report = check_file(source_path)
+    report.problems.extend(check_side_tables(source_path))
     if report.problems and not even_if_damaged:
         raise ConfigError(f"{source_path}: {report.problems[0]}; use --force to restore it anyway")
 

@@ -1,47 +1,100 @@
-"""Carries a single node's key-value store, which has a file of its own, in two extra tables of a backup."""
+"""Checks and repairs a single node's key-value store, and carries it in two extra tables of a backup."""
 
 from __future__ import annotations
 
 import os.path
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
 
-from relay.store.key_log import KeyLogFile
-from relay.store.sqlite.tools.replace import remove_database
+from relay.store import key_log
+from relay.store.key_log import CACHE_BYTES, FILE, TABLES, KeyLogFile, StoredLog
+from relay.store.sqlite.connection import connect
+from relay.store.sqlite.tools.replace import DAMAGED_SUFFIX, NEW_SUFFIX, put_in_place, remove_database
 
-SCHEMA: Final = """
-DROP TABLE IF EXISTS key_snapshot;
-DROP TABLE IF EXISTS key_commands;
-CREATE TABLE key_snapshot (position INTEGER PRIMARY KEY, data BLOB NOT NULL);
-CREATE TABLE key_commands (position INTEGER PRIMARY KEY, data BLOB NOT NULL);
-"""
+PREFIX: Final = "key_"
+"""The prefix of the tables' names in a backup."""
+WRITE_VERSION_OFFSET: Final = 18
+"""If this byte of its header is above 2, SQLite reads a file without complaint, but refuses to write it."""
+
+
+def check_keys(keys_path: str) -> list[str]:
+    """Describe the damage in a file, which may be missing or in use. Raises ``sqlite3.Error`` for other failures."""
+    if not os.path.exists(keys_path):
+        return []
+    with open(keys_path, "rb") as file:
+        file.seek(WRITE_VERSION_OFFSET)
+        if file.read(1) > b"\2":
+            return [f"{FILE}: the header is damaged"]
+    try:
+        return _describe_damage(_read_file(keys_path))
+    except sqlite3.Error as error:
+        if not key_log.is_damage(error):
+            raise
+        return [f"{FILE}: {error}"]
+
+
+def check_keys_in_backup(backup: sqlite3.Connection) -> list[str]:
+    """Describe the damage in the keys of a backup."""
+    return _describe_damage(key_log.read_tables(backup, PREFIX))
+
+
+def repair_keys(keys_path: str) -> list[str]:
+    """Return the keys to their state before the first damaged write, and describe what was done.
+
+    Later writes are dropped too, because without the damaged one, their conditions could have other results.
+    """
+    problems = check_keys(keys_path)
+    if not problems:
+        return []
+
+    log = StoredLog([], [])
+    # The error is already in ``problems``, and the rows before it are still of use.
+    with suppress(sqlite3.DatabaseError), closing(connect(keys_path, CACHE_BYTES, readonly=True)) as connection:
+        for table, rows in zip(TABLES, log, strict=True):
+            rows.extend(key_log.read_rows(connection, table))
+    last_position = _write_intact_part(log, keys_path + NEW_SUFFIX)
+    kept_as = put_in_place(keys_path, keys_path + NEW_SUFFIX, DAMAGED_SUFFIX)
+    return [*problems, f"{FILE}: any writes after the first {last_position} are lost; the damaged file is {kept_as}"]
 
 
 def add_keys(keys_path: str, backup_path: str) -> None:
     """Copy the keys into a backup, even while the node writes to them. Raises ``sqlite3.Error``."""
     if not os.path.exists(keys_path):
         return
-    with closing(KeyLogFile(keys_path)) as keys:
-        snapshot, commands = keys.read()
-
+    log = _read_file(keys_path)
     with closing(sqlite3.connect(backup_path)) as backup, backup:
-        backup.executescript(SCHEMA)
-        if snapshot is not None:
-            backup.execute("INSERT INTO key_snapshot VALUES (?, ?)", snapshot)
-        backup.executemany("INSERT INTO key_commands VALUES (?, ?)", commands)
+        key_log.write_tables(backup, log, PREFIX)
 
 
 def extract_keys(copy_path: str, keys_path: str) -> bool:
     """Move the keys from a copy of a backup to a new file. Return False if the backup has none."""
     with closing(sqlite3.connect(copy_path)) as copy:
-        if not copy.execute("SELECT 1 FROM sqlite_master WHERE name = 'key_commands'").fetchone():
+        if not copy.execute("PRAGMA table_info(key_commands)").fetchall():
             return False
-        snapshot = copy.execute("SELECT position, data FROM key_snapshot").fetchone()
-        commands = copy.execute("SELECT position, data FROM key_commands").fetchall()
+        log = key_log.read_tables(copy, PREFIX)
         copy.executescript("DROP TABLE key_snapshot; DROP TABLE key_commands;")
+    _write_intact_part(log, keys_path)
+    return True
 
+
+def _read_file(keys_path: str) -> StoredLog:
+    """Read a file without migrating it, because a node of an earlier version may be using it."""
+    with closing(connect(keys_path, CACHE_BYTES, readonly=True)) as connection:
+        connection.execute("BEGIN")  # A new snapshot must not replace the commands meanwhile.
+        key_log.check_structure(connection)
+        return key_log.read_tables(connection)
+
+
+def _describe_damage(log: StoredLog) -> list[str]:
+    _, _, damage = log.verify()
+    return [f"{FILE}: {damage}"] if damage else []
+
+
+def _write_intact_part(log: StoredLog, keys_path: str) -> int:
+    """Create a file with what precedes the first damage, and return its last position."""
+    snapshot, commands, _ = log.verify()
     remove_database(keys_path)
     with closing(KeyLogFile(keys_path)) as keys:
         keys.append(commands, snapshot)
-    return True
+    return len(commands) + (0 if snapshot is None else snapshot[0])

@@ -30,10 +30,7 @@ from relay.store.sqlite.packing import FRAME_BYTES_SQL, FRAME_COUNT_SQL
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED, reset_epochs
 from relay.store.sqlite.schema import PURGE_COUNTER
 from relay.store.sqlite.tools.check import CACHE_BYTES, SHOWN_MAX, check_database, open_store
-from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
-
-NEW_SUFFIX: Final = ".repaired"
-DAMAGED_SUFFIX: Final = ".damaged"
+from relay.store.sqlite.tools.replace import DAMAGED_SUFFIX, NEW_SUFFIX, StoreLock, put_in_place, remove_database
 
 _PRIMARY_KEYS: Final = {
     "realms": "id",

@@ -6,11 +6,15 @@ import contextlib
 import os
 import os.path
 import sqlite3
+from typing import Final
 
 from relay.errors import ConfigError
 from relay.store.filesystem import OsFileSystem
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.file import LOCK_SUFFIX
+
+NEW_SUFFIX: Final = ".repaired"
+DAMAGED_SUFFIX: Final = ".damaged"
 
 
 class StoreLock:

@@ -1,4 +1,4 @@
-"""Carries a single node's file of revoked tokens in an extra table of a backup."""
+"""Checks and repairs a node's file of revoked tokens, and carries it in an extra table of a backup."""
 
 from __future__ import annotations
 
@@ -7,12 +7,37 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+from relay.core.auth.revocation_file import FILE, Contents, decode_lines, encode_lines, read_file
+from relay.store.sqlite.tools.replace import DAMAGED_SUFFIX, unused_path
 from relay.util.atomic_write import atomic_write
 
 SCHEMA: Final = """
 DROP TABLE IF EXISTS revocation_file;
 CREATE TABLE revocation_file (content BLOB NOT NULL);
 """
+SHOWN_BYTES_MAX: Final = 300
+
+
+def check_revocations(file: Path) -> list[str]:
+    """Describe the damage in ``file``, which may be missing or in use."""
+    return _describe_damage(read_file(file))
+
+
+def check_revocations_in_backup(backup: sqlite3.Connection) -> list[str]:
+    """Describe the damage in the revocations of a backup."""
+    return _describe_damage(_read_backup(backup))
+
+
+def repair_revocations(file: Path) -> list[str]:
+    """Remove the damaged lines from ``file``, and describe what was done."""
+    contents = read_file(file)
+    if not contents.damaged_lines:
+        return []
+    kept_as = Path(unused_path(f"{file}{DAMAGED_SUFFIX}"))
+    atomic_write(kept_as, file.read_bytes())
+    atomic_write(file, encode_lines(contents.entries))
+    advice = f"{FILE}: these lines are lost, so revoke their tokens or users again; the damaged file is {kept_as}"
+    return [*_describe_damage(contents), advice]
 
 
 def add_revocations(file: Path, backup_path: str) -> None:
@@ -27,12 +52,25 @@ def add_revocations(file: Path, backup_path: str) -> None:
 def extract_revocations(copy_path: str, file: Path) -> None:
     """Move the revocations from a copy of a backup to ``file``, which keeps those that it already has."""
     with closing(sqlite3.connect(copy_path)) as copy:
-        if not copy.execute("SELECT 1 FROM sqlite_master WHERE name = 'revocation_file'").fetchone():
-            return
-        (content,) = copy.execute("SELECT content FROM revocation_file").fetchone()
-        copy.executescript("DROP TABLE revocation_file;")
+        entries = _read_backup(copy).entries
+        copy.executescript("DROP TABLE IF EXISTS revocation_file;")
+    if not entries:
+        return
 
-    if file.exists():
-        content += b"\n" + file.read_bytes()  # The node removes duplicate lines when it starts.
+    entries += read_file(file).entries  # The node removes duplicates when it starts.
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    atomic_write(file, content)
+    atomic_write(file, encode_lines(entries))
+
+
+def _read_backup(backup: sqlite3.Connection) -> Contents:
+    if not backup.execute("PRAGMA table_info(revocation_file)").fetchall():
+        return Contents()
+    row = backup.execute("SELECT content FROM revocation_file WHERE typeof(content) = 'blob'").fetchone()
+    return Contents(damaged_lines={1: b""}) if row is None else decode_lines(row[0])
+
+
+def _describe_damage(contents: Contents) -> list[str]:
+    return [
+        f"{FILE}: line {number} is damaged: {line[:SHOWN_BYTES_MAX].decode(errors='replace')!r}"
+        for number, line in contents.damaged_lines.items()
+    ]

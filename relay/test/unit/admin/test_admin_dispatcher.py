@@ -28,7 +28,7 @@ from relay.config import Config, Handlers
 from relay.config.loader.schema import description, strip_metadata
 from relay.config_auth import Auth, Permit
 from relay.core.auth.revocation_entries import Revocation
-from relay.core.auth.revocation_file import FILE
+from relay.core.auth.revocation_file import FILE, encode_lines
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
@@ -311,7 +311,7 @@ class RevocationTests(OperationsCase):
             revocations = self.open_revocations()
         self.assertEqual(len(revocations), 1)
         self.assertIn(f"{FILE}:2: ", formatEvent(events[0]))
-        self.assertEqual((self.folder / FILE).read_bytes().split(), [good])
+        self.assertEqual((self.folder / FILE).read_bytes(), encode_lines([Revocation(realm="default", token="t")]))
 
         (self.folder / FILE).unlink()
         (self.folder / FILE).mkdir()

@@ -14,6 +14,8 @@ from twisted.trial.unittest import TestCase
 from relay.bridges.lifecycle import table as lifecycle
 from relay.cli.main import cli
 from relay.config.store import Store
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_file import encode_lines, read_file
 from relay.core.journal.entries import JOURNAL_REALM
 from relay.core.queues.registry import SINKS, WEBHOOKS
 from relay.interfaces.backup_records import HistoryRecord, QueueRecord
@@ -191,13 +193,13 @@ class BackupTests(TestCase):
     def test_restore_adds_revocations_and_keeps_newer_ones(self) -> None:
         store = self.open_store()
         revocations = Path(self.path).with_name("revoked.jsonl")
-        revocations.write_text("older")
+        revocations.write_bytes(encode_lines([Revocation(realm="r", token="older")]))
         self.assertEqual(self.run_command("backup", self.path, self.copy)[0], 0)
 
         store.stop()
-        revocations.write_text("newer")
+        revocations.write_bytes(encode_lines([Revocation(realm="r", token="newer")]))
         self.assertEqual(self.run_command("restore", self.copy, self.path)[0], 0)
-        self.assertEqual(revocations.read_text().splitlines(), ["older", "newer"])
+        self.assertEqual([entry.token for entry in read_file(revocations).entries], ["older", "newer"])
 
     def test_store_must_be_named_once_and_be_sqlite(self) -> None:
         config = self.mktemp() + ".yaml"

@@ -1,0 +1,47 @@
+"""Checks and repairs the keys and revocations. They are in files beside a node's store, but inside a backup."""
+
+from __future__ import annotations
+
+import os.path
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
+from relay.errors import ConfigError
+from relay.store.key_log import keys_path_for
+from relay.store.sqlite.tools.check import open_store
+from relay.store.sqlite.tools.keys import check_keys, check_keys_in_backup, repair_keys
+from relay.store.sqlite.tools.replace import StoreLock
+from relay.store.sqlite.tools.revocations import check_revocations, check_revocations_in_backup, repair_revocations
+
+
+def check_side_files(path: str) -> list[str]:
+    """Describe the damage in the files beside the store at ``path``, which need not exist. Raises ``ConfigError``."""
+    try:
+        return check_keys(keys_path_for(path)) + check_revocations(_revocations_for(path))
+    except (OSError, sqlite3.Error) as error:
+        raise ConfigError(f"the keys and revocations beside {path} cannot be read: {error}") from None
+
+
+def check_side_tables(path: str) -> list[str]:
+    """Describe the damage in the keys and revocations of a backup. Raises the same errors as ``open_store``."""
+    with closing(open_store(path, readonly=True)) as backup:
+        return check_keys_in_backup(backup) + check_revocations_in_backup(backup)
+
+
+def repair_side_files(path: str) -> list[str]:
+    """Repair the files beside the store at ``path``, and describe what was done. Raises ``ConfigError``."""
+    if not check_side_files(path):
+        return []
+    lock = StoreLock(path)
+    try:
+        return repair_keys(keys_path_for(path)) + repair_revocations(_revocations_for(path))
+    except (OSError, sqlite3.Error) as error:
+        raise ConfigError(f"the keys and revocations beside {path} cannot be repaired: {error}") from None
+    finally:
+        lock.release()
+
+
+def _revocations_for(path: str) -> Path:
+    return Path(os.path.dirname(path), REVOCATIONS_FILE)
