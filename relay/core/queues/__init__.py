@@ -10,6 +10,7 @@
     window         the part of a queue that is in memory
     loader         fills windows from the store
     recount        recounts a queue that appears to be full
+    expiry         forgets idle queues whose messages have expired
     settlement     acknowledgements, retries and lease expiry
     dead_letters   publishes dead letters
     registry       the node's queues, and batched writes to the store

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.queues.expiry import NEVER_MS, UNKNOWN_MS
 from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, QueueWindow, WindowEntry
 from relay.interfaces.records import ACKED
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
@@ -58,6 +59,7 @@ class Queue:
         "is_awaiting_claims",
         "is_reading",
         "name",
+        "occupied_until_ms",
         "overdue_scan",
         "paused",
         "putting",
@@ -80,6 +82,8 @@ class Queue:
         self.dead = 0
         self.bytes = 0
         self.paused = False
+        self.occupied_until_ms = UNKNOWN_MS
+        """While there is no window, a time until which at least one message stays unexpired."""
         self.is_awaiting_claims = False
         """Whether delivery is suspended after a leader change, while consumers report the messages that they hold."""
         self.claims: dict[int, Consumer] | None = None
@@ -132,7 +136,10 @@ class Queue:
         self.waiting += 1
         self.bytes += size
         window = self.window
-        if window is None or put.number <= window.highest_read or put.number in window.entries:
+        if window is None:
+            self.occupied_until_ms = put.expires_ms or NEVER_MS
+            return
+        if put.number <= window.highest_read or put.number in window.entries:
             return  # a read may return the message before the store confirms the put
 
         now_ms = self.registry.now_ms()
@@ -157,6 +164,7 @@ class Queue:
     def revived(self, number: int) -> None:
         """Handle a dead letter that has been requeued."""
         self.overdue_scan = None
+        self.occupied_until_ms = UNKNOWN_MS
         self.dead -= 1
         self.waiting += 1
         if self.window is not None:
@@ -310,7 +318,7 @@ class Queue:
                 self.registry.wheel.add(entry, self.rule.absence_s)
 
     def on_purged(self) -> None:
-        """Reset the window and counts after all waiting messages were purged."""
+        """Reset the window and counts after all waiting messages were purged or have expired."""
         self.overdue_scan = None
         window = self.window
         if window is not None:
@@ -352,6 +360,7 @@ class Queue:
             window.memory.bytes -= window.total_bytes
             self.window = self.consumers = self._rotation = None
             self.overdue_scan = None
+            self.occupied_until_ms = UNKNOWN_MS
         if self.window is None and not (self.waiting or self.dead or self.paused or self.putting or self.settling):
             self.registry.forget(self)
 

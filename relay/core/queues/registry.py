@@ -21,6 +21,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.config.queues import QueueRule
 from relay.core.queues.dead_letters import DeadLetters, Publish
+from relay.core.queues.expiry import ExpirySweep
 from relay.core.queues.loader import QueueLoader
 from relay.core.queues.metrics import QueueCounts
 from relay.core.queues.queue import Queue
@@ -80,6 +81,7 @@ class QueueRegistry:
         self.dead_letters = DeadLetters(hub, publish)
         self.loader = QueueLoader(self)
         self.settlement_handler = SettlementHandler(self)
+        self._expiry = ExpirySweep(self)
         self._store: IQueueStore | None = None
         self._puts: list[QueuePut] = []
         self._settlements: list[QueueSettlement] = []
@@ -126,6 +128,7 @@ class QueueRegistry:
             queue.paused = state.paused
             self.queues[state.realm, state.queue] = queue
             queues.append(queue)
+            self._expiry.start()
         return queues
 
     def now_ms(self) -> int:
@@ -162,6 +165,7 @@ class QueueRegistry:
                     temporary=True,
                 )
             queue = self.queues[realm, name] = Queue(self, realm, name, self.rule(name))
+            self._expiry.start()
         return queue
 
     def forget(self, queue: Queue) -> None:

@@ -147,6 +147,10 @@ class Trimmer:
         """Whether there is enough work to justify a transaction of its own."""
         return bool(self._to_trim_exactly or self._tasks)
 
+    def pending_channels(self) -> list[ChannelRow]:
+        """Return the rows that a later transaction will trim."""
+        return [*self._to_trim_exactly, *self._channels.over_limit]
+
     def tick(self) -> None:
         """Schedule every periodic task."""
         self._to_trim_exactly = dict(self._channels.over_limit)
@@ -165,6 +169,10 @@ class Trimmer:
         self._ticks += 1
         if self._ticks % USERS_EVERY == 1:
             self._tasks.append(self._evict_users)
+
+    def rolled_back(self) -> None:
+        """Forget the rows that the cache has discarded."""
+        self._to_trim_exactly.clear()
 
     def cancel_tasks(self) -> None:
         """Drop the scheduled work until the next tick, after a transaction has failed."""

@@ -7,7 +7,7 @@ that it never holds changes that the file lacks.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from relay.interfaces.records import Retention
@@ -21,6 +21,10 @@ CACHED_MAX: Final = 100_000
 
 If the cache exceeds this size, it is cleared after the next commit.
 """
+REVIEW_TICKS: Final = 60
+CACHED_MIN: Final = 100
+WRITES_PER_ROW_MIN: Final = 4
+"""A cache above ``CACHED_MIN`` is also cleared if its rows averaged fewer writes than this in ``REVIEW_TICKS``."""
 EPOCH_BYTES: Final = 8
 PURGE_STEP_BYTES: Final = 4
 
@@ -144,6 +148,9 @@ class RowCache:
         self._changed_channels: list[ChannelRow] = []
         self._changed_queues: list[QueueRow] = []
         self._cached_count = 0
+        self._write_count = 0
+        self._tick_count = 0
+        self._is_underused = False
         self.channel_count = 0
         self.queue_count = 0
         self._channels_added = 0  # the net change in this transaction, which a rollback undoes
@@ -184,12 +191,40 @@ class RowCache:
             channel.is_dirty = False
         for queue in self._changed_queues:
             queue.is_dirty = False
+        self._write_count += len(self._changed_channels) + len(self._changed_queues)
         self._changed_channels.clear()
         self._changed_queues.clear()
         self._channels_added = 0
         self._queues_added = 0
-        if self._cached_count > CACHED_MAX:
-            self._clear_cache()
+
+    def tick(self) -> None:
+        """Check now and then whether the cached rows are still being used."""
+        self._tick_count += 1
+        if self._tick_count % REVIEW_TICKS == 0:
+            self._is_underused = self._cached_count > max(CACHED_MIN, self._write_count / WRITES_PER_ROW_MIN)
+            self._write_count = 0
+
+    @property
+    def needs_eviction(self) -> bool:
+        """Whether the cache is too large, or mostly unused."""
+        return self._is_underused or self._cached_count > CACHED_MAX
+
+    def evict(self, referenced: Iterable[ChannelRow]) -> None:
+        """Clear the cache after a commit, except for the rows that are ``referenced`` elsewhere.
+
+        If those were loaded again, their two objects would overwrite each other's offsets and counts.
+        """
+        for realm in self.realms.values():
+            realm.channels.clear()
+            realm.channels_by_number.clear()
+            realm.queues.clear()
+            realm.queues_by_number.clear()
+        self._clear_cache()
+        self._is_underused = False
+        for channel in referenced:
+            if not channel.is_deleted:
+                self.realms[channel.realm.name] = channel.realm
+                channel.realm.channels_by_number[channel.number] = channel
 
     def rolled_back(self) -> None:
         """Undo the transaction's effect on the counters, and clear the cache."""

@@ -68,6 +68,7 @@ class SqliteWriter:
 
     keys_class: type[IdempotencyKeys] = IdempotencyKeys
     free_space_class: type[FreeSpace] = FreeSpace
+    evicts_unused_rows = True
 
     def __init__(
         self,
@@ -176,6 +177,8 @@ class SqliteWriter:
         ``relay.store.sqlite.rollback_markers`` uses to detect that the file was replaced by an older copy.
         """
         self.trimmer.tick()
+        if self.evicts_unused_rows:
+            self.row_cache.tick()
         if self.free_space.bytes > PAGE_BYTES and not self.free_space.disk_full_error and self._backfill.step():
             self.logged_bytes += PAGE_BYTES
         self._is_counter_due = True
@@ -211,6 +214,9 @@ class SqliteWriter:
             return error
 
         self.row_cache.committed()
+        if self.row_cache.needs_eviction:
+            self.row_cache.evict(self.trimmer.pending_channels())
+            connection.execute("PRAGMA shrink_memory")  # SQLite's own cache holds the pages of the same rows.
         self.keys.end_transaction(committed=True)
         self.counters.commits += 1
         if has_changes:
@@ -300,6 +306,7 @@ class SqliteWriter:
                 self._connection.execute("ROLLBACK")
             self.channels.rolled_back()
             self.queues.rolled_back()
+            self.trimmer.rolled_back()
             self.row_cache.rolled_back()
             self.keys.end_transaction(committed=False)
         except sqlite3.Error as error:

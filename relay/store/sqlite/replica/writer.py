@@ -228,6 +228,7 @@ class ReplicaWriter(SqliteWriter):
         time_ms: The latest time in the log, or 0 if there has been none.
     """
 
+    evicts_unused_rows = False  # The leader checks a queue's size against its cached row.
     keys_class = ReplicaIdempotencyKeys
     free_space_class = UnlimitedSpace
     keys: ReplicaIdempotencyKeys

@@ -1,0 +1,88 @@
+"""Forgets the queues without consumers whose messages have all expired.
+
+The store deletes expired messages silently. Such a queue would otherwise stay in memory, and count towards
+``queue_limits.queues_max``, until the node restarts. This node's clock decides only when to ask the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from relay.errors import RelayError
+
+if TYPE_CHECKING:
+    from relay.core.queues.queue import Queue
+    from relay.core.queues.registry import QueueRegistry
+    from relay.interfaces.records import QueueItem
+
+PASS_S: Final = 10.0
+"""The pause between two passes over all queues."""
+STEP_S: Final = 0.1
+QUEUES_PER_STEP: Final = 5000
+READS_MAX: Final = 100
+
+NEVER_MS: Final = 1 << 62
+UNKNOWN_MS: Final = 0
+READING_MS: Final = -1
+"""The value of ``Queue.occupied_until_ms`` during a read. Whatever could outdate the result overwrites it."""
+
+
+class ExpirySweep:
+    """Reads the first message of each queue that may have become empty."""
+
+    def __init__(self, registry: QueueRegistry) -> None:
+        self._registry = registry
+        self._remaining: list[Queue] = []
+        self._read_count = 0
+        self._is_running = False
+
+    def start(self) -> None:
+        """Sweep for as long as there are queues."""
+        if not self._is_running:
+            self._is_running = True
+            self._registry.wheel.call_later(PASS_S, self._step)
+
+    def _step(self) -> None:
+        registry = self._registry
+        remaining = self._remaining = self._remaining or list(registry.queues.values())
+        if not remaining:
+            self._is_running = False
+            return
+
+        now_ms = registry.now_ms()
+        reads_left = READS_MAX - self._read_count
+        for _ in range(min(QUEUES_PER_STEP, len(remaining))):
+            if not reads_left:
+                break
+            queue = remaining.pop()
+            if UNKNOWN_MS <= queue.occupied_until_ms <= now_ms and self._is_idle(queue):
+                reads_left -= 1
+                self._read(queue)
+        registry.wheel.call_later(STEP_S if remaining else PASS_S, self._step)
+
+    def _is_idle(self, queue: Queue) -> bool:
+        if queue.window is not None or queue.putting or queue.settling or queue.is_awaiting_claims:
+            return False
+        return queue.waiting > 0 and self._registry.find(queue.realm, queue.name) is queue
+
+    def _read(self, queue: Queue) -> None:
+        queue.occupied_until_ms = READING_MS
+        self._read_count += 1
+        self._registry.store.load(queue.realm, queue.name, 0, 1, False, partial(self._on_read, queue))
+
+    def _on_read(self, queue: Queue, items: Sequence[QueueItem] | RelayError) -> None:
+        self._read_count -= 1
+        if queue.occupied_until_ms != READING_MS:
+            return
+        queue.occupied_until_ms = UNKNOWN_MS
+        if isinstance(items, RelayError) or not self._is_idle(queue):
+            return  # The next pass tries again.
+        if items:
+            queue.occupied_until_ms = items[0].expires_ms or NEVER_MS
+            return
+
+        self._registry.metrics.queue_expired += queue.waiting
+        queue.counts.expired += queue.waiting
+        queue.on_purged()
