@@ -36,7 +36,6 @@ class LeaderBalancer:
         "_on_retired",
         "_replicas",
         "_transfer_targets",
-        "transfer_count",
     )
 
     def __init__(self, host: ReplicaHost, replicas: Mapping[int, Replica], groups: Mapping[int, RaftGroup]) -> None:
@@ -48,7 +47,6 @@ class LeaderBalancer:
         self._transfer_targets: dict[int, int] = {}  # the target of each transfer at the last check
         self._failed_targets: set[int] = set()
         self._leading_since: dict[int, int] = {}  # for each group that this node leads, the tick of the first check
-        self.transfer_count = 0
 
     def tick(self) -> None:
         """Rebalance leadership if a check is due. During shutdown, continue to hand over all groups instead."""
@@ -73,7 +71,7 @@ class LeaderBalancer:
         """
         for number, replica in self._replicas.items():
             if replica.raw.raft.lead_transferee == NONE and self._can_transfer(replica):
-                self._groups[number].transfer(0, self._transfer_done)
+                self._groups[number].transfer(0, _ignore_outcome)
 
     def _retire_step(self) -> None:
         transferable = [number for number, replica in self._replicas.items() if self._can_transfer(replica)]
@@ -84,7 +82,7 @@ class LeaderBalancer:
             return
         for number in transferable:
             if self._replicas[number].raw.raft.lead_transferee == NONE:
-                self._groups[number].transfer(0, self._transfer_done)
+                self._groups[number].transfer(0, _ignore_outcome)
 
     def _can_transfer(self, replica: Replica) -> bool:
         raft = replica.raw.raft
@@ -124,7 +122,7 @@ class LeaderBalancer:
                 target = min(eligible, key=lambda node: (node in self._failed_targets, leader_counts[node], node))
                 self._transfer_targets[number] = target
                 leader_counts[target] += 1
-                self._groups[number].transfer(target, self._transfer_done)
+                self._groups[number].transfer(target, _ignore_outcome)
 
     def _up_to_date_voters(self, replica: Replica) -> list[NodeId]:
         """Return the reachable voters that have the whole log and are not waiting for a snapshot."""
@@ -138,6 +136,6 @@ class LeaderBalancer:
             and node not in replica.copying_to
         ]
 
-    def _transfer_done(self, _: object, error: RelayError | None) -> None:
-        if error is None:
-            self.transfer_count += 1
+
+def _ignore_outcome(result: object, error: RelayError | None) -> None:
+    """Ignore the outcome of a transfer, because the next check sees which node leads."""

@@ -62,7 +62,7 @@ class DirectPathService(NodeService):
     name = "signaling"
 
     def __init__(self, node: NodeServices) -> None:
-        core = self._core = node[CoreService]
+        core = node[CoreService]
         self.demuxes = DatagramDemuxRegistry()
         self.address_proofs = AddressProofs(node.collaborators().peer_requests, time.monotonic)
         self.turn: TurnServer | None = None

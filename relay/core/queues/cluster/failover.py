@@ -34,7 +34,6 @@ class QueueFailover:
     def __init__(self, queues: Queues, clients: QueueProxy, host: QueueLeader) -> None:
         self._queues = queues
         self._host = host
-        self._clients = clients
         self.check_leaders = clients.schedule_check
 
     def take_over(self, states: Sequence[QueueState]) -> None:
