@@ -149,7 +149,7 @@ class Router:
             if message.kind == kinds.PUBLISH:
                 policy = self.histories.policy_for(message.name)
                 if policy is not None:
-                    return HISTORY if policy.durable and message.get(kinds.AUDIENCE) is None else ""
+                    return HISTORY if policy.is_asynchronous and message.get(kinds.AUDIENCE) is None else ""
                 if self.channels.journal.applies_to(session.realm.name, message):
                     return HISTORY
                 awaits_store = message.seq and self.last_values.store is not None

@@ -4,6 +4,12 @@
                               └─ durable: one batch per reactor iteration ─▶ store ─▶ synced ─▶ done
     done ─▶ event with offset and epoch ─▶ deliver ─▶ reply to the publisher          in offset order
 
+Here, *durable* stands for any store that writes asynchronously. With workers, in a cluster and on the Redis store, that
+includes the histories with ``kind: memory``. These stores are also shared (``ISharedHistory``), so ``done`` only serves
+shared subscriptions and replies. All other subscribers get the event when the store reports it:
+
+    store ─▶ queue_shared ─▶ deliver_shared          in each process with subscribers, including the publisher's
+
 Each stored publication gets an *offset*, which is its number in the history. The *epoch* identifies the history itself,
 and changes whenever publications may have been lost.
 
@@ -68,8 +74,8 @@ class HistoryPolicy:
 
     __slots__ = (
         "decodes_plain",
-        "durable",
         "fast_append",
+        "is_asynchronous",
         "is_shared",
         "options",
         "retention",
@@ -94,7 +100,7 @@ class HistoryPolicy:
         """
         self.run_store: IRunHistory | None = None
         """The store if it can write several publications as one record, and otherwise None."""
-        self.durable = store.is_asynchronous
+        self.is_asynchronous = store.is_asynchronous
         """Whether the store writes asynchronously, so that delivery has to wait until a write has finished."""
         self.is_shared = False
         """Whether all nodes share one history.
@@ -188,7 +194,7 @@ class HistoryManager:
             policy.is_shared = ISharedHistory.providedBy(store)
             policy.run_store = IRunHistory(store, None)
 
-            is_plain = not policy.durable and Shortcut.APPEND_EVENT in allowed_shortcuts(policy.rule)
+            is_plain = not policy.is_asynchronous and Shortcut.APPEND_EVENT in allowed_shortcuts(policy.rule)
             if is_plain and IEventHistory.providedBy(policy.store):
                 policy.fast_append = policy.store.keep
         return policy.store
@@ -271,7 +277,7 @@ class HistoryManager:
 
         append = self._build_append(realm, policy, event, message)
         pending = PendingPublish(event, message, publisher, skip, policy.rule.slow, arrived)
-        if policy.durable:
+        if policy.is_asynchronous:
             return self._append_durable(policy, append, pending)
 
         store.append((append,), _noop)

@@ -472,9 +472,10 @@ class Recovery:
         # The page may include publications that the store has not yet delivered live. Those must not be sent twice.
         # A renewed subscription that intercepted nothing has replayed nothing, and still needs them.
         has_replayed = not self._renewed or self._first_live_offset > 0
+        has_pending_writes = self._policy.is_asynchronous and self._histories.batches_in_flight > 0
         if has_replayed and self._policy.is_tracked:
             continue_from(session, subscription, position)
-        elif has_replayed and (self._policy.is_shared or (self._policy.durable and self._histories.batches_in_flight)):
+        elif has_replayed and (self._policy.is_shared or has_pending_writes):
             subscription.epoch, subscription.seen_offset = position
         self._reset_live_buffer(None)
         update_selective(session, subscription)
