@@ -10,5 +10,5 @@ multiraft     runs many Raft groups on one clock, one log and one set of links
 kv            the replicated key-value state machine
 coordination  the key-value client, elections, shared tables and the ``$raft`` procedures
 slots         shards that replicate histories, queues, last values and sessions
-routing       forwards publications, calls and presence between nodes
+routing       forwards publications, calls and presence between processes, also for workers, a bus and Redis
 """

@@ -13,6 +13,7 @@ Packages:
     rpc         procedure registration, load balancing and pending calls
     queues      work queues
     rooms       game rooms
+    http_hooks  decisions that the application makes over HTTP
     internode   messages to and from other nodes
     wamp        WAMP's meta API
     fastpath    optional C implementations of the hottest code paths
@@ -21,15 +22,18 @@ Modules:
 
     hub, collaborators            state shared by the whole core, and message delivery
     stores                        the stores, and what the core may assume about them
-    realm                         one tenant's users, channels and procedures
+    fan_out                       spreads the deliveries from links and stores over reactor iterations
+    realm, realm_limits           one tenant's users, channels and procedures, and its limits
     router, frame_order           dispatch of incoming frames, in order
     identity, permissions         who a session is and what it may do
     authorization                 the one place that decides whether an action is allowed
+    channel_access                what a session may learn about a channel
     node_api                      the API for handlers and plugins
     observers, lifecycle_events   hooks for tracing and webhooks
     lifecycle_subjects            whether what a webhook has announced is still present
     outbox_store                  where undelivered events of webhooks and sinks are kept
     metrics, system_topics        counters, and MQTT's ``$SYS`` topics
+    overload                      what the node has shed or refused, for operators
     publication_counter           publication rates by channel, for operators
     idempotency, timestamps       validation helpers
 """

@@ -45,7 +45,7 @@ class Stores:
         last_seen: Records when users were last seen.
         last_values: The store to load last values from at start-up, or None if a service does that or there is none.
         last_value_bytes_max: The size limit of a last value that is sent to another process, or 0 if none is.
-        sessions: Like ``last_values``, for persistent sessions.
+        sessions: Like ``last_values``, for persistent sessions. ``relay.node.sharing`` installs a shared store instead.
     """
 
     histories: dict[str, HistoryStore] = attrs.Factory(dict)

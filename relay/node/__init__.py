@@ -1,19 +1,23 @@
 """Builds a node from its configuration, as an ordered list of Twisted services.
 
-``relay.tap`` calls ``process.main``, which creates the services that ``assembly`` lists. ``service`` defines the
-services' base class and their container, and ``docs/internals/architecture.md`` describes their order.
+``embedded`` creates the services that ``assembly`` lists, and ``process.main`` extends it for ``relay run`` and twistd.
+``service`` defines the services' base class and their container, and ``docs/internals/architecture.md`` describes their
+order.
 
 Modules:
     deployment, single_process: Choose the services and stores that depend on how the node is deployed.
+    data_layout: Says which data a node shares, and checks its data directory.
     sharing: Connects queues and sessions to other processes, for all deployments.
-    storage, core, auth, handlers, rooms, admission, admin, listeners: Each defines one service.
+    storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
+    hook_formats, reloading: The formats of HTTP hooks, and the parts of a reload that depend on the running node.
 
 Packages:
     bridges: Brokers, registries, webhooks and OpenTelemetry.
     checks: Configuration and preflight checks.
-    cluster: Cluster and mesh membership.
+    cluster: A cluster or mesh. Its ``exchange`` also connects the core to workers, a bus and Redis.
+    local_keys: Keys and elections without a cluster or the Redis store.
     nat: Peer-to-peer connections, tunnels, the reverse proxy and file transfer.
     process: The reactor, logging, signals and resource limits.
     redis: Messages and state in Redis.

@@ -1,4 +1,4 @@
-"""Locates a cluster's files in a node's data directory.
+"""Says whether a node shares its data with others, and locates a cluster's files in its data directory.
 
 A node refuses to start if it would ignore those files, for example because its configuration has lost the ``cluster``
 section.

@@ -1,8 +1,9 @@
 """Decides once how a node is deployed, so that its services and the core do not have to ask.
 
-``Deployment`` is a node that runs alone. Its subclasses are in ``cluster.deployment`` and ``redis.deployment``. Most of
-them can also run as several workers, so a separate object, ``Deployment.process``, says what this process does within
-its node. That is a ``SingleProcess``, or one of the subclasses in ``workers.deployment``.
+``Deployment`` is a node that runs alone. Its subclasses are in ``cluster.deployment``, ``redis.deployment``,
+``cluster.mesh`` and ``bridges.bus``. Some deployments can also run as several workers, so a separate object,
+``Deployment.process``, says what this process does within its node. That is a ``SingleProcess``, or one of the
+subclasses in ``workers.deployment``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 Before a session starts, its node sends a *claim* to all other nodes, saying that the device is connecting there. Those
 nodes close any session that they have for the device. With the setting ``duplicate_device: refuse``, they keep their
 session instead. They then report whether that session is connected, and if it is, the new session is refused.
+With a table of names (see ``lookups``), the claim goes only to the processes that are listed for the user.
 
 If two nodes claim a device at the same time, each sees the other's claim before either session starts. The node with
 the higher number wins. If both nodes have a session for the device after a network partition, the newer session wins
