@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, Final, NoReturn
+from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
@@ -14,7 +14,7 @@ from zope.interface import implementer
 
 from relay.config.addresses import format_host_port
 from relay.redis.cluster import Address, EndpointFactory, RedisCluster, slot_of
-from relay.redis.connection import REPLICA, NotSent, OutageLog, RedisConnection, RedisCredentials, Word
+from relay.redis.connection import REPLICA, NotSent, OutageLog, RedisConnection, RedisCredentials, Word, limit_attempt
 from relay.redis.sentinel import SentinelEndpoint
 
 ID_LETTERS: Final = 8
@@ -73,6 +73,11 @@ class RedisClient:
     def timeout_s(self) -> float:
         """How long a server may take to answer."""
         return self._login.timeout_s
+
+    @property
+    def confirms_writes(self) -> bool:
+        """Whether a durable write waits for replicas or the append-only file."""
+        return self._login.durability.requires_waiting
 
     @property
     def up(self) -> bool:
@@ -171,7 +176,7 @@ class RedisClient:
         message: Callable[[bytes, bytes], object] | None = None,
     ) -> RedisConnection:
         """Create a connection to one server of the cluster, without starting it."""
-        endpoint = _Endpoint(lambda factory: self._endpoint(*address).connect(factory))
+        endpoint = _Endpoint(lambda factory: self._dial(self._endpoint(*address), factory))
         outages = OutageLog(format_host_port(*address))
         return RedisConnection(endpoint, self._login, outages, self._clock, up, down, message, answers=message is None)
 
@@ -180,9 +185,13 @@ class RedisClient:
     def _connect_entry(self, factory: Any) -> Deferred[Any]:
         if self.entry.error:
             self._entries.rotate(-1)
-        connecting: Deferred[Any] = self._entries[0].connect(factory)
-        # Allow for a query to the Sentinels, which has its own timeout.
-        return connecting.addTimeout(2 * self.timeout_s, self._clock, _timed_out)
+        return self._dial(self._entries[0], factory)
+
+    def _dial(self, endpoint: IStreamClientEndpoint, factory: Any) -> Deferred[Any]:
+        connecting: Deferred[Any] = endpoint.connect(factory)
+        if isinstance(endpoint, SentinelEndpoint):
+            return connecting  # It limits the query and the attempt separately.
+        return limit_attempt(connecting, self.timeout_s, self._clock)
 
     def _entry_up(self, protocol: object) -> None:
         if self.entry.cluster and self.cluster is None:
@@ -240,11 +249,7 @@ class RedisClient:
                 raise NotSent(f"slot {dedicated.slot} has no known primary")
 
             endpoint = self._entries[0] if dedicated.address is None else self._endpoint(*dedicated.address)
-            connecting: Deferred[Any] = endpoint.connect(factory)
-            if self.cluster is None:
-                return connecting
-            # A dead primary must not keep the connection from trying its successor.
-            return connecting.addTimeout(self.timeout_s, self._clock, _timed_out)
+            return self._dial(endpoint, factory)
 
         server_known: Deferred[None] = Deferred(lambda cancelled: self._waiting.remove(cancelled))
         if self._has_connected or self._owner(dedicated) is not None:
@@ -259,10 +264,6 @@ class RedisClient:
     def _reconnect_if_moved(self, dedicated: _DedicatedConnection) -> None:
         if dedicated.address != self._owner(dedicated):
             dedicated.connection.drop(f"slot {dedicated.slot} has a new primary")
-
-
-def _timed_out(result: object, timeout_s: float) -> NoReturn:
-    raise NotSent(f"no connection after {timeout_s:g} s")
 
 
 @attrs.define(eq=False)

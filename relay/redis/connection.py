@@ -11,7 +11,7 @@ permanently in that case, so this module sends AUTH itself.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import attrs
 import hiredis
@@ -287,6 +287,15 @@ class RedisConnection:
         if not self._stopped:
             self.error = reason
             self._outages.failed(self, reason)
+
+
+def limit_attempt(connecting: Deferred[Any], timeout_s: float, clock: IReactorTime) -> Deferred[Any]:
+    """End an attempt to connect after ``timeout_s``, so that a vanished host does not delay trying its successor."""
+
+    def timed_out(result: object, timeout_s: float) -> NoReturn:
+        raise NotSent(f"no connection after {timeout_s:g} s")
+
+    return connecting.addTimeout(timeout_s, clock, timed_out)
 
 
 def describe_login_failure(failure: Failure, login: RedisCredentials) -> str:

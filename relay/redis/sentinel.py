@@ -20,7 +20,7 @@ from txredisapi import MasterNotFoundError, RedisError
 from zope.interface import implementer
 
 from relay.redis.cluster import Address, EndpointFactory
-from relay.redis.connection import OutageLog, RedisConnection, RedisCredentials, describe_login_failure
+from relay.redis.connection import OutageLog, RedisConnection, RedisCredentials, describe_login_failure, limit_attempt
 
 POLL_INTERVAL_S: Final = 0.1
 _BEFORE_PROMOTION: Final = ("select_slave", "send_slaveof_noone", "wait_promotion")
@@ -127,7 +127,8 @@ class SentinelEndpoint:
         if not report.is_up:
             raise MasterNotFoundError(f"the primary of {self._service} is down")
 
-        protocol = await self._endpoint(*report.address).connect(factory)
+        connecting = self._endpoint(*report.address).connect(factory)
+        protocol = await limit_attempt(connecting, self._login.timeout_s, self._clock)
         self._clients[protocol] = report.address
         return protocol
 
