@@ -103,6 +103,7 @@ class RedisHistory:
         has_channel_topics: bool = False,
     ) -> None:
         self.has_channel_topics = has_channel_topics
+        self.confirms_writes = client.confirms_writes
         self.broadcast_channel = f"{names}:history"
         self.full_realms: frozenset[str] = frozenset()
         self._client = client
@@ -131,14 +132,18 @@ class RedisHistory:
         """Return the pub/sub channel on which Redis sends the publications of one channel."""
         return f"{self.topic(self.partition(realm, channel))}:{realm}\0{channel}".encode()
 
-    def run_script(self, script: str, realm: str, channel: str, *arguments: Word) -> Deferred[Any]:
+    def run_script(
+        self, script: str, realm: str, channel: str, *arguments: Word, durable: bool = False
+    ) -> Deferred[Any]:
         """Run a script with a channel's key, the run ID, the channel's topic and ``arguments``.
 
         The Deferred fails with ``RelayError``.
         """
         prefix = self._prefix(self.partition(realm, channel))
         key = f"{prefix}:h:{realm}\0{channel}"
-        reply = self._evaluate(script, prefix, key, self._run_id(), self.channel_topic(realm, channel), *arguments)
+        reply = self._evaluate(
+            script, prefix, key, self._run_id(), self.channel_topic(realm, channel), *arguments, durable=durable
+        )
         return reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
 
     def _prefix(self, partition: int) -> str:

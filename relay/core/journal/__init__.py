@@ -30,6 +30,6 @@ When a node pauses or returns:
     - Its readers poll, so they continue from their positions. A node that adopts its sessions continues from the stored
       ones. Live copies are not sent again.
     - If the store has lost its latest entries, the epoch changes, and positions move back to the last surviving entry.
-      On Redis, entries are delivered before replicas confirm them, so a failover can repeat a QoS 2 message.
+      If Redis must confirm writes, only confirmed entries are delivered, so none that a session has can be lost.
     - Channels with a history bypass the journal, and have only the guarantees of their history.
 """

@@ -36,6 +36,9 @@ class FeedReceiver(Protocol):
 class JournalFeed(Protocol):
     """Sends the new entries of one realm that match some names or patterns. The coroutines raise ``RelayError``."""
 
+    needs_confirmation: bool
+    """Whether the store shows entries before they are as durable as their publishers require."""
+
     def follow(self, name: str) -> None:
         """Add a name or pattern. It takes effect during the next ``find_end`` at the latest."""
 
@@ -51,6 +54,9 @@ class JournalFeed(Protocol):
         All that the feed has sent up to that entry has been received. It will send every later entry that matches,
         until it is interrupted.
         """
+
+    async def confirm(self, epoch: str) -> None:
+        """Wait until all entries of ``epoch`` that have been sent or read so far are durable."""
 
     async def search(self, names: Collection[str], after: int, last_offset: int) -> MatchingEntries | None:
         """Examine one page of stored entries. Return None if the journal lacks any in the range."""

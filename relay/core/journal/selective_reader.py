@@ -3,6 +3,9 @@
 A gap between offsets is normal here, so it cannot reveal a loss. Instead, the reader skips offsets only while it is
 *live*: it has everything up to an end that the feed has reported, and the feed has not been interrupted since. In every
 other case, it reads all entries as its base class does.
+
+An entry is delivered only once the store has confirmed it. Until then, a failover can lose it together with its
+idempotency key, and the publisher's retry would reach the sessions as a second message.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ if TYPE_CHECKING:
     from relay.core.journal.feed import JournalEnd, OpenFeed
     from relay.core.sessions.positions import Position
     from relay.interfaces import IHistory
-    from relay.interfaces.records import Publication
+    from relay.interfaces.records import HistoryResult, Publication
 
 BUFFERED_BYTES_MAX: Final = 8_388_608
 SEARCHED_NAMES_MAX: Final = 1000
@@ -41,6 +44,8 @@ class SelectiveReader(JournalReader):
         """The entries that arrived during a read. The shared position stands still, so that sessions can reach it."""
         self._buffered_bytes = 0
         self._written_bytes = 0
+        self._confirmed_epoch = ""
+        self._confirmed_offset = 0
         self._feed = open_feed(realm, self)
 
     def remove(self, cursor: JournalCursor) -> None:
@@ -77,6 +82,8 @@ class SelectiveReader(JournalReader):
         """Deliver an entry from the feed, now or after the current read."""
         self._buffered.append((epoch, entry))
         self._buffered_bytes += entry.size
+        if not self._is_confirmed(epoch, entry.offset):
+            self._request_read()
         if not self._is_reading:
             self._deliver_buffered()
         elif self._buffered_bytes > BUFFERED_BYTES_MAX:
@@ -96,9 +103,23 @@ class SelectiveReader(JournalReader):
         has_reached_feed = self.position.offset >= self._live_from.offset
         return has_reached_feed and is_in_epoch(self.position, epoch) and is_in_epoch(self._live_from, epoch)
 
+    def _is_confirmed(self, epoch: str, offset: int) -> bool:
+        if not self._feed.needs_confirmation or not offset:
+            return True
+        return epoch == self._confirmed_epoch and offset <= self._confirmed_offset
+
+    async def _confirm(self, epoch: str, offset: int) -> None:
+        if not self._is_confirmed(epoch, offset):
+            await self._feed.confirm(epoch)
+            self._confirmed_epoch = epoch
+            self._confirmed_offset = offset
+
     def _deliver_buffered(self) -> None:
         while self._buffered:
-            epoch, entry = self._buffered.popleft()
+            epoch, entry = self._buffered[0]
+            if self._is_live(epoch) and not self._is_confirmed(epoch, entry.offset):
+                return
+            self._buffered.popleft()
             self._buffered_bytes -= entry.size
             if self.position is None or not self._is_live(epoch):
                 self.feed_interrupted()
@@ -107,6 +128,13 @@ class SelectiveReader(JournalReader):
                 self.position = position_of(epoch, entry)
 
     # --- reading ------------------------------------------------------------------------------------------------------
+
+    async def _read_page(
+        self, *, after: int = 0, before: int = 0, backwards: bool = False, limit: int = 0
+    ) -> HistoryResult:
+        page = await super()._read_page(after=after, before=before, backwards=backwards, limit=limit)
+        await self._confirm(page.epoch, page.last)
+        return page
 
     async def _read_once(self) -> None:
         # The names and sessions that are added from now on have to wait for the next read.
@@ -126,6 +154,8 @@ class SelectiveReader(JournalReader):
         assert self.position is not None
         interruption_count = self._interruption_count
         end = await self._feed.find_end()
+        if end is not None:
+            await self._confirm(end.position.epoch, end.position.offset)
         if end is None or interruption_count != self._interruption_count:
             self._live_from = None
             await self._read_after(self.position)
@@ -138,6 +168,8 @@ class SelectiveReader(JournalReader):
 
     def _skip_to(self, end: JournalEnd) -> None:
         self._deliver_buffered()
+        if any(epoch != end.position.epoch for epoch, _ in self._buffered):
+            self.feed_interrupted()  # These entries were never confirmed, but some may have survived the failover.
         assert self.position is not None
         if self._is_live(end.position.epoch) and self.position.offset < end.position.offset:
             self.position = end.position

@@ -18,6 +18,7 @@ from typing import Final
 from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, journal_channel
 from relay.core.journal.feed import FeedReceiver, JournalEnd, MatchingEntries
 from relay.core.sessions.positions import Position
+from relay.errors import Unavailable
 from relay.interfaces.records import Publication
 from relay.redis import scripts
 from relay.redis.history import RedisHistory, decode_broadcast
@@ -30,6 +31,8 @@ PAGE_BYTES: Final = 262_144
 
 _FIND_END: Final = scripts.COMMON + scripts.JOURNAL_FUNCTIONS + read_lua("journal_feed/find_end")
 
+_CONFIRM: Final = scripts.COMMON + read_lua("journal_feed/confirm")
+
 _SEARCH: Final = scripts.COMMON + scripts.JOURNAL_FUNCTIONS + read_lua("journal_feed/search")
 
 
@@ -37,6 +40,7 @@ class RedisJournalFeed:
     """Implements ``JournalFeed`` on the connections of ``history_feed``."""
 
     def __init__(self, history: RedisHistory, history_feed: HistoryFeed, realm: str, receiver: FeedReceiver) -> None:
+        self.needs_confirmation = history.confirms_writes
         self._history = history
         self._history_feed = history_feed
         self._receiver = receiver
@@ -93,6 +97,12 @@ class RedisJournalFeed:
         epoch, offset, at_ms, written_bytes = reply
         position = Position(epoch.decode(), offset, at_ms) if offset else BEGINNING
         return JournalEnd(position, written_bytes)
+
+    async def confirm(self, epoch: str) -> None:
+        """Wait until the replicas or the append-only file have the entries so far, whichever process wrote them."""
+        current_epoch = await self._history.run_script(_CONFIRM, *self._journal, durable=True)
+        if current_epoch.decode() != epoch:
+            raise Unavailable("Redis got a new primary before the journal's entries were confirmed")
 
     async def search(self, names: Collection[str], after: int, last_offset: int) -> MatchingEntries | None:
         """Have Redis examine one page of stored entries."""
