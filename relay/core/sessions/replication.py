@@ -22,8 +22,8 @@ When a node pauses or returns:
     - Its sessions are adopted, and it is not told. The store answers its next write with ``lost``, and it then discards
       its copy without publishing the wills.
     - All this assumes that the store keeps what it has confirmed. If Redis loses writes, holders store their sessions
-      again (``rewrite``), but another node may adopt the older copy first. The client then loses confirmed changes, and
-      is still told that its session is present.
+      again (``rewrite``), and the store gives them time for that before it lets another node adopt the older copy. The
+      changes are lost only if their holder is lost too.
 """
 
 from __future__ import annotations

@@ -4,18 +4,20 @@
 change checks this. The roster merely proposes owners, because two processes can disagree about it.
 
 **Owners, and what happens to one that pauses.** Its roster entry expires after ``redis.silent_s``, and its hash tags
-are assigned to other processes.
+are assigned to other processes. It gets work again only in a new generation (``roster``).
 
 - A partition of the queues belongs to the process whose token it stores. The next script of a former owner fails, and
   that process then discards its copy of the queues.
 - A session belongs to its holder, the process that serves it. Another process adopts it, and Redis records the loss.
-  The former holder learns of that at its next write or poll, and ends its copy.
+  The former holder learns of that at its next write or poll, and ends its copy. After a possible loss of writes, a
+  holder that is in the roster gets time to store its sessions again.
 - An outbox belongs to the process that produced its events. The adopter copies them before it deletes them, so an event
   can be sent twice.
 - An entry in the table of names belongs to the process that has the user or channel. The others remove it, and the
   process writes it again when it returns.
 - Keys, revocations and memberships have no owner. Every process applies the same log, and its copy is out of date until
-  it has read the entries that it missed. Its leases may have expired by then.
+  it has read the entries that it missed. Its leases may have expired by then. If it was the leader, Redis rejects the
+  time that it has counted.
 - Last values have no owner, and no process keeps a copy.
 
 Modules:

@@ -9,17 +9,22 @@ Unlike Raft, Redis can lose the end of the log in a failover. Three rules limit 
   tokens, lease IDs and session IDs are indexes.
 - Each entry names its predecessor. A process whose latest entry is gone notices that, and rebuilds its state.
 - An empty entry marks each change of primary. It makes the store's revision jump ahead, and ends all watches.
+
+A leader counts the leases' time from the latest time command in the log, so its count is void once another leader has
+appended one. Redis therefore rejects a time command if the log has one that its proposer had not seen, and a leader
+that sees one starts counting again. A rejected command never enters the log, so all versions reach the same state.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from zope.interface import implementer
 
+from relay.cluster.kv.commands import AdvanceTime, Command, encode
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.kv.watch_history import WatchHistory
 from relay.cluster.raft.types import Entry
@@ -33,7 +38,7 @@ from relay.redis.state.roster import Roster
 
 TAG: Final = "keys"
 TERM: Final = 1
-"""The term of every entry. Redis orders the entries, so a change of leader needs no new term."""
+"""The term of every entry. It is part of the replicated state, so all versions must use the same one."""
 REQUESTS_MAX: Final = 10_000
 SNAPSHOT_LOG_BYTES: Final = 1_048_576
 """A snapshot is taken once the entries after the previous one are larger than both this and the stored keys."""
@@ -45,11 +50,24 @@ _COMMON: Final = PRELUDE + read_lua("command_log/common")
 
 _APPEND: Final = _COMMON + read_lua("command_log/append")
 
+_APPEND_TIME: Final = _COMMON + read_lua("command_log/append_time")
+
 _READ: Final = _COMMON + read_lua("command_log/read")
 
 _READ_SNAPSHOT: Final = PRELUDE + read_lua("command_log/read_snapshot")
 
 _WRITE_SNAPSHOT: Final = _COMMON + read_lua("command_log/write_snapshot")
+
+_TIME_PREFIX: Final = encode(Command(AdvanceTime(0, TERM))).partition(b"time")[0] + b"time"
+"""The start of every encoded time command."""
+
+
+class _TimeProposal(NamedTuple):
+    """A time command, and the latest entry that had been applied when its time was read."""
+
+    data: bytes
+    done: Done
+    seen_index: int
 
 
 @implementer(IRaftGroup)
@@ -73,16 +91,26 @@ class RedisCommandLog:
         self._clock = clock
         self._proposals: list[tuple[bytes, Done]] = []
         self._reads: list[Done] = []
+        self._time_proposal: _TimeProposal | None = None
+        self._own_time_entry = (0, 0)
+        """The ``seen_index`` and the index of the latest time command that this process has appended."""
         self._snapshot_index = 0
         self._bytes_since_snapshot = 0
         roster.observers.append(self.poller.wake)
+        roster.on_resigned.append(lambda: self._set_leader(0))
 
     # --- IRaftGroup -------------------------------------------------------------------------------------------------
 
     def propose(self, data: bytes, done: Done) -> None:
         """Append a command, and pass its result to ``done`` once it has been applied here."""
-        if self._admit(done):
+        if not self._admit(done):
+            return
+        if not data.startswith(_TIME_PREFIX):
             self._proposals.append((data, done))
+        elif self._time_proposal is None:
+            self._time_proposal = _TimeProposal(data, done, self.applied)
+        else:
+            done(None, Unavailable("an earlier time command is still waiting"))
 
     def read_index(self, done: Done) -> None:
         """Call ``done`` once every command that is in the log now has been applied here."""
@@ -122,7 +150,8 @@ class RedisCommandLog:
     async def _synchronize(self) -> None:
         reads = self._reads
         self._reads = []
-        appended = await self._append_proposals()
+        appended = await self._append_time()
+        appended |= await self._append_proposals()
 
         error = None
         try:
@@ -140,6 +169,27 @@ class RedisCommandLog:
         self._set_leader(self._roster.assignee(TAG))
         if self.leading and self._bytes_since_snapshot > max(SNAPSHOT_LOG_BYTES, self._machine.state.keys.bytes):
             await self._write_snapshot()
+
+    async def _append_time(self) -> dict[int, Done]:
+        """Like ``_append_proposals``, for the waiting time command."""
+        if self._time_proposal is None:
+            return {}
+        data, done, seen_index = self._time_proposal
+        self._time_proposal = None
+
+        try:
+            index = await self._keyspace.run(_APPEND_TIME, seen_index, data, _TIME_PREFIX, durable=True)
+            if index is None:
+                raise Full(OUT_OF_MEMORY)
+        except RelayError as error:
+            self._set_leader(0)
+            done(None, error)
+            return {}
+        if not index:
+            done(None, Unavailable("another leader may have advanced the time"))
+            return {}
+        self._own_time_entry = seen_index, index
+        return {index: done}
 
     async def _append_proposals(self) -> dict[int, Done]:
         """Append the waiting commands, and return their callbacks by index. On an error, fail them instead."""
@@ -165,6 +215,10 @@ class RedisCommandLog:
         while entries is not None:
             for entry in entries:
                 result = _apply(self._machine, entry)
+                # This leader's own time is outdated too if other entries have overtaken it. They may be grants, whose
+                # leases must not be charged for the delay.
+                if entry.data.startswith(_TIME_PREFIX) and (self.applied, entry.index) != self._own_time_entry:
+                    self._restart_lease_clock()
                 self.applied = entry.index
                 if entry.index in callbacks:
                     callbacks.pop(entry.index)(result, None)
@@ -216,6 +270,9 @@ class RedisCommandLog:
             chunks.append(chunk)
             await deferLater(self._clock, 0)
         await self._keyspace.run(_WRITE_SNAPSHOT, self.applied, b"".join(chunks))
+
+    def _restart_lease_clock(self) -> None:
+        self._machine.leader_changed(self.leader, TERM, self.leading)
 
     def _set_leader(self, leader: int) -> None:
         """Record the leader. There is none during an outage, which therefore does not count against leases."""

@@ -38,6 +38,11 @@ class Keyspace:
         self._guard_key = f"{names}:{{{tag}}}:absent"
         self._replies = OrderedResults()
 
+    @property
+    def primary(self) -> str:
+        """The replication ID of the server that has the keys, as far as it is known."""
+        return self._client.replication_id(self._state_key)
+
     def run(self, script: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
         """Run a script. Scripts run and finish in the order of the calls, and fail with ``RelayError``.
 

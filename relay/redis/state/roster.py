@@ -3,6 +3,9 @@
 Each process renews its entry with a heartbeat. Entries expire by a clock that only heartbeats advance, each by a
 limited amount. An outage of Redis, or a new primary whose clock is ahead, therefore expires no entry.
 
+A process is assigned work for one *generation*, which ends when a heartbeat fails or is late, when the entry is gone,
+or when the process resigns. Redis stores the number, and gives no work to a heartbeat of an earlier generation.
+
 Processes can briefly disagree about the roster, so it only decides who should do some work. The stores themselves
 reject writes from a process that has been replaced.
 """
@@ -11,11 +14,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.errors import Unsupported
+from relay.errors import RelayError, Unsupported
 from relay.redis.client import RedisClient
 from relay.redis.lua_files import read_lua
 from relay.redis.state.keyspace import PRELUDE, Keyspace
@@ -37,6 +40,9 @@ class Roster:
         holder: The ID of this run of this process, under which it holds sessions and outboxes.
         node: This process's number on the links between nodes.
         accepts_work: Whether work should be assigned to this process. A change takes effect at the next heartbeat.
+        generation: The number of the current generation.
+        confirmed_generation: The latest generation in which a heartbeat has succeeded.
+        on_resigned: Functions to call after a generation has ended.
         holders: The IDs of all live processes.
         nodes: The numbers of the processes that accept work.
         was_erased: Whether Redis has lost all its data while this process was running.
@@ -47,6 +53,9 @@ class Roster:
         self.holder = holder
         self.node = node
         self.accepts_work = False
+        self.generation = 1
+        self.confirmed_generation = 0
+        self.on_resigned: list[Callable[[], object]] = []
         self.holders: set[str] = set()
         self.was_erased = False
         self.observers: list[Callable[[], object]] = []
@@ -61,7 +70,7 @@ class Roster:
 
     @property
     def is_current(self) -> bool:
-        """Whether this process's entry cannot have expired since its latest heartbeat."""
+        """Whether this process's entry is of the current generation, and cannot have expired."""
         return self._clock.seconds() < self._renewed_until
 
     def assignee(self, tag: str) -> NodeId:
@@ -74,24 +83,56 @@ class Roster:
         """Return whether this process should look after the keys with this hash tag."""
         return self.assignee(tag) == self.node
 
+    def resign(self) -> None:
+        """Give up all work at once, and begin a new generation."""
+        self.generation += 1
+        self.accepts_work = False
+        self._renewed_until = 0.0
+        self._update(self.holders, self.nodes - {self.node})
+        self.poller.wake()
+        for callback in self.on_resigned:
+            callback()
+
     async def refresh(self) -> None:
         """Send a heartbeat and read the roster. Raises ``RelayError``."""
-        node = self.node if self.accepts_work else 0
-        step_ms_max = self._lease_ms // HEARTBEATS_PER_LEASE
+        if self.confirmed_generation == self.generation and not self.is_current:
+            self.resign()  # The process was paused.
+
+        generation = self.generation
         sent_at = self._clock.seconds()
-        reply = await self._keyspace.run(_HEARTBEAT, FORMAT, self.holder, node, self._lease_ms, step_ms_max)
-        stored_format, created_ms, entries = reply
+        stored_format, created_ms, entries, stored_generation = await self._send_heartbeat()
         if stored_format != FORMAT:
             raise Unsupported(f"the data in Redis has format {stored_format}, but this node reads {FORMAT}; upgrade it")
 
         if self._created_ms not in (0, created_ms):
             self.was_erased = True
         self._created_ms = created_ms
-        # Count from the request: the reply may have been delayed until after the entry has expired.
-        self._renewed_until = sent_at + self._lease_ms / 1000
+        if stored_generation > self.generation:
+            self.resign()
+        if generation == self.generation:
+            self.confirmed_generation = generation
+            # Count from the request: the reply may have been delayed until after the entry has expired.
+            self._renewed_until = sent_at + self._lease_ms / 1000
 
         holders = {holder.decode() for holder in entries[::2]}
         candidates = {int(number) for number in entries[1::2]} - {0}
+        if generation != self.generation:
+            candidates.discard(self.node)  # The process has resigned since it sent this heartbeat.
+        self._update(holders, candidates)
+
+    async def _send_heartbeat(self) -> Any:
+        node = self.node if self.accepts_work else 0
+        step_ms_max = self._lease_ms // HEARTBEATS_PER_LEASE
+        expects_entry = self.confirmed_generation == self.generation
+        arguments = FORMAT, self.holder, node, self._lease_ms, step_ms_max, self.generation, int(expects_entry)
+        try:
+            return await self._keyspace.run(_HEARTBEAT, *arguments)
+        except RelayError:
+            if self.confirmed_generation == self.generation:
+                self.resign()
+            raise
+
+    def _update(self, holders: set[str], candidates: set[NodeId]) -> None:
         if holders != self.holders or candidates != self.nodes:
             self.holders = holders
             self.nodes = candidates

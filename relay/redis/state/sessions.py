@@ -3,6 +3,9 @@
 A hash of a session's device selects its partition. Once a holder has left the roster and cannot be reached, the process
 to which each partition is assigned adopts its sessions there. If a client reconnects sooner, the process that it
 connects to adopts the session.
+
+The exception is the time after Redis may have lost writes. A holder that is not linked yet may then have a newer copy
+than Redis, so clients wait until it hands their sessions over or leaves the roster.
 """
 
 from __future__ import annotations
@@ -31,6 +34,8 @@ PARTITIONS: Final = 16
 NUMBER_BITS: Final = 62
 ADOPTION_S: Final = 10.0
 """How long after a change of the roster other processes may still be adopting sessions."""
+REWRITE_S: Final = 5.0
+"""How long a holder may take to store its sessions again, once it has reached Redis."""
 
 
 @implementer(ISharedSessions)
@@ -54,6 +59,10 @@ class RedisSessions:
         ]
         self._batches = OrderedResults()
         self._adopting_until = 0.0
+        self._doubt_s = client.timeout_s + REWRITE_S
+        self._last_seen: dict[SessionPartition, tuple[int, str]] = {}
+        """This process's generation and each partition's primary. A change of either may mean lost writes."""
+        self._doubtful_until = 0.0
         self.pollers = [Poller(partial(self._poll, partition), clock) for partition in self._partitions]
         roster.observers.append(self._roster_changed)
 
@@ -82,7 +91,8 @@ class RedisSessions:
         async def find_and_adopt() -> OwnedSession | None:
             partition = self._partition_of(device)
             session = await partition.find(device)
-            if session is not None and (session.number == abandoned or not self._is_reachable(session.holder)):
+            self._check_for_failover(partition)
+            if session is not None and (session.number == abandoned or self._may_take_from(session.holder)):
                 await partition.adopt(session.holder, [session.number])
             return session
 
@@ -122,12 +132,24 @@ class RedisSessions:
     def _is_reachable(self, holder: str) -> bool:
         return holder == self._roster.holder or self._is_linked(holder)
 
+    def _may_take_from(self, holder: str) -> bool:
+        if self._is_reachable(holder) or not self._roster.is_current:
+            return False
+        return holder not in self._roster.holders or self._clock.seconds() >= self._doubtful_until
+
+    def _check_for_failover(self, partition: SessionPartition) -> None:
+        current = self._roster.confirmed_generation, partition.primary
+        if self._last_seen.get(partition, current) != current:
+            self._doubtful_until = self._clock.seconds() + self._doubt_s
+        self._last_seen[partition] = current
+
     def _roster_changed(self) -> None:
         self._adopting_until = self._clock.seconds() + ADOPTION_S
         for poller in self.pollers:
             poller.wake()
 
     async def _poll(self, partition: SessionPartition) -> None:
+        self._check_for_failover(partition)
         if not partition.is_in_use and not self._roster.is_assigned_here(partition.tag):
             return
         for holder in await partition.poll():

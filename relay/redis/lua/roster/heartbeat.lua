@@ -1,6 +1,7 @@
 local format, holder, node, lease, step_max = tonumber(ARGV[1]), ARGV[2], ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
-local processes, deadlines = prefix .. 'processes', prefix .. 'deadlines'
-if get_number('format') > format then return {get_number('format'), 0, {}} end
+local generation, expects_entry = tonumber(ARGV[6]), ARGV[7] == '1'
+local processes, deadlines, generations = prefix .. 'processes', prefix .. 'deadlines', prefix .. 'generations'
+if get_number('format') > format then return {get_number('format'), 0, {}, 0} end
 begin_writing()
 
 local now = math.floor(microseconds() / 1000)
@@ -9,7 +10,18 @@ local clock = get_number('clock') + math.max(0, math.min(now - get_number('time'
 redis.call('HSET', state, 'format', format, 'clock', text(clock), 'time', text(now))
 redis.call('HSETNX', state, 'created', text(now))
 
-local has_changed = redis.call('HGET', processes, holder) ~= node
+local stored_node = redis.call('HGET', processes, holder)
+local stored_generation = tonumber(redis.call('HGET', generations, holder)) or 0
+if expects_entry and not stored_node then
+  -- The entry has expired or was lost, which ends its generation.
+  generation, node = generation + 1, '0'
+elseif generation < stored_generation then
+  -- A heartbeat that was delayed must not get its generation's work back.
+  generation, node = stored_generation, stored_node or '0'
+end
+if generation ~= stored_generation then redis.call('HSET', generations, holder, generation) end
+
+local has_changed = stored_node ~= node
 redis.call('HSET', processes, holder, node)
 redis.call('ZADD', deadlines, text(clock + lease), holder)
 for _, expired in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', text(clock))) do
@@ -17,5 +29,11 @@ for _, expired in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', text(clo
   redis.call('HDEL', processes, expired)
   has_changed = true
 end
-if has_changed then announce_change() end
-return {format, get_number('created'), redis.call('HGETALL', processes)}
+if has_changed then
+  -- All are checked, because version 0.4 removes entries without their generations.
+  for _, other in ipairs(redis.call('HKEYS', generations)) do
+    if redis.call('HEXISTS', processes, other) == 0 then redis.call('HDEL', generations, other) end
+  end
+  announce_change()
+end
+return {format, get_number('created'), redis.call('HGETALL', processes), generation}

@@ -7,17 +7,18 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import Campaign, Compare, Grant, Put, Txn
+from relay.cluster.kv.commands import AdvanceTime, Campaign, Compare, Grant, Put, Txn
 from relay.cluster.kv.elections import leader_of
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import LastValues
 from relay.core.channels.last_value_pages import RestrictedLastValue
-from relay.errors import Full, Gone, Unsupported
+from relay.errors import Full, Gone, Unavailable, Unsupported
 from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement, SessionChange, StoredSession
 from relay.redis.state import command_log, last_values
 from relay.redis.state.outboxes import RedisOutboxes
 from relay.redis.state.roster import Roster
 from relay.redis.state.session_partition import SessionPartition
+from relay.redis.state.sessions import RedisSessions
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.wire.audience import USER, Audience, AudienceList
 from relay.wire.names import matches
@@ -64,6 +65,35 @@ class RosterTests(StateTestCase):
         self.start(survivor.poller)
         await self.until(lambda: survivor.nodes == {2})
 
+    async def test_resigning_gives_up_the_work_at_once(self):
+        roster = await self.join(1)
+        in_flight = Deferred.fromCoroutine(roster.refresh())
+        roster.resign()
+        self.assertFalse(roster.is_assigned_here("q0"))
+        await in_flight
+        self.assertFalse(roster.is_assigned_here("q0"))
+
+    async def test_heartbeat_of_an_earlier_generation_gets_no_work(self):
+        roster = await self.join(1)
+        roster.resign()
+        await roster.refresh()
+        await self.join(1)
+        self.assertEqual((await self.join(2)).nodes, {2})
+
+    async def test_lost_entry_ends_the_generation(self):
+        roster = await self.join(1)
+        self.redis.call("HDEL", "relay:0:{roster}:processes", roster.holder)
+        await roster.refresh()
+        self.assertEqual(roster.generation, 2)
+        self.assertEqual((await self.join(2)).nodes, {2})
+
+    async def test_failed_heartbeat_ends_the_generation(self):
+        roster = await self.join(1)
+        self.redis.kill()
+        with self.assertRaises(Unavailable):
+            await roster.refresh()
+        self.assertFalse(roster.is_assigned_here("q0"))
+
     async def test_newer_format_is_refused(self):
         self.redis.call("HSET", "relay:0:{roster}:state", "format", 2)
         with self.assertRaises(Unsupported):
@@ -84,6 +114,51 @@ class CommandLogTests(StateTestCase):
         (lease,) = (await keys.execute(Grant(60_000))).ids
         await keys.execute(Campaign("e", candidate, lease))
         return leader_of(keys.state.keys, "e")
+
+    def propose_time(self, keys, now_ms):
+        """Return a Deferred that fires with the error, or None."""
+        finished = Deferred()
+        keys.propose_unnumbered(AdvanceTime(now_ms, command_log.TERM), lambda result, error: finished.callback(error))
+        return finished
+
+    async def test_time_of_a_replaced_leader_expires_no_lease(self):
+        paused = await self.replica(1)
+        successor = await self.replica(2)
+        paused.group.poller.stop()
+        late = self.propose_time(paused, 3_600_000)
+        await self.elect(successor, "ann")
+        self.assertIsNone(await self.propose_time(successor, 100))
+
+        paused.group.poller.start()
+        self.assertIsInstance(await late, Unavailable)
+        await successor.read_barrier()
+        self.assertEqual(leader_of(successor.state.keys, "e").candidate, "ann")
+
+    async def test_leader_counts_afresh_after_the_time_of_another(self):
+        leader = await self.replica(1)
+        other = await self.replica(2)
+        terms = []
+        leader._machine.on_leadership = terms.append
+        await self.propose_time(leader, 100)
+        self.assertEqual(terms, [])
+
+        await other.read_barrier()
+        await self.propose_time(other, 200)
+        await leader.read_barrier()
+        self.assertEqual(terms, [command_log.TERM])
+
+    async def test_leader_counts_afresh_after_a_grant_has_overtaken_its_time(self):
+        leader = await self.replica(1)
+        other = await self.replica(2)
+        terms = []
+        leader._machine.on_leadership = terms.append
+        leader.group.poller.stop()
+        delayed = self.propose_time(leader, 100)
+        await other.execute(Grant(60_000))
+
+        leader.group.poller.start()
+        self.assertIsNone(await delayed)
+        self.assertEqual(terms, [command_log.TERM])
 
     async def test_compare_and_swap_counts_exactly_across_snapshots(self):
         self.patch(command_log, "SNAPSHOT_LOG_BYTES", 1000)
@@ -298,6 +373,43 @@ class SessionTests(StateTestCase):
         await self.first.partition.poll()
         await self.first.partition.poll()
         self.assertEqual((self.first.outdated, self.first.lost), ([1], []))
+
+
+class ClaimTests(StateTestCase):
+    """A device logs in at a process that has no link to its session's holder."""
+
+    async def setUp(self):
+        await super().setUp()
+        self.holder = await self.join(1)
+        await RedisSessions(self.client, NAMES, self.holder, bool, reactor).write([SessionChange(1, OWNER)])
+        self.adopted = []
+        self.roster = await self.join(2)
+        self.store = RedisSessions(self.client, NAMES, self.roster, lambda holder: False, reactor)
+        self.store.serve(SimpleNamespace(adopt=self.adopted.append))
+        self.start(*self.store.pollers)
+        await self.until(lambda: all(poller.has_succeeded for poller in self.store.pollers))
+        for poller in self.store.pollers:
+            poller.stop()
+        self.redis.call("SAVE")
+
+    async def is_adopted(self):
+        await self.roster.refresh()
+        claimed = Deferred()
+        self.store.claim(OWNER[1:], claimed.callback)
+        await claimed
+        return bool(self.adopted)
+
+    async def test_current_copy_is_adopted_at_once(self):
+        self.assertTrue(await self.is_adopted())
+
+    async def test_copy_that_may_be_outdated_is_left_to_its_holder(self):
+        await self.crash(self.redis, self.client)
+        self.assertFalse(await self.is_adopted())
+
+    async def test_such_a_copy_is_adopted_once_its_holder_has_gone(self):
+        await self.crash(self.redis, self.client)
+        await self.holder.leave()
+        self.assertTrue(await self.is_adopted())
 
 
 class OutboxTests(StateTestCase):
