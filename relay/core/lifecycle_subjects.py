@@ -10,7 +10,7 @@ from twisted.internet.defer import gatherResults
 from relay.core.internode.peers import Peers
 from relay.errors import Unavailable
 from relay.util.node_ids import NodeMask
-from relay.wire.internode import CHOSEN, SESSION, USER, Target
+from relay.wire.internode import CHOSEN, SESSION, USER, Target, node_of
 
 if TYPE_CHECKING:
     from relay.core.channels.presence import Presence
@@ -59,6 +59,8 @@ class SubjectFinder:
         peers = requests.peers()
         if not remote_nodes.startup.is_finished or len(peers) < len(remote_nodes.describe_peers()):
             raise Unavailable("a node was lost only recently, is not linked yet, or runs an earlier version")
+        if remote_nodes.is_partitioned():
+            raise Unavailable("a running node cannot be reached")
         absent -= await self._ask_listed_hosts(list(absent), remote_nodes, requests)
         for peer in peers:
             if absent:
@@ -77,6 +79,14 @@ class SubjectFinder:
         for bit, expected in subjects_by_host.items():
             for peer in requests.peers(bit):
                 present.update(await requests.call(peer, FIND_PRESENT, expected, list[Subject]))
+        return present
+
+    async def find_on_this_node(self, subjects: list[Subject], requests: PeerRequests) -> set[Subject]:
+        """Return the subjects that any worker of this node has. Raises ``RelayError``."""
+        present = set(self.find_local(subjects))
+        for peer in requests.peers():
+            if subjects and node_of(peer) == node_of(requests.node):
+                present.update(await requests.call(peer, FIND_PRESENT, subjects, list[Subject]))
         return present
 
     def find_local(self, subjects: list[Subject]) -> list[Subject]:

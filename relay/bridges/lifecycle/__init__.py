@@ -22,6 +22,8 @@ When a node pauses or returns:
     - Audits wait until the node has expired, and then close the events of its clients, who may still be connected.
     - When it returns, the tables are exchanged. An event that one side has closed and the other still has open is
       *disputed*, and is announced again under a new ID if its subject is present.
-    - Audits never look for present subjects without an open event. If all copies of an event were closed, as can happen
-      in a long Redis outage, webhooks go on showing a connected user as offline.
+    - On Redis, audits also wait while a process in the roster is unreachable. A node that is cut off keeps its last
+      roster, so it closes nothing, and neither does any node during an outage.
+    - A node keeps the events of its own sessions, so those are always disputed. Its users and channels are announced
+      again when it restores them in the table of names (``relay.cluster.routing.lookups``).
 """

@@ -272,7 +272,8 @@ class LifecycleTracker:
             page = events[start : start + SUBJECTS_PER_REQUEST]
             foreign = [event for event in page if requests.node not in self._replicator.keepers_of(event.subject)]
             # A session's events end on its own node, but those of a channel or user end on their keeper.
-            local = set(self._finder.find_local([event.subject for event in foreign if event.subject.session]))
+            sessions = [event.subject for event in foreign if event.subject.session]
+            local = await self._finder.find_on_this_node(sessions, requests)
             unneeded = [event for event in foreign if event.subject not in local and event.id in self._table.by_id]
             for event in await self._replicator.hand_over(unneeded):
                 self._table.remove(event.id)

@@ -534,6 +534,10 @@ class RemoteNodes(ReleasedNames):
         """Call ``function`` now, because no notification is ever pending."""
         function()
 
+    def is_partitioned(self) -> bool:
+        """Return False, because only the links show which peers are running."""
+        return False
+
     def reporting_nodes(self) -> tuple[NodeId, ...]:
         """Return no nodes, because one node reports all events."""
         return ()

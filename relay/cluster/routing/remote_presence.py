@@ -91,10 +91,19 @@ class RemotePresence:
                 for cached in self._cache.pop(channel_key).values():
                     self._member_count -= len(cached.members)
 
+    @property
+    def has_watched_patterns(self) -> bool:
+        """Whether any pattern is watched locally."""
+        return bool(self._watched_patterns)
+
+    def is_watched_by_pattern(self, realm: str, name: str) -> bool:
+        """Return whether a locally watched pattern matches a channel."""
+        patterns = self._watched_patterns.get(realm)
+        return patterns is not None and bool(patterns.match(name))
+
     def is_watched(self, realm: str, name: str) -> bool:
         """Return whether a channel is watched locally, by name or by pattern."""
-        patterns = self._watched_patterns.get(realm)
-        return (realm, name) in self._watched_names or (patterns is not None and bool(patterns.match(name)))
+        return (realm, name) in self._watched_names or self.is_watched_by_pattern(realm, name)
 
     # --- updates and lookups --------------------------------------------------------------------------------------
 

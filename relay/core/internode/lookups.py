@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from hashlib import blake2b
 from struct import Struct
 from typing import Any, Final, Protocol
@@ -58,3 +58,6 @@ class SharedNameTable(Protocol):
         self, writes: Mapping[NameKey, int], reads: Collection[NameKey], results: Listings
     ) -> list[Deferred[Any]]:
         """Write this process's flags and read names. ``results`` is complete when all the Deferreds have fired."""
+
+    def scan(self, kind: int) -> AsyncIterator[list[NameKey]]:
+        """Yield all names of one kind, in pages. Raises ``RelayError``."""

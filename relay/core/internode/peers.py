@@ -243,6 +243,9 @@ class Peers(Protocol):
     def after_occupancy(self, realm: str, channel: str, function: Callable[[], object]) -> None:
         """Call ``function`` once local watchers have been notified of the channel's ``set_occupied`` calls so far."""
 
+    def is_partitioned(self) -> bool:
+        """Return whether a process is known to be running, although it cannot be reached."""
+
     def reporting_nodes(self) -> tuple[NodeId, ...]:
         """Return the nodes that divide the occupancy webhooks among them by name, or nothing if one sends them all."""
 

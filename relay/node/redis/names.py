@@ -22,16 +22,18 @@ EXPIRED_PEERS_MAX: Final = 1024
 
 
 class NameTableMaintainer:
-    """Runs the two background tasks.
+    """Runs the background tasks.
 
     Attributes:
         verifier: Checks that Redis has this process's names, and otherwise rewrites them.
         sweeper: Removes lost processes from the partitions that are assigned to this one.
+        reconciler: Corrects what watchers and webhooks have missed.
     """
 
     def __init__(self, table: RedisNameTable, exchange: LookupExchange, roster: Roster, clock: IReactorTime) -> None:
         self.verifier = Poller(self._verify, clock)
         self.sweeper = Poller(self._sweep, clock, SWEEP_INTERVAL_S)
+        self.reconciler = Poller(exchange.reconciler.poll, clock)
         self._table = table
         self._exchange = exchange
         self._roster = roster
@@ -39,7 +41,11 @@ class NameTableMaintainer:
         self._peers: set[bytes] = set()
         self._expired_peers: deque[bytes] = deque(maxlen=EXPIRED_PEERS_MAX)
         exchange.on_peers_changed.append(self._peers_changed)
-        roster.observers.append(self.sweeper.wake)
+        roster.observers.append(self._roster_changed)
+
+    def _roster_changed(self) -> None:
+        self._exchange.hosts.live_processes = set(map(process_id_of, self._roster.holders)) - {self._table.process}
+        self.sweeper.wake()
 
     async def _verify(self) -> None:
         announcer = self._exchange.announcer
@@ -50,6 +56,7 @@ class NameTableMaintainer:
         partitions = {partition for partition in self._table.partitions if not partition.has_all_names}
         if partitions:
             await self._rewrite(partitions)
+            self._exchange.reconciler.request(search=False)  # The table may have lacked its watchers too.
             announcer.update_unlisted()
 
     async def _rewrite(self, partitions: set[NamePartition]) -> None:

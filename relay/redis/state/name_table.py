@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import count
 from typing import Any, Final
 from zlib import crc32
@@ -81,6 +81,16 @@ class RedisNameTable:
             for partition, keys in keys_by_partition.items()
         ]
 
+    async def scan(self, kind: int) -> AsyncIterator[list[NameKey]]:
+        """Yield all names of one kind, in pages. Raises ``RelayError``."""
+        for partition in self.partitions:
+            cursor = b"0"
+            while True:
+                cursor, keys = await partition.scan_page(kind, cursor)
+                yield keys
+                if cursor == b"0":
+                    break
+
 
 class NamePartition:
     """The names that share the hash tag ``tag``. The coroutines raise ``RelayError``.
@@ -154,6 +164,12 @@ class NamePartition:
         self.has_all_names = not self._has_failed_during_rewrite
         if self.has_all_names:
             self.was_removed = False
+
+    async def scan_page(self, kind: int, cursor: bytes) -> tuple[bytes, list[NameKey]]:
+        """Return the next cursor, and some of the names of one kind."""
+        reply = self._client.execute(self._key, "HSCAN", self._key, cursor, "MATCH", f"{kind}*", "COUNT", PAGE_NAMES)
+        cursor, fields = await reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
+        return cursor, [_decode_key(field) for field in fields[::2]]
 
     async def list_processes(self) -> set[bytes]:
         """Return the IDs of the processes that may have entries."""

@@ -9,6 +9,8 @@
     outbound    sends messages and queries to the processes that a lookup finds
     calls       does the same for calls to a user or session
     occupancy   reports first and last members
+    watched     remembers what local watchers were told
+    reconciler  repairs the changes of occupancy that were lost
 
 Invariant:
     A name is in the table before its client gets a confirmation, and each message reads the table after it was
@@ -27,6 +29,8 @@ When a node pauses or returns:
       vacated.
     - When it returns, its next access shows that the entries are gone. It is unlisted until it has rewritten them.
       Messages that were sent before its peers learn of that do not reach it.
-    - Occupancy is not reconciled. A change goes only to the peers that are linked at that moment, and watchers never
-      read the table again. After even a short cut, they can show a wrong status until the name's next change.
+    - A change of occupancy goes only to the peers that are linked at that moment. After a peer's return, both sides
+      therefore read their watched names again, and send the differences to their watchers. A report for the webhooks
+      is repeated unless its receiver is known to have got it.
+    - A process that is in the roster keeps its members, even while it cannot be reached.
 """

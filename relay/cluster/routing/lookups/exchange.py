@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
@@ -16,9 +17,11 @@ from relay.cluster.routing.lookups.announcer import ListingAnnouncer
 from relay.cluster.routing.lookups.hosts import LOOKUPS, HostResolver
 from relay.cluster.routing.lookups.occupancy import OccupancyReporter, OnOccupancy
 from relay.cluster.routing.lookups.outbound import LookupRemoteNodes
+from relay.cluster.routing.lookups.reconciler import OccupancyReconciler
 from relay.cluster.routing.lookups.rounds import LookupRounds
+from relay.cluster.routing.lookups.watched import WatchedOccupancy
 from relay.cluster.routing.outbound import EMPTY_MESSAGE
-from relay.cluster.routing.peers import PeerNode
+from relay.cluster.routing.peers import REPLACED_MAX, PeerNode
 from relay.core.internode.lookups import SharedNameTable
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
@@ -41,7 +44,9 @@ class LookupExchange(MessageExchange):
         self._table = table
         self._on_occupancy = on_occupancy
         self._unchecked_devices: Iterator[tuple[str, str, str, str, bool]] | None = None
+        self._lost_nodes: deque[NodeId] = deque(maxlen=REPLACED_MAX)
         super().__init__(*arguments)
+        self.reconciler = OccupancyReconciler(self, table, self._clock)
         self.inbound.register_record_handler(OCCUPANCY, self.occupancy.record_received)
 
     def _create_senders(
@@ -55,8 +60,18 @@ class LookupExchange(MessageExchange):
         self.hosts = HostResolver(peers, self.directory)
         self.rounds = LookupRounds(self._table, peers.batcher, wheel, at_turn_end, self._round_finished)
         self.announcer = ListingAnnouncer(peers, self.interest, wheel, self.rounds)
+        watched = WatchedOccupancy(self.remote_presence)
+        self.announcer.channel_observers.append(watched.channel_changed)
         self.occupancy = OccupancyReporter(
-            node, peers, self.rounds, self.hosts, self.announcer, self._clock, self._reports_events, self._on_occupancy
+            node,
+            peers,
+            self.rounds,
+            self.hosts,
+            self.announcer,
+            self._clock,
+            self._reports_events,
+            self._on_occupancy,
+            watched,
         )
         self.remote_nodes = LookupRemoteNodes(
             node,
@@ -132,8 +147,18 @@ class LookupExchange(MessageExchange):
         """Resynchronize with a peer, whose introduction may have arrived only after it became usable."""
         self._refresh_peers()
         super().peer_ready(peer)
+        if peer.node in self._lost_nodes:
+            self.reconciler.request(search=True)
+
+    def peer_lost(self, peer: PeerNode) -> None:
+        """Take note that the latest changes of occupancy may have been lost, in both directions."""
+        super().peer_lost(peer)
+        self.occupancy.report_later(self.occupancy.sent_reports.pop(peer.interest.bit, ()))
+        if peer.node not in self._lost_nodes:
+            self._lost_nodes.append(peer.node)
 
     def peer_expired(self, peer: PeerNode) -> None:
         """Start ignoring the peer's entries."""
         super().peer_expired(peer)
+        self.reconciler.request(search=False)  # It may have written a change without sending it.
         self._refresh_peers()

@@ -40,11 +40,13 @@ class HostResolver:
     Attributes:
         bits_by_process: The bit of each peer that has not expired, by its ID in the table.
         announcing_mask: The peers that do not use the table.
+        live_processes: The IDs of the other processes that were running when the store was last reached.
     """
 
     def __init__(self, peers: PeerNodes, directory: InterestDirectory) -> None:
         self.bits_by_process: dict[bytes, NodeMask] = {}
         self.announcing_mask: NodeMask = 0
+        self.live_processes: set[bytes] = set()
         self._peers = peers
         self._directory = directory
         self._masks: dict[tuple[bytes, int], NodeMask] = {}
@@ -60,6 +62,19 @@ class HostResolver:
             self.bits_by_process[process_id_of(peer.info.prefix)] = peer.interest.bit
             if LOOKUPS not in peer.info.knows:
                 self.announcing_mask |= peer.interest.bit
+
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether some running process cannot be reached."""
+        usable_mask = self._peers.usable_mask
+        return not all(self.bits_by_process.get(process, 0) & usable_mask for process in self.live_processes)
+
+    def has_remote_members(self, listings: Listings, key: Key) -> bool:
+        """Return whether the table lists members on a peer, or on a running process that is not linked."""
+        if self.find_listed(listings, key, OCCUPIED):
+            return True
+        entries = ENTRY.iter_unpack(listings.entries.get(key) or b"")
+        return any(flags & OCCUPIED and process in self.live_processes for process, flags in entries)
 
     def find_listed(self, listings: Listings, key: Key, flag: int) -> NodeMask:
         """Return the peers that the table lists, including those that were lost only recently."""

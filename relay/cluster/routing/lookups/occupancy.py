@@ -7,7 +7,7 @@ processes with watchers, and the one that sends the webhooks for that name.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -19,7 +19,8 @@ from relay.cluster.routing.codec import OCCUPANCY, numbered_record
 from relay.cluster.routing.interest import OCCUPIED, WATCHED, Key
 from relay.cluster.routing.lookups.announcer import ListingAnnouncer
 from relay.cluster.routing.lookups.hosts import HostResolver, channel_of_key
-from relay.cluster.routing.lookups.rounds import LookupRounds
+from relay.cluster.routing.lookups.rounds import LookupRounds, OnListings
+from relay.cluster.routing.lookups.watched import WatchedOccupancy
 from relay.cluster.routing.peers import PeerNodes
 from relay.core.internode.lookups import ENTRY, Listings
 from relay.core.internode.reporters import choose_reporters
@@ -33,6 +34,7 @@ REORDER_S: Final = 5.0
 """How long a change is remembered, in order to drop an earlier one that arrives after it."""
 RECENT_CHANGES_MAX: Final = 10_000
 VACANCIES_MAX: Final = 100_000
+DOUBTFUL_REPORTS_MAX: Final = 100_000
 RETRIES_PER_CALL: Final = 2000
 
 OnOccupancy = Callable[[str, str, bool, bool], object]
@@ -49,7 +51,11 @@ class OccupancyChange(msgspec.Struct, array_like=True, frozen=True):
 
 
 class OccupancyReporter:
-    """Decides and delivers changes of occupancy. ``reports`` returns whether this process has webhooks."""
+    """Decides and delivers changes of occupancy. ``reports`` returns whether this process has webhooks.
+
+    Attributes:
+        sent_reports: For each peer, the names that it was asked to report as occupied since the reconciler last polled.
+    """
 
     def __init__(
         self,
@@ -61,7 +67,11 @@ class OccupancyReporter:
         clock: IReactorTime,
         reports: Callable[[], bool],
         deliver: OnOccupancy,
+        watched: WatchedOccupancy,
     ) -> None:
+        self.watched = watched
+        self.sent_reports: dict[NodeMask, list[Key]] = {}
+        self._doubtful_reports: set[Key] = set()
         self._node = node
         self._peers = peers
         self._rounds = rounds
@@ -78,7 +88,7 @@ class OccupancyReporter:
 
     def set_occupied(self, key: Key, is_occupied: bool) -> None:
         """Record whether this process has members, and report it if no other process has any."""
-        if is_occupied == self._is_occupied_here(key):
+        if is_occupied == self.is_occupied_here(key):
             return
         self._announcer.set(key, OCCUPIED, is_occupied)
         if key in self._undecided_vacancies:
@@ -87,7 +97,7 @@ class OccupancyReporter:
 
     def check_vacancy(self, key: Key, *, to_webhooks: bool) -> None:
         """Report a name as vacated, unless some process has members."""
-        if not self._is_occupied_here(key):
+        if not self.is_occupied_here(key):
             self._decide(key, is_occupied=False, to_webhooks=to_webhooks)
 
     def retry_vacancies(self) -> None:
@@ -97,10 +107,42 @@ class OccupancyReporter:
 
     def report_if_restored(self, key: Key, listings: Listings, *, to_webhooks: bool) -> None:
         """Report a rewritten name as occupied if the table had no members."""
-        if key not in listings.entries or not self._is_occupied_here(key):
+        if key not in listings.entries or not self.is_occupied_here(key):
             return
         if not any(flags & OCCUPIED for _, flags in ENTRY.iter_unpack(listings.entries[key] or b"")):
             self._notify(key, listings, is_occupied=True, to_webhooks=to_webhooks)
+
+    def report_later(self, keys: Iterable[Key]) -> None:
+        """Record that the webhooks may not have learned that some names are occupied."""
+        self._doubtful_reports.update(islice(keys, DOUBTFUL_REPORTS_MAX - len(self._doubtful_reports)))
+
+    def repeat_reports(self, count_max: int) -> None:
+        """Report some of those names again, if they are still occupied."""
+
+        def looked_up(key: Key, listings: Listings) -> None:
+            if not listings.is_certain(key):
+                self.report_later([key])
+            elif self.is_occupied_here(key) or self._hosts.find_known(listings, key, OCCUPIED):
+                self._notify(key, listings, is_occupied=True, to_webhooks=True)
+
+        for key in list(islice(self._doubtful_reports, count_max)):
+            self._doubtful_reports.remove(key)
+            self._read_with_time(key, partial(looked_up, key))
+
+    def correct_watchers(self, key: Key, *, is_occupied: bool) -> None:
+        """Tell the local watchers a name's state, unless they have it."""
+        if not self.watched.is_shown_as(key, is_occupied=is_occupied):
+            self._apply(OccupancyChange(key, is_occupied, at_us=0, should_report=False))
+
+    def read_in_order(self, key: Key, callback: OnListings) -> None:
+        """Look a name up, and hold back the changes that arrive meanwhile, which may be newer than the result."""
+
+        def looked_up(listings: Listings) -> None:
+            self._end_pending(key)
+            callback(listings)
+
+        self._pending_counts[key] += 1
+        self._rounds.read(key, looked_up)
 
     def is_pending(self, key: Key) -> bool:
         """Return whether ``after_pending`` would have to wait."""
@@ -125,10 +167,15 @@ class OccupancyReporter:
             change = msgspec.msgpack.decode(content, type=OccupancyChange)
         except msgspec.DecodeError as error:
             raise RemoteProtocolError(f"an occupancy record cannot be read: {error}") from None
+        if change.should_report and change.is_occupied and self._peers.was_paused():
+            # The sender may have turned to another process meanwhile, whose event is not known here yet.
+            self.report_later([change.key])
+            change = msgspec.structs.replace(change, should_report=False)
         # Race with a local change that the table has ordered earlier, but whose answer has not arrived yet.
         self.after_pending(change.key, partial(self._apply, change))
 
-    def _is_occupied_here(self, key: Key) -> bool:
+    def is_occupied_here(self, key: Key) -> bool:
+        """Return whether this process has members."""
         return bool(self._announcer.listed_flags.get(key, 0) & OCCUPIED)
 
     def _end_pending(self, key: Key) -> None:
@@ -138,23 +185,27 @@ class OccupancyReporter:
 
     def _decide(self, key: Key, *, is_occupied: bool, to_webhooks: bool) -> None:
         def looked_up(listings: Listings) -> None:
-            self._end_pending(key)
-            if self._hosts.find_listed(listings, key, OCCUPIED):
+            if self._hosts.has_remote_members(listings, key):
                 return
-            may_have_members = not listings.is_certain(key) and self._hosts.bits_by_process
+            has_peers = self._hosts.bits_by_process or self._hosts.live_processes
+            may_have_members = has_peers and not listings.is_certain(key)
             if is_occupied or not (may_have_members or self._hosts.find_possible(listings, key, OCCUPIED)):
                 self._notify(key, listings, is_occupied=is_occupied, to_webhooks=to_webhooks)
             elif len(self._undecided_vacancies) < VACANCIES_MAX:
                 self._undecided_vacancies[key] = to_webhooks
 
-        self._pending_counts[key] += 1
+        self._read_with_time(key, looked_up)
+
+    def _read_with_time(self, key: Key, callback: OnListings) -> None:
         # Only a write returns the table's time.
         self._rounds.write(key, self._announcer.listed_flags.get(key, 0))
-        self._rounds.read(key, looked_up)
+        self.read_in_order(key, callback)
 
     def _notify(self, key: Key, listings: Listings, *, is_occupied: bool, to_webhooks: bool) -> None:
         at_us = listings.written_at_us.get(key, 0)
         reporter = self._choose_reporter(key) if to_webhooks else None
+        if reporter and is_occupied:  # A lost vacancy is found by the webhooks' audit.
+            self.sent_reports.setdefault(reporter, []).append(key)
         node_mask = self._hosts.find_possible(listings, key, WATCHED) | (reporter or 0)
         for peer in self._peers.in_mask(node_mask & ~self._hosts.announcing_mask):
             change = OccupancyChange(key, is_occupied, at_us, should_report=reporter == peer.interest.bit)
@@ -189,5 +240,6 @@ class OccupancyReporter:
             if len(self._recent_changes) > RECENT_CHANGES_MAX:
                 self._recent_changes.popitem(last=False)
 
+        self.watched.record_event(change.key, is_occupied=change.is_occupied)
         _, realm, _ = change.key
         self._deliver(realm, channel_of_key(change.key), change.is_occupied, change.should_report)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -31,6 +31,7 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode, kinds
 from relay.wire.internode import Done, Target
 from relay.wire.message import Message
+from relay.wire.names import is_pattern
 
 
 class LookupRemoteNodes(RemoteNodes):
@@ -79,6 +80,10 @@ class LookupRemoteNodes(RemoteNodes):
     def announce_session(self, session_id: str, *, is_announced: bool) -> None:
         """Start or stop announcing a migrated session."""
         self._announcer.announce_session(key_of_session(session_id), is_announced=is_announced)
+
+    def is_partitioned(self) -> bool:
+        """Return whether a process is known to be running, although it cannot be reached."""
+        return self._hosts.is_partitioned
 
     def reporting_nodes(self) -> tuple[NodeId, ...]:
         """Return the reachable nodes that report lifecycle events, including this one."""
@@ -288,11 +293,13 @@ class LookupRemoteNodes(RemoteNodes):
 
     def query_presence(self, question: internode.PresenceQuery, done: OnPresence) -> None:
         """Send a presence query to the processes on which the channel has members, or the user is online."""
+        is_about_user = question.what == internode.PRESENCE
+        key = USER if is_about_user else CHANNEL, question.realm, question.name
+        if is_about_user:
+            done = partial(self._status_found, key, done)
         if not self.has_peers:
             super().query_presence(question, done)
             return
-        is_about_user = question.what == internode.PRESENCE
-        key = USER if is_about_user else CHANNEL, question.realm, question.name
 
         def looked_up(listings: Listings) -> None:
             node_mask = self._hosts.find_possible(listings, key, OCCUPIED)
@@ -301,6 +308,17 @@ class LookupRemoteNodes(RemoteNodes):
             self._ask_nodes(node_mask, question, done)
 
         self._rounds.read(key, looked_up)
+
+    def _status_found(self, key: Key, done: OnPresence, answers: Callable[[], Sequence[Any]], unanswered: int) -> None:
+        is_online = self._occupancy.is_occupied_here(key) or any(answer.online for answer in answers())
+        self._occupancy.watched.record_reply(key, is_online=is_online)
+        done(answers, unanswered)
+
+    def set_watched(self, realm: str, name: str, watched: bool) -> None:
+        """Start or stop receiving the presence events of a channel or pattern."""
+        super().set_watched(realm, name, watched)
+        if not watched and is_pattern(name):
+            self._occupancy.watched.forget_unwatched_channels()
 
     def set_occupied(self, realm: str, name: str, occupied: bool) -> None:
         """Record a channel's first or last local member. Watchers are notified once the table has answered."""

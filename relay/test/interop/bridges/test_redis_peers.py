@@ -1,11 +1,18 @@
-"""The contract of ``Peers``, for processes that look names up in a real Redis. Links and the clock are simulated."""
+"""Tests for processes that look names up in a real Redis. Links and the clock are simulated."""
+
+from twisted.internet.defer import Deferred
 
 from relay.cluster.routing.lookups.exchange import LookupExchange
+from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.core.internode.lookups import process_id_of
+from relay.core.lifecycle_subjects import Subject, SubjectFinder
+from relay.errors import Unavailable
 from relay.redis.state.name_table import RedisNameTable
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.peers_contract import PeersContract
+from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.redis import RedisTestCase
+from relay.wire import kinds
 
 
 class LookupCluster(MessageCluster):
@@ -20,7 +27,7 @@ class LookupCluster(MessageCluster):
         return LookupExchange(table, core.router.presence.deliver_occupancy, node, boot, prefix, *arguments)
 
 
-class LookupPeersTests(PeersContract, RedisTestCase):
+class LookupTestCase(RedisTestCase):
     async def create_cluster(self):
         cluster = LookupCluster(await self.connected(self.server().address, silent_s=60))
         for table in cluster.tables:
@@ -35,3 +42,114 @@ class LookupPeersTests(PeersContract, RedisTestCase):
             return all(exchange.finish_rounds().called for exchange in self.cluster.messages.values())
 
         await self.until(is_idle)
+
+
+class LookupPeersTests(PeersContract, LookupTestCase):
+    pass
+
+
+class ReconciliationTests(LookupTestCase):
+    """The watcher is on node 1, which is also the only node with webhooks."""
+
+    async def setUp(self):
+        self.cluster = await self.create_cluster()
+        self.reported = []
+        self.cluster.cores[1].hub.on_lifecycle_event = self.reported.append
+        self.cluster.settle(1.1)
+        self.watcher = await self.enter(1, "watcher")
+        for name in ("$user.ann", "room.*"):
+            self.watcher.send(kinds.SUBSCRIBE, name, {"presence": True})
+        await self.settle()
+
+    async def enter(self, node, user, *channels):
+        client = FakeClient(self.cluster.cores[node])
+        client.send(kinds.HELLO, "", {"user": user}, seq=0)
+        await self.settle()
+        for channel in channels:
+            client.send(kinds.SUBSCRIBE, channel)
+        await self.settle()
+        return client
+
+    async def reconcile(self):
+        self.cluster.settle(2)
+        for exchange in self.cluster.messages.values():
+            polled = Deferred.fromCoroutine(exchange.reconciler.poll())
+            await self.until(lambda polled=polled: self.cluster.settle() or polled.called)
+            await polled
+            await self.settle()
+
+    async def repair(self):
+        self.cluster.join(1)
+        await self.settle()
+        await self.reconcile()
+
+    def changes(self):
+        events = self.watcher.receive(kinds.OCCUPIED, kinds.VACATED)
+        return [(kinds.KINDS[event.kind], event.name) for event in events]
+
+    def occupied_reports(self):
+        return [event.channel for event in self.reported if event.event == "occupied"]
+
+    async def test_missed_arrival_is_delivered(self):
+        self.cluster.partition(1)
+        await self.enter(2, "ann", "room.1", "unwatched")
+        await self.repair()
+        self.assertCountEqual(self.changes(), [("occupied", "$user.ann"), ("occupied", "room.1")])
+
+    async def test_members_of_a_missed_channel_are_delivered(self):
+        self.cluster.partition(1)
+        await self.enter(2, "ann", "room.1")
+        await self.repair()
+        self.assertEqual([event.name for event in self.watcher.receive(kinds.JOINED)], ["room.1"])
+
+    async def test_missed_departure_is_delivered(self):
+        bob = await self.enter(2, "bob", "room.1")
+        self.cluster.partition(1)
+        bob.send(kinds.UNSUBSCRIBE, "room.1")
+        await self.settle()
+        await self.repair()
+        self.assertEqual(self.changes(), [("occupied", "room.1"), ("vacated", "room.1")])
+
+    async def test_unchanged_names_cause_no_events(self):
+        await self.enter(2, "bob", "room.1")
+        await self.reconcile()
+        self.cluster.partition(1)
+        await self.repair()
+        self.assertEqual(self.changes(), [("occupied", "room.1")])
+
+    async def test_report_that_was_lost_with_its_link_is_repeated(self):
+        bob = await self.enter(2, "bob")
+        patch = self.patch(self.cluster.transports[2], "send", lambda node, lane, frame: True)
+        bob.send(kinds.SUBSCRIBE, "room.1")
+        await self.settle()
+        self.cluster.partition(1)
+        patch.restore()
+        await self.repair()
+        self.assertEqual(self.occupied_reports(), ["room.1"])
+
+    async def test_confirmed_report_is_not_repeated(self):
+        await self.enter(2, "bob", "room.1")
+        await self.reconcile()
+        self.cluster.partition(1)
+        await self.repair()
+        self.assertEqual(self.occupied_reports(), ["room.1"])
+
+    def isolate_from_running_peers(self):
+        self.cluster.messages[1].hosts.live_processes = {table.process for table in self.cluster.tables[1:]}
+        self.cluster.partition(1)
+        self.cluster.settle(15)
+
+    async def test_members_of_an_unreachable_process_keep_a_channel_occupied(self):
+        await self.enter(2, "bob", "room.1")
+        eve = await self.enter(1, "eve", "room.1")
+        self.isolate_from_running_peers()
+        eve.send(kinds.UNSUBSCRIBE, "room.1")
+        await self.settle()
+        self.assertEqual(self.changes(), [("occupied", "room.1")])
+
+    async def test_isolated_process_declares_nobody_absent(self):
+        core = self.cluster.cores[1]
+        core.add_collaborators(peer_requests=PeerRpc(self.cluster.messages[1], core.hub.wheel))
+        self.isolate_from_running_peers()
+        with self.assertRaisesRegex(Unavailable, "running node"):
+            await SubjectFinder(core.hub, core.router.presence).find_absent({Subject("default", user="bob")})
