@@ -45,7 +45,7 @@ from relay.core.auth.verification import IdentifyToken, Purpose, verify_bearer_t
 from relay.core.identity import Identity
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, permissions_for
-from relay.errors import Expired, RelayError, Unauthenticated
+from relay.errors import Expired, RelayError, Unauthenticated, Unavailable
 from relay.http.message import HttpError, Request
 from relay.http.origin import same_host
 from relay.util.timer_wheel import TimerCall, TimerWheel
@@ -443,6 +443,8 @@ class ApiKeyAuthenticator:
         try:
             verified = await verify_bearer_token(self._verify_token, token, realm)
             identity = verified.identity_for(Purpose.HTTP_API)
+        except Unavailable as error:  # The token may be valid, so this does not count as a failed attempt.
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, str(error)) from None
         except RelayError as error:
             return await self._refuse(address, str(error))
 

@@ -8,7 +8,7 @@ from relay.config._credentials import AuthRole
 from relay.config._local_access import LocalAccess
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.cluster import ClusterKeys, ClusterMessages
-from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
+from relay.config.types import Name, PositiveSeconds, Seconds, Secret, Section, Text
 
 
 class RedisUsers(Section, frozen=True, kw_only=True):
@@ -88,6 +88,13 @@ class Redis(Section, frozen=True, kw_only=True):
         RedisUsers | None, Meta(description="read users' channels and passwords from Redis, in Cable's format")
     ] = None
     silent_s: Annotated[PositiveSeconds, Meta(description="relay reconnects after this long without an answer")] = 5.0
+    unready_after_s: Annotated[
+        Seconds,
+        Meta(
+            description="with `store.kind: redis`, a node that has been without Redis for this long fails `/readyz` "
+            "and refuses new logins; 0: never, so it may accept tokens that were revoked meanwhile"
+        ),
+    ] = 10.0
     wait_replicas: Annotated[
         int, Meta(ge=0, le=16, description="replicas that must have a write before relay acknowledges it")
     ] = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,7 +20,9 @@ from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
+from relay.core.auth.sources import ANONYMOUS
 from relay.core.identity import Identity
+from relay.core.sessions.drain import OPERATE
 from relay.errors import Unauthenticated
 from relay.interfaces import IPeer
 from relay.node.checks.warnings import anonymous_name_warnings
@@ -39,6 +41,10 @@ class AuthService(NodeService):
     """Authenticates clients.
 
     It uses the API keys, the configured authenticators, the authenticators of plugins, and the Redis user directory.
+
+    Attributes:
+        await_revocations: Is set where the revocations can be out of date. It returns None if they are current, and
+            otherwise something to wait for. Both ways can raise ``Unavailable``.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -54,6 +60,8 @@ class AuthService(NodeService):
             Path(config.data), core.hub.unix_time, in_thread, node.owns_data, core.is_time_trusted
         )
         self.revocation_sync = RevocationSync(core.hub, core.sessions, self.revocations)
+
+        self.await_revocations: Callable[[], Awaitable[None] | None] | None = None
 
         self.api_keys = ApiKeySessions(config.api)
         self._redis_users = redis_user_directory(node)
@@ -76,13 +84,30 @@ class AuthService(NodeService):
             if looks_like_key(hello.token):
                 raise key_session_error(peer.listener) from None
             raise
-        if self._redis_users is None:
+        if self._redis_users is not None:
+            identity = self._redis_users.admit(identity)
+        if self.await_revocations is None:
             return identity
-        return self._redis_users.admit(identity)
+        if not isinstance(identity, Identity):
+            return self._confirm(identity)
+        if OPERATE in hello.features and identity.source.startswith(ANONYMOUS):
+            return identity  # A local operator has nothing that could be revoked, and may want to examine the outage.
+        pending = self.await_revocations()
+        return identity if pending is None else self._recheck_after(pending, identity)
+
+    async def _confirm(self, authentication: Awaitable[Identity]) -> Identity:
+        identity = await authentication
+        pending = None if self.await_revocations is None else self.await_revocations()
+        return identity if pending is None else await self._recheck_after(pending, identity)
+
+    async def _recheck_after(self, pending: Awaitable[None], identity: Identity) -> Identity:
+        await pending
+        self.revocations.check(identity)
+        return identity
 
     async def identify_token(self, token: str, realm: str) -> Identity:
         """Verify a JSON Web Token and return its identity. See ``AuthenticatorChain.identify_token``."""
-        return await self._chain.identify_token(token, realm)
+        return await self._confirm(self._chain.identify_token(token, realm))
 
     def token_lifetime_s(self) -> float:
         """Return the longest time for which any token is accepted after it was issued, which may be infinite."""

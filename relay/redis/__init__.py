@@ -11,7 +11,7 @@ the histories that its clients subscribe to. ``state`` lists the owners of all o
 
 **A node pauses or is cut off.** After ``redis.silent_s``, the others close their links to it. When its subscriber
 reconnects, it takes a new inbox, so a link never continues after a gap. Messages without a history are lost, and
-``history_subscriber`` fetches the missed publications of histories.
+``history_subscriber`` fetches the missed publications of histories, including new channels under a pattern.
 
 **Redis fails over.** It may lose its latest writes, and would then reuse their offsets. The scripts notice the new
 replication ID, and give each history a new epoch.

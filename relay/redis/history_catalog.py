@@ -6,19 +6,21 @@ There is no index of the channels, because Redis expires them by itself. They ar
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Final
 
-from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.defer import Deferred, DeferredList, DeferredLock
 from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
 from txredisapi import RedisError
 from zope.interface import implementer
 
 from relay.errors import Denied, RelayError, Unavailable
 from relay.interfaces.storage import IHistoryCatalog
 from relay.redis.client import RedisClient
-from relay.redis.connection import log
+from relay.redis.connection import RedisConnection, log
 from relay.redis.history import RedisHistory
+from relay.redis.history_subscriber import ChannelKey
 from relay.redis.state.keyspace import report_to
 
 KEYS_PER_STEP: Final = 1000
@@ -72,28 +74,70 @@ class RedisHistoryCatalog:
                 try:
                     await self._scan()
                 except RedisError as error:
-                    if str(error).startswith("NOPERM"):
-                        raise Denied("cannot list the histories in Redis; add +scan to relay's ACL user") from None
-                    raise Unavailable(f"cannot list the histories in Redis: {error}") from None
+                    raise _listing_error(error) from None
         return self._channels
+
+    async def find_active(self, since_ms: Callable[[ChannelKey], int | None]) -> AsyncIterator[ChannelKey]:
+        """Yield the channels that have had a publication since their ``since_ms``, unless that is None.
+
+        Raises ``RelayError``.
+        """
+        try:
+            for primary in self._client.primaries:
+                cursor = b"0"
+                while True:
+                    cursor, channels = await self._scan_step(primary, cursor)
+                    for channel in await self._select_active(primary, channels, since_ms):
+                        yield channel
+                    if cursor == b"0":
+                        break
+        except RedisError as error:
+            raise _listing_error(error) from None
+
+    async def _select_active(
+        self, primary: RedisConnection, channels: dict[bytes, ChannelKey], since_ms: Callable[[ChannelKey], int | None]
+    ) -> list[ChannelKey]:
+        start_times = {key: at_ms for key, channel in channels.items() if (at_ms := since_ms(channel)) is not None}
+        replies = await DeferredList([primary.execute("HGET", key, "u") for key in start_times], consumeErrors=True)
+        active = []
+        for key, (_, used_ms) in zip(start_times, replies, strict=True):
+            if isinstance(used_ms, Failure):
+                used_ms.raiseException()
+            if int(used_ms or 0) >= start_times[key]:
+                active.append(channels[key])
+        return active
+
+    async def _scan_step(self, primary: RedisConnection, cursor: bytes) -> tuple[bytes, dict[bytes, ChannelKey]]:
+        """Return the next cursor, and some channels by the keys of their hashes."""
+        options = ("MATCH", self._key_glob, "COUNT", KEYS_PER_STEP, "TYPE", "stream")
+        cursor, keys = await primary.execute("SCAN", cursor, *options)
+        channels = {}
+        for key in keys:
+            match = self._key_pattern.fullmatch(key.decode(errors="replace"))
+            if match is not None:
+                channels[key.removesuffix(b"\0s")] = match["realm"], match["channel"]
+        return cursor, channels
 
     async def _scan(self) -> None:
         channels: dict[str, set[str]] = {}
         count = 0
         reuse_s = 0.0
-        options = ("MATCH", self._key_glob, "COUNT", KEYS_PER_STEP)
         for primary in self._client.primaries:
             cursor = b"0"
             while count < self._channels_max:
-                cursor, keys = await primary.execute("SCAN", cursor, *options, "TYPE", "stream")
-                for key in keys:
-                    match = self._key_pattern.fullmatch(key.decode(errors="replace"))
-                    if match is not None:
-                        channels.setdefault(match["realm"], set()).add(match["channel"])
-                        count += 1
+                cursor, found = await self._scan_step(primary, cursor)
+                for realm, channel in found.values():
+                    channels.setdefault(realm, set()).add(channel)
+                count += len(found)
                 if cursor == b"0":
                     break
                 reuse_s += REUSE_S_PER_STEP
 
         self._channels = channels
         self._reuse_until = self._clock.seconds() + reuse_s
+
+
+def _listing_error(error: RedisError) -> RelayError:
+    if str(error).startswith("NOPERM"):
+        return Denied("cannot list the histories in Redis; add +scan to relay's ACL user")
+    return Unavailable(f"cannot list the histories in Redis: {error}")

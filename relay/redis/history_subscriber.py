@@ -4,6 +4,9 @@ After reconnecting to Redis, the node fetches the publications that each channel
 publications that arrive during the catch-up are delivered afterwards. Filling the gap cannot be left to the clients.
 They notice a gap only when the next publication arrives, and on a quiet channel that may never happen.
 
+A pattern can also match channels that the node has never seen. Their partition has an *open gap* until a search has
+found them. Meanwhile, the first publication of an unknown channel starts a catch-up too.
+
 In a Redis Cluster, channels are divided into partitions. Each partition has its own pub/sub subscription, which can be
 lost and restored independently.
 """
@@ -13,7 +16,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -47,6 +50,25 @@ FIRST_READ_MS: Final = 100
 RETRY_S: Final = 0.2
 SLACK_MS: Final = 10_000
 """Allowance for clock skew between nodes."""
+
+
+class Subscribers(Protocol):
+    """The local subscribers, as far as gaps concern them."""
+
+    def subscribed_since_ms(self, key: ChannelKey) -> int | None:
+        """Return when the oldest subscription that matches a channel began, or None if there is none."""
+
+    def search_channels(self) -> None:
+        """Call ``catch_up_unseen`` for the channels that were active in the open gaps, and then ``close_gaps``."""
+
+    def report_trimmed(self, key: ChannelKey) -> None:
+        """Report that a known channel no longer has all the publications that were missed."""
+
+    def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
+        """Report a loss if the catch-up of an unknown channel may have come too late."""
+
+    def report_abandoned_search(self) -> None:
+        """Report that the open gaps were closed, although some of their channels may not have been found."""
 
 
 class _Position:
@@ -113,6 +135,7 @@ class RedisHistorySubscriber:
         partition: Returns the partition of a realm's channel.
         silent_s: The longest time that it can take to notice a dead pub/sub subscription. An outage is assumed to have
             started this long before it was reported.
+        subscribers: If None, only the channels from ``followed`` are caught up.
     """
 
     def __init__(
@@ -124,6 +147,7 @@ class RedisHistorySubscriber:
         now_ms: Callable[[], int],
         partition: Callable[[str, str], int] = lambda realm, name: 0,
         silent_s: float = 0.0,
+        subscribers: Subscribers | None = None,
     ) -> None:
         self._history = history
         self._on_publication = on_publication
@@ -146,6 +170,16 @@ class RedisHistorySubscriber:
         self._subscribed: set[int] = set()
         self._started_at_ms = now_ms()
         self._lost_at_ms: dict[int, int] = {}
+        self._subscribers = subscribers
+        self.open_gaps: dict[int, int] = {}
+        """For each partition that has yet to be searched, when its subscription was restored."""
+        self._searched_until_ms: dict[int, int] = {}
+        self._receiving_since_ms = self._started_at_ms
+
+    @property
+    def backlog(self) -> int:
+        """The number of channels that are catching up."""
+        return len(self._catching_up)
 
     @property
     def is_live(self) -> bool:
@@ -155,6 +189,8 @@ class RedisHistorySubscriber:
     def publication_received(self, realm: str, channel: str, epoch: str, publication: Publication) -> None:
         """Handle a live publication. Redis sends them in offset order."""
         key = realm, channel
+        if self.open_gaps and publication.offset > 1:
+            self.catch_up_unseen(key)
         catch_up = self._catching_up.get(key) if self._catching_up else None
         if catch_up is None:
             last = self._positions.get(key)
@@ -196,8 +232,12 @@ class RedisHistorySubscriber:
         positions = self._positions
         while len(positions) >= min(CHANNELS_IDLE_MAX, CHANNELS_MAX):
             key, last = next(iter(positions.items()))
-            if len(positions) < CHANNELS_MAX and last.latest_ms >= self._now_ms() - SLACK_MS:
+            # In an open gap, a channel without its position would be taken for one that was missed.
+            if len(positions) < CHANNELS_MAX and (self.open_gaps or last.latest_ms >= self._now_ms() - SLACK_MS):
                 return
+            if self.open_gaps and self._subscribers is not None:
+                self.close_gaps(dict(self.open_gaps))
+                self._subscribers.report_abandoned_search()
             del positions[key]
             if key in self._starts:
                 self._starts[key].at_ms = last.latest_ms
@@ -220,6 +260,7 @@ class RedisHistorySubscriber:
 
     def forget_unfollowed(self) -> None:
         """Discard the positions that are out of date because the process has not been receiving their channels."""
+        self._receiving_since_ms = self._now_ms()
         for key in self._positions.keys() - self._starts.keys():
             del self._positions[key]
 
@@ -249,6 +290,8 @@ class RedisHistorySubscriber:
             return
 
         self._subscribed |= changed
+        if self._subscribers is not None:
+            self.open_gaps |= dict.fromkeys(changed, self._now_ms())
         lost_at_ms = {partition: self._lost_at_ms.pop(partition, self._started_at_ms) for partition in changed}
         for catch_up in self._catching_up.values():
             if catch_up.partition in changed:
@@ -263,8 +306,37 @@ class RedisHistorySubscriber:
         for key in followed:
             partition = self._partition(*key)
             if partition in changed and key not in self._catching_up:
-                self._catch_up(key, lost_at_ms[partition] - SLACK_MS)
+                since_ms = lost_at_ms[partition] - SLACK_MS
+                # A process that was paused has noticed the loss later than that.
+                self._catch_up(key, min(since_ms, self.unseen_since_ms(key) or since_ms))
+        if self._subscribers is not None:
+            self._subscribers.search_channels()
         self._start_reads()
+
+    def unseen_since_ms(self, key: ChannelKey) -> int | None:
+        """Return from when an unknown channel in an open gap has to be read, or None for any other channel."""
+        if self._subscribers is None or key in self._positions or key in self._starts or key in self._catching_up:
+            return None
+        partition = self._partition(*key)
+        subscribed_ms = self._subscribers.subscribed_since_ms(key) if partition in self.open_gaps else None
+        if subscribed_ms is None:
+            return None
+        # Any later publication that had been delivered would have left a position.
+        evicted_ms = self._evicted_ms.get(partition, 0)
+        return max(subscribed_ms, self._receiving_since_ms, self._searched_until_ms.get(partition, 0), evicted_ms + 1)
+
+    def catch_up_unseen(self, key: ChannelKey) -> None:
+        """Fetch a channel's publications, if all of them may have been missed in an open gap."""
+        since_ms = self.unseen_since_ms(key)
+        if since_ms is not None:
+            self._catch_up(key, since_ms)
+            self._start_reads()
+
+    def close_gaps(self, gaps: dict[int, int]) -> None:
+        """Close the gaps in an earlier copy of ``open_gaps``, except for those that have opened again since."""
+        for partition, restored_ms in gaps.items() & self.open_gaps.items():
+            del self.open_gaps[partition]
+            self._searched_until_ms[partition] = restored_ms
 
     def _catch_up(self, key: ChannelKey, since_ms: int) -> None:
         """Queue a catch-up from the channel's position, or from ``since_ms`` if the position is unknown or stale."""
@@ -311,6 +383,7 @@ class RedisHistorySubscriber:
             self._change_epoch(catch_up, page.epoch)
             return
 
+        self._check_for_loss(catch_up, page)
         for publication in page.publications:
             self._deliver(catch_up.key, page.epoch, publication)
             catch_up.after = publication.offset
@@ -329,6 +402,14 @@ class RedisHistorySubscriber:
                 self._deliver(catch_up.key, epoch, publication)
         self._reads -= 1
         self._start_reads()
+
+    def _check_for_loss(self, catch_up: ChannelCatchUp, page: HistoryResult) -> None:
+        if self._subscribers is None or page.first <= catch_up.after + 1:
+            return
+        if not catch_up.since_ms:
+            self._subscribers.report_trimmed(catch_up.key)
+        elif not catch_up.after:
+            self._subscribers.check_first_page(catch_up.key, page)
 
     def _change_epoch(self, catch_up: ChannelCatchUp, epoch: str) -> None:
         """Find the offset from which to continue in a new epoch.

@@ -185,6 +185,10 @@ class RedisTransport:
         on_subscribed: Called with True when the subscription starts, and with False when it is lost.
         shares_store: Whether this node keeps all its state in Redis.
         sharding_client: If given, the client through which links are spread over the shards of a Redis Cluster.
+
+    Attributes:
+        is_working: Whether this node has received its own announcement since it last lost either connection.
+        on_interrupted: Functions to call when ``is_working`` becomes false.
     """
 
     def __init__(
@@ -209,6 +213,8 @@ class RedisTransport:
             )
         self._shares_store = shares_store
         self.node = node
+        self.is_working = False
+        self.on_interrupted: list[Callable[[], object]] = []
         self._receiver: IRaftReceiver | None = None
         self.waiting = 0
         self.ignored_frames = 0  # ignored frames: malformed, or from stale links or unknown nodes
@@ -220,6 +226,8 @@ class RedisTransport:
         def listening(subscribed: bool) -> None:
             if subscribed:
                 self._bring_up_links()
+            else:
+                self._report_interruption()
             on_subscribed(subscribed)
 
         self._subscription = RedisSubscription(connect, names, random_bytes, listening, self._received, others)
@@ -379,7 +387,14 @@ class RedisTransport:
         if not self._stopped:
             self._bring_up_links()
 
+    def _report_interruption(self) -> None:
+        if self.is_working:
+            self.is_working = False
+            for callback in self.on_interrupted:
+                callback()
+
     def _publisher_down(self) -> None:
+        self._report_interruption()
         for node, peer in list(self._peers.items()):
             self._unlink(node, peer.inbox)
 
@@ -445,6 +460,7 @@ class RedisTransport:
             return
 
         if announcement.node == self.node:
+            self.is_working = self._publisher.protocol is not None
             self._own_heartbeat_at = self._clock.seconds()
         if node_of(announcement.node) == node_of(self.node):
             return

@@ -96,9 +96,7 @@ class HistoryInterest:
 
     def can_match_history(self, pattern: str) -> bool:
         """Return whether a pattern can match any channel that has a history."""
-        # A private channel can use the rule of its name without the prefix.
-        variants = {pattern, pattern.removeprefix(PRIVATE)}
-        return any(intersect(rule, variant) for rule, has_history in self._rules if has_history for variant in variants)
+        return can_match(pattern, [rule for rule, has_history in self._rules if has_history])
 
     def _has_persistent_subscriber(self, key: ChannelKey) -> bool:
         realm, pattern = key
@@ -127,3 +125,10 @@ class HistoryInterest:
             subscribed: Deferred[object] = Deferred()
             self._exchange.rounds.wait_for(subscribed)
             self._hub.flusher.at_turn_end(flush)
+
+
+def can_match(pattern: str, rule_patterns: list[str]) -> bool:
+    """Return whether a subscription's pattern can match a channel to which any of some rules applies."""
+    # A private channel can use the rule of its name without the prefix.
+    variants = {pattern, pattern.removeprefix(PRIVATE)}
+    return any(intersect(rule, variant) for rule in rule_patterns for variant in variants)

@@ -24,6 +24,7 @@ from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
+from relay.node.redis.missed_channels import MissedChannels
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService, now_ms
 from relay.node.redis.worker_transport import RedisWorkerTransport
 from relay.node.service import NodeService, NodeServices
@@ -50,6 +51,7 @@ class RedisService(LeaderlessStatus, NodeService):
 
     Attributes:
         connector: The link between the core and the other nodes.
+        links: The transport to the other nodes.
         feed: Receives the publications of the histories in Redis.
     """
 
@@ -68,7 +70,8 @@ class RedisService(LeaderlessStatus, NodeService):
         self._options = options_for(self._config.messages, ACK_WAIT_S, node.config.limits.frame_bytes_max)
 
         history = self._stores.history
-        self.history_subscriber = RedisHistorySubscriber(
+        self._missed_channels = MissedChannels(self._core.hub, self._stores.catalog, lambda: self.history_subscriber)
+        self.history_subscriber: RedisHistorySubscriber = RedisHistorySubscriber(
             history,
             self._core.router.histories.queue_shared,
             self._followed_channels,
@@ -76,12 +79,13 @@ class RedisService(LeaderlessStatus, NodeService):
             now_ms,
             history.partition,
             self._config.silent_s,
+            self._missed_channels,
         )
         self.feed = HistoryFeed(self._stores.client, history, self.history_subscriber, node.reactor)
 
     def _create_links(self, number: int, **options: Any) -> RedisTransport:
         """Create the transport to the other nodes. ``options`` are passed on to it."""
-        self._links = RedisTransport(
+        self.links = RedisTransport(
             number,
             partial(self._stores.client.connect, cluster_prefix(self._stores.names)),
             self._stores.names,
@@ -92,15 +96,15 @@ class RedisService(LeaderlessStatus, NodeService):
             nodes_max=self._nodes_max,
             **options,
         )
-        return self._links
+        return self.links
 
     def _connect(self, node: NodeServices, transport: INodeTransport, names: RedisNameTable | None = None) -> None:
         """Create the message exchange on top of ``transport``."""
         self.connector = NodeConnector(
-            node, self._links.node, _random_number(), transport, self._options, features=(FEATURE,), name_table=names
+            node, self.links.node, _random_number(), transport, self._options, features=(FEATURE,), name_table=names
         )
         self._exchange = self.connector.exchange
-        self._links.set_receiver(self._exchange.peers)
+        self.links.set_receiver(self._exchange.peers)
         self.collectors = (MessageCollector(self._exchange, self.connector.migrations),)
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
@@ -121,13 +125,13 @@ class RedisService(LeaderlessStatus, NodeService):
 
     def describe_cluster(self) -> ClusterShown:
         """Return a description, for the admin API, of the nodes that share this Redis server."""
-        this_node = NodeSeen(node=str(node_of(self._links.node)), up=self._stores.client.up, here=True)
+        this_node = NodeSeen(node=str(node_of(self.links.node)), up=self._stores.client.up, here=True)
         peers = describe_peers(self._exchange, omit_expired=True)
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *peers))
 
     def problems(self) -> Iterator[Problem]:
         """Report nodes that disagree about the store, are too many or are missing, and a rejected subscription."""
-        count = self._links.count_disagreeing_nodes()
+        count = self.links.count_disagreeing_nodes()
         if count:
             here, there = self._state_locations
             yield Problem(
@@ -136,8 +140,8 @@ class RedisService(LeaderlessStatus, NodeService):
                 "share queues, histories or revocations; give all nodes the same store.kind",
             )
 
-        if self._links.is_ignoring_nodes():
-            this_node = str(node_of(self._links.node))
+        if self.links.is_ignoring_nodes():
+            this_node = str(node_of(self.links.node))
             yield Problem(
                 "redis",
                 f"more than {self._nodes_max} other nodes share the Redis, so some receive no messages from "
@@ -147,7 +151,7 @@ class RedisService(LeaderlessStatus, NodeService):
 
         if not self._stores.client.up:
             return
-        missing_count = self._links.missing_nodes.count()
+        missing_count = self.links.missing_nodes.count()
         if missing_count:
             yield Problem(
                 "missing-node",
@@ -162,15 +166,17 @@ class RedisService(LeaderlessStatus, NodeService):
         """Discover the other nodes, and subscribe to publications."""
         super().startService()
         self._exchange.start()
-        self._links.start()
+        self.links.start()
         self.feed.start()
+        self._missed_channels.poller.start()
 
     def stopService(self) -> Deferred[None] | None:
         """Notify the other nodes."""
         super().stopService()
+        self._missed_channels.poller.stop()
         self.feed.stop()
         self._exchange.stop()
-        return self._links.stop()
+        return self.links.stop()
 
 
 class RedisBroadcastService(RedisService):
@@ -194,7 +200,7 @@ class RedisBroadcastService(RedisService):
     def startService(self) -> None:
         super().startService()
         self._exchange.remote_nodes.startup.begin_with_discovery(
-            self._links.discovered_nodes, self._links.is_discovering, self._config.messages.meeting_s
+            self.links.discovered_nodes, self.links.is_discovering, self._config.messages.meeting_s
         )
 
 
@@ -235,7 +241,7 @@ class RedisLookupService(RedisService):
 
     def _subscription_changed(self, is_subscribed: bool) -> None:
         is_usable = is_subscribed and self._stores.client.cluster is None
-        self.feed.shards.share_connection(self._links.subscriber if is_usable else None)
+        self.feed.shards.share_connection(self.links.subscriber if is_usable else None)
 
     def _store_changed(self, tag: bytes) -> None:
         for callback in self.on_store_changed:

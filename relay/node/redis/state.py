@@ -7,14 +7,13 @@ they run the webhooks and the broker sinks that consume queues.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from typing import Final
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.defer import TimeoutError as DeferredTimeout
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -23,14 +22,17 @@ from relay.config import Config
 from relay.core.collaborators import HubCollaborators
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
+from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.redis.history_interest import HistoryInterest
 from relay.node.redis.keys import RedisKeyValueStore
 from relay.node.redis.last_values import SharedLastValues
+from relay.node.redis.membership import Membership, wait_until
 from relay.node.redis.messaging import RedisLookupService
 from relay.node.redis.names import NameTableMaintainer
 from relay.node.redis.queues import RedisQueueRouting
-from relay.node.redis.storage import RedisStorageService, now_ms
+from relay.node.redis.readiness import Readiness
+from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService, now_ms
 from relay.node.service import NodeService, NodeServices
 from relay.node.sharing import share_sessions
 from relay.redis.durability import describe_risks
@@ -45,7 +47,6 @@ from relay.util.node_ids import NodeId
 
 log = Logger(namespace="relay.node.redis")
 
-STARTUP_POLL_S: Final = 0.02
 LEAVE_S: Final = 5.0
 """The timeout for the final writes at shutdown."""
 
@@ -54,7 +55,7 @@ class RedisStateService(NodeService):
     """Connects the core to the stores in Redis. Runs when ``store.kind`` is ``redis``."""
 
     def __init__(self, node: NodeServices) -> None:
-        storage = node[RedisStorageService]
+        storage = node[RedisOnlyStorageService]
         links = node[RedisLookupService]
         assert node.config.redis is not None
         client = self._client = storage.client
@@ -75,6 +76,20 @@ class RedisStateService(NodeService):
         self.queues = RedisQueues(client, names, node.config.store, now_ms)
         routing = RedisQueueRouting(self.queues, self._roster, core, self._exchange)
 
+        grace_s = node.config.redis.unready_after_s
+        self._readiness = Readiness(self.keys.tables.synchronize, lambda: client.up, grace_s, reactor)
+        node[AuthService].await_revocations = self._readiness.check_login
+        self._membership = Membership(
+            self._roster,
+            (client, storage.routing_client),
+            links.links,
+            self._exchange,
+            self._readiness,
+            reactor,
+            meeting_s=self._startup_wait_s,
+            takes_work=self._is_primary_worker,
+        )
+
         self._history_interest = HistoryInterest(core.hub, self._exchange, links.feed)
         core.router.channels.journal.open_feed = partial(RedisJournalFeed, storage.history, links.feed)
         subscribed_history = SubscribedHistory(
@@ -94,7 +109,7 @@ class RedisStateService(NodeService):
             "names": name_maintainer.verifier,
         }
         """The pollers of the state that every process has a copy of, by hash tag."""
-        self._maintainers = [*self._session_store.pollers, self._last_values.sweeper]
+        self._maintainers = [*self._session_store.pollers, self._last_values.sweeper, name_maintainer.reconciler]
         """The pollers of the state that is divided among the processes."""
         if self._is_primary_worker:
             self._maintainers += [*routing.pollers.values(), *self.outboxes.pollers, name_maintainer.sweeper]
@@ -143,42 +158,32 @@ class RedisStateService(NodeService):
         return [] if self._is_loaded else [self._roster.node]
 
     async def _start(self) -> None:
-        await self._wait_until(lambda: self._client.has_connected)
+        await wait_until(self._reactor, lambda: self._client.has_connected)
         self._roster.poller.start()
-        await self._wait_until(lambda: self._roster.poller.has_succeeded)  # This verifies the format of the data.
+        # This verifies the format of the data.
+        await wait_until(self._reactor, lambda: self._roster.poller.has_succeeded)
         for poller in self._followers.values():
             if not poller.is_started:
                 poller.start()
-        await self._wait_until(lambda: all(poller.has_succeeded for poller in self._followers.values()))
+        await wait_until(self._reactor, lambda: all(poller.has_succeeded for poller in self._followers.values()))
         self.keys.load_tables()
-        await self._wait_until(self._has_met_peers, self._startup_wait_s)
-
-        # Accept work only now. Without links, this process could not be reached for the queues that it would take.
-        if self._is_primary_worker:
-            self._roster.accepts_work = True
-            self._roster.poller.wake()
-            await self._wait_until(lambda: self._roster.node in self._roster.nodes)
+        self._readiness.poller.start()
+        self._membership.start()
+        await wait_until(self._reactor, lambda: self._membership.has_joined)
         for poller in self._maintainers:
             poller.start()
-        await self._wait_until(lambda: all(poller.has_succeeded for poller in self._maintainers), self._startup_wait_s)
+        await wait_until(
+            self._reactor, lambda: all(poller.has_succeeded for poller in self._maintainers), self._startup_wait_s
+        )
         self._is_loaded = True
-
-    def _has_met_peers(self) -> bool:
-        peers = self._exchange.peers.all
-        ready = {peer.info.prefix for peer in peers if peer.info is not None and not peer.was_unusable}
-        return self._roster.holders - {self._roster.holder} <= ready
-
-    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float = math.inf) -> None:
-        deadline = self._reactor.seconds() + timeout_s
-        while not condition() and self._reactor.seconds() < deadline:
-            await deferLater(self._reactor, STARTUP_POLL_S)
 
     def reconfigure(self, config: Config) -> None:
         """Subscribe to the channels that now have a history."""
         self._history_interest.review()
 
     def tick(self, now_s: float) -> None:
-        """Review the subscriptions, and warn once about each unsafe setting of Redis."""
+        """Review the connections and subscriptions, and warn once about each unsafe setting of Redis."""
+        self._membership.check_connections()
         self._history_interest.review()
         if self._is_primary_worker:
             risks = {risk for primary in self._client.primaries for risk in describe_risks(primary.info)}
@@ -187,7 +192,14 @@ class RedisStateService(NodeService):
             self._logged_risks |= risks
 
     def problems(self) -> Iterator[Problem]:
-        """Report that Redis is reachable but the store does not work, for example because of an ACL."""
+        """Report that the process is cut off, or that the store does not work, for example because of an ACL."""
+        if self._is_loaded and self._readiness.is_cut_off:
+            yield Problem(
+                "redis",
+                "this node refuses logins, because it has been out of touch with Redis for redis.unready_after_s; "
+                "check the server and the network",
+                unready=True,
+            )
         if not self._client.up:
             return
         for poller in (*self._followers.values(), *self._maintainers):
@@ -203,6 +215,8 @@ class RedisStateService(NodeService):
     async def _stop(self) -> None:
         if self._starting is not None:
             self._starting.cancel()
+        self._membership.stop()
+        self._readiness.poller.stop()
         for poller in self._maintainers:
             poller.stop()
         try:

@@ -101,8 +101,8 @@ class RedisStorageService(RedisClientService):
         """Report that Redis is unreachable or rejects writes.
 
         The node is unready until its first successful connection, so that a rolling deployment stops if the Redis
-        settings are wrong. A later outage does not make the node unready. Such an outage affects all nodes equally, and
-        each node can still serve its own clients.
+        settings are wrong. In a later outage, only a node whose revocations are in Redis becomes unready
+        (``readiness``).
         """
         unready = not self.client.has_connected
         if self.client.error:

@@ -1,0 +1,124 @@
+"""Finds the channels that pattern subscribers have missed in an interruption, and reports what cannot be fetched.
+
+Redis has no index of its active channels, so the search scans its keys. It runs only while a client of this process
+subscribes to a pattern that can match a history in Redis.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay.core.channels.event_filters import subscribers_of
+from relay.core.hub import Hub
+from relay.core.realm import Channel
+from relay.core.sessions.positions import is_subscribed_to
+from relay.core.sessions.session import Session
+from relay.errors import Denied, Gone
+from relay.interfaces.records import HistoryResult
+from relay.node.redis.history_interest import can_match
+from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.history_subscriber import RETRY_S, ChannelKey, RedisHistorySubscriber
+from relay.redis.state.poller import Poller
+from relay.wire import kinds
+
+log = Logger(namespace="relay.node.redis")
+
+BACKLOG_MAX: Final = 10_000
+MISSED: Final = "the node was cut off from Redis, and cannot fetch all that the session missed; read the state again"
+
+
+class MissedChannels:
+    """Implements ``Subscribers`` for the object that ``subscriber`` returns."""
+
+    def __init__(
+        self, hub: Hub, catalog: RedisHistoryCatalog, subscriber: Callable[[], RedisHistorySubscriber]
+    ) -> None:
+        self.poller = Poller(self._search, hub.clock)
+        self._hub = hub
+        self._catalog = catalog
+        self._subscriber = subscriber
+        self._is_scan_denied = False
+
+    def subscribed_since_ms(self, key: ChannelKey) -> int | None:
+        """Return when the oldest subscription that matches a channel began, or None if there is none."""
+        realm_name, name = key
+        realm = self._hub.realms.get(realm_name)
+        if realm is None:
+            return None
+        channels = [realm.channels.get(name), *realm.patterns.match(name)]
+        oldest = [next(iter(channel.members.values())) for channel in channels if channel and channel.members]
+        return min((subscription.since for subscription in oldest), default=None)
+
+    def search_channels(self) -> None:
+        """Start a search soon."""
+        self._is_scan_denied = False
+        self.poller.wake()
+
+    async def _search(self) -> None:
+        subscriber = self._subscriber()
+        if not subscriber.open_gaps or self._is_scan_denied:
+            return
+        gaps = dict(subscriber.open_gaps)
+        if self._history_patterns():
+            try:
+                async for key in self._catalog.find_active(subscriber.unseen_since_ms):
+                    subscriber.catch_up_unseen(key)
+                    while subscriber.backlog >= BACKLOG_MAX:
+                        await deferLater(self._hub.clock, RETRY_S)
+            except Denied as error:
+                # Version 0.3 did not need this permission. The gaps stay open instead.
+                self._is_scan_denied = True
+                log.warn("new channels under a pattern catch up only with their next event: {error}", error=str(error))
+                return
+        subscriber.close_gaps(gaps)
+
+    def _history_patterns(self) -> list[Channel]:
+        hub = self._hub
+        rules = [rule.pattern for rule in hub.config.channels if rule.history is not None]
+        realms = [realm for realm in hub.realms.values() if len(realm.patterns)]
+        patterns = [channel for realm in realms for channel in realm.channels.values() if channel.is_pattern]
+        return [pattern for pattern in patterns if can_match(pattern.name, rules)]
+
+    # --- losses -------------------------------------------------------------------------------------------------------
+
+    def report_trimmed(self, key: ChannelKey) -> None:
+        """Record the loss for a channel's sessions. Clients that track offsets notice it themselves."""
+        _, name = key
+        for session in self._sessions_of(key):
+            session.report_loss(Gone(MISSED), name)
+
+    def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
+        """Report a loss if the missed publications alone fill the history, so that they may have displaced others."""
+        _, name = key
+        history = self._hub.channel_rule(name).history
+        if history is None or not page.publications or page.publications[0].offset != page.first:
+            return
+        # A history of one publication is always full, and its subscribers need only the latest.
+        if 1 < history.messages_max <= page.last - page.first + 1:
+            self._report_to_pattern_subscribers(
+                session for session in self._sessions_of(key) if name not in session.subscriptions
+            )
+
+    def report_abandoned_search(self) -> None:
+        """Report a loss to all subscribers of the patterns that were being searched for."""
+        if not self._is_scan_denied:
+            patterns = self._history_patterns()
+            self._report_to_pattern_subscribers({session for pattern in patterns for session in pattern.members})
+
+    def _sessions_of(self, key: ChannelKey) -> list[Session]:
+        realm_name, name = key
+        realm = self._hub.realms.get(realm_name)
+        if realm is None:
+            return []
+        return [session for session in subscribers_of(realm, name) if is_subscribed_to(session, name)]
+
+    def _report_to_pattern_subscribers(self, sessions: Iterable[Session]) -> None:
+        """End the sessions, because no offset reveals this loss. A stored session is told at its next login."""
+        for session in sessions:
+            session.report_loss(Gone(MISSED))
+            if session.persistent is None:
+                session.close(kinds.UNAVAILABLE, MISSED)

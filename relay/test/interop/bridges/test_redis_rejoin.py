@@ -1,0 +1,220 @@
+"""Tests for a node that loses Redis and returns. It is cut off by disabling its own ACL user."""
+
+import asyncio
+import contextlib
+import re
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.errors import RelayError, Unauthenticated
+from relay.redis.cluster import slot_of
+from relay.test.interop.topologies.behaviour import assert_becomes, assert_receives
+from relay.test.interop.topologies.endpoints import SECRET, Endpoint, http_request, new_user, token_for
+from relay.test.support.fixtures import mqtt
+from relay.test.support.paths import DOCS
+from relay.test.support.polling import until, when_available
+from relay.test.support.servers.node_process import NodeProcess, merged
+from relay.test.support.servers.redis_cluster import RedisClusterProcesses
+from relay.test.support.servers.redis_process import RedisProcess
+
+SETTINGS = {
+    "store": {"kind": "redis"},
+    "redis": {"password": "PASSWORD", "silent_s": 3, "unready_after_s": 2},
+    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+    "channels": [{"pattern": "*.kept.*", "history": {"kind": "redis", "messages_max": 3}}],
+    "api": {"this_machine": "admin"},
+}
+
+
+async def is_ready(endpoint):
+    status, _, _ = await http_request(endpoint.node.web, "/readyz")
+    return status == 200
+
+
+class RejoinTests(SynchronousTestCase):
+    """The checks of one test share their nodes, because starting those takes most of the time."""
+
+    def start_server(self):
+        server = RedisProcess()
+        self.addCleanup(server.close)
+        return server.start()
+
+    def run_checks(self, servers, checks, *node_settings):
+        """Run the checks with one node for each of ``node_settings``. The ACL user of the first is "n0"."""
+        self.servers = servers
+        (acl,) = re.findall(r"^ACL SETUSER relay (.*)$", (DOCS / "integrations/redis.md").read_text(), re.MULTILINE)
+        nodes = []
+        for number, settings in enumerate(node_settings):
+            self.on_all_servers("ACL", "SETUSER", f"n{number}", *acl.split())
+            login = {"redis": {"address": servers[0].address, "username": f"n{number}"}}
+            nodes.append(NodeProcess(merged(merged(SETTINGS, login), settings)))
+            self.addCleanup(nodes[-1].close)
+
+        async def run():
+            await asyncio.gather(*(asyncio.to_thread(node.start) for node in nodes))
+            for check in checks:
+                async with contextlib.AsyncExitStack() as cleanup:
+                    endpoints = [Endpoint(node, cleanup) for node in nodes]
+                    for endpoint in endpoints:
+                        endpoint.port = endpoint.node.stream
+                        await until(lambda endpoint=endpoint: is_ready(endpoint))
+                    await check(*endpoints)
+
+        asyncio.run(run())
+        for node in nodes:
+            self.assertNotIn("Traceback", node.log)
+
+    def on_all_servers(self, *words):
+        for server in self.servers:
+            server.call(*words)
+
+    @contextlib.contextmanager
+    def cut_off(self, rule="off", undo="on", servers=None):
+        for server in servers or self.servers:
+            server.call("ACL", "SETUSER", "n0", rule)
+            server.call("CLIENT", "KILL", "USER", "n0")
+        yield
+        self.on_all_servers("ACL", "SETUSER", "n0", undo)
+
+    def test_single_server(self):
+        checks = (
+            self.check_pattern_gets_a_new_channel,
+            self.check_pattern_subscriber_is_told_of_a_loss,
+            self.check_stored_session_is_told_of_a_loss,
+            self.check_watcher_learns_what_it_missed,
+            self.check_logins_are_refused_but_sessions_stay,
+            self.check_node_without_links_gives_up_its_queues,
+        )
+        self.run_checks([self.start_server()], checks, {}, {})
+
+    def test_cluster_and_workers(self):
+        self.cluster = RedisClusterProcesses(replicas=False, node_timeout_ms=60_000)
+        self.addCleanup(self.cluster.close)
+        self.cluster.start()
+        checks = (
+            self.check_pattern_gets_a_new_channel,
+            self.check_watcher_learns_what_it_missed,
+            self.check_node_without_one_shard_gives_up_its_queues,
+        )
+        self.run_checks(self.cluster.primaries, checks, {"workers": 2}, {})
+
+    def test_own_stores_without_the_permission_to_scan(self):
+        own_store = {"store": {"kind": "memory"}}
+        self.run_checks([self.start_server()], [self.check_next_event_starts_the_catch_up], own_store, own_store)
+
+    def test_confirmed_writes(self):
+        primary = self.start_server()
+        self.replica = self.start_server()
+        self.replica.follow(primary)
+        self.run_checks([primary], [self.check_unconfirmed_entry_is_not_delivered], {"redis": {"wait_replicas": 1}})
+
+    async def check_pattern_gets_a_new_channel(self, victim, healthy):
+        await healthy.publish("a.kept.old", "before the subscription")
+        values = await victim.subscribe("a.kept.*")
+        with self.cut_off():
+            await healthy.publish("a.kept.new", 1, 2)
+        await assert_receives(values, [1, 2])
+        await healthy.publish("a.kept.old", 3)
+        await assert_receives(values, [1, 2, 3])
+
+    async def check_next_event_starts_the_catch_up(self, victim, healthy):
+        self.on_all_servers("ACL", "SETUSER", "n0", "-scan", "-@set", "-unlink", "-wait")
+        values = await victim.subscribe("a.kept.*")
+        with self.cut_off():
+            await healthy.publish("a.kept.new", 1, 2)
+        await until(lambda: "add +scan" in victim.node.log)
+        await healthy.publish("a.kept.new", 3)
+        await assert_receives(values, [1, 2, 3])
+
+    async def check_pattern_subscriber_is_told_of_a_loss(self, victim, healthy):
+        client = await when_available(victim.client)
+        await client.subscribe("b.kept.*", lambda event: None)
+        session = client.welcome.session
+        with self.cut_off():
+            await healthy.publish("b.kept.new", 1, 2, 3, 4)
+        await until(lambda: client.welcome.session != session)
+
+    async def check_stored_session_is_told_of_a_loss(self, victim, healthy):
+        with await victim.mqtt_client("meter", clean=False) as device:
+            device.request(mqtt.subscribe(1, "c/kept/1", options=1))
+            device.disconnect()
+        witness = await victim.subscribe("c.kept.*")
+        with self.cut_off("-subscribe", "+subscribe"):
+            await healthy.publish("c.kept.1", 1, 2, 3, 4)
+        await until(lambda: 4 in witness)
+        await until(lambda: is_ready(victim))
+        self.assertFalse((await victim.mqtt_client("meter", clean=False)).session_present)
+
+    async def check_watcher_learns_what_it_missed(self, victim, healthy):
+        user = new_user()
+        events = set()
+        watcher = await when_available(victim.client)
+        for name in (f"$user.{user}", "room.*"):
+            await watcher.subscribe(name, lambda event: events.add((event.kind, event.name)), presence=True)
+        with self.cut_off():
+            await healthy.subscribe("room.1", user)
+        await until(lambda: {("occupied", f"$user.{user}"), ("occupied", "room.1")} <= events)
+
+    async def check_logins_are_refused_but_sessions_stay(self, victim, healthy):
+        states = []
+        client = await when_available(lambda: victim.client(on_state=states.append))
+        states.clear()
+        with self.cut_off():
+            await assert_becomes(lambda: victim.node.metrics()["relay_ready"], 0)
+            await http_request(healthy.node.web, "/api/v1/token.revoke", b'{"token": "stolen"}')
+            with self.assertRaisesRegex(RelayError, "cut off from Redis") as refusal:
+                await victim.client(claims={"jti": "stolen"})
+            self.assertTrue(refusal.exception.temporary)
+            bearer = {"Authorization": f"Bearer {token_for('ann', jti='stolen')}"}
+            status, _, _ = await http_request(victim.node.web, "/api/v1/publish/news", b"1", bearer)
+            self.assertEqual(status, 503)
+
+        with self.assertRaises(Unauthenticated):
+            await when_available(lambda: victim.client(claims={"jti": "stolen"}), may_repeat=True)
+        await client.publish("news", 1)
+        self.assertEqual(states, [])
+
+    async def use_many_queues(self, endpoint):
+        client = await endpoint.client()
+        for number in range(40):
+            await when_available(lambda number=number: client.enqueue(f"jobs.{number}", 1), may_repeat=True)
+
+    async def check_node_without_links_gives_up_its_queues(self, victim, healthy):
+        def count_idle_processes():
+            return self.servers[0].call("HVALS", "relay:0:{roster}:processes").count(b"0")
+
+        await assert_becomes(count_idle_processes, 0)
+        with self.cut_off("-subscribe", "+subscribe"):
+            await self.use_many_queues(healthy)
+        await assert_becomes(count_idle_processes, 0)
+
+    async def check_node_without_one_shard_gives_up_its_queues(self, victim, healthy):
+        essential = {self.cluster.shard_of(slot_of(tag)) for tag in ("roster", "links")}
+        others = [server for shard, server in enumerate(self.servers) if shard not in essential]
+        with self.cut_off(servers=others):
+            await self.use_many_queues(healthy)
+
+    async def check_unconfirmed_entry_is_not_delivered(self, node):
+        (primary,) = self.servers
+        client = await node.client()
+        with await node.mqtt_client("meter", clean=False) as device:
+            device.request(mqtt.subscribe(1, "orders", options=2))
+            device.disconnect()
+
+        def publish(value):
+            return client.publish("orders", value, level=2, idempotency_key=value)
+
+        await publish("1")
+        self.replica.call("REPLICAOF", "NO", "ONE")
+        with self.assertRaises(RelayError):
+            await publish("2")
+
+        # The primary takes the replica's data, as if the replica had been promoted.
+        primary.follow(self.replica)
+        primary.call("REPLICAOF", "NO", "ONE")
+        self.replica.follow(primary)
+        await when_available(lambda: publish("2"), may_repeat=True)
+        await when_available(lambda: publish("3"), may_repeat=True)
+        await until(lambda: is_ready(node))
+        device = await node.mqtt_client("meter", clean=False)
+        self.assertEqual([device.receive().payload for _ in range(3)], [b"1", b"2", b"3"])
