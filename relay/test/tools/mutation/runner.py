@@ -16,6 +16,7 @@ from types import CodeType, FunctionType
 
 import coverage
 from twisted.trial.reporter import TestResult
+from twisted.trial.runner import TestLoader
 from twisted.trial.unittest import TestCase
 
 TEST_CPU_S_MAX = 0.5
@@ -80,7 +81,7 @@ class MutantRunner:
             self._add_module(module)
 
     def _add_module(self, module):
-        suites = unittest.defaultTestLoader.loadTestsFromModule(importlib.import_module(module))
+        suites = TestLoader().loadModule(importlib.import_module(module))
         # Asynchronous tests depend on real time, and their forks would share one reactor.
         tests = {test.id(): test for suite in suites for test in suite if not isinstance(test, TestCase)}
         self._tests |= tests

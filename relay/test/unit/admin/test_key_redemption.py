@@ -61,8 +61,8 @@ class RemoteTicketTests(ApiCase):
             CONFIG.api, hub.wheel, identify=self.node.chain.identify_token, wall=hub.unix_time, peer_requests=own
         )
         self.api = RestApi(self.dispatcher, keys, 10_000)
-        issuer = ApiKeyAuthenticator(CONFIG.api, hub.wheel, wall=hub.unix_time, peer_requests=other)
-        self.ticket = issuer.issue_key(Caller(name="ann", realm="default", token=TOKEN), once=True)
+        self.issuer = ApiKeyAuthenticator(CONFIG.api, hub.wheel, wall=hub.unix_time, peer_requests=other)
+        self.ticket = self.issuer.issue_key(Caller(name="ann", realm="default", token=TOKEN), once=True)
 
     def status(self, ticket):
         self.talk = HttpConversation(*self.api.routes(), client=REMOTE_CLIENT, wheel=self.core.hub.wheel)
@@ -72,6 +72,10 @@ class RemoteTicketTests(ApiCase):
 
     def test_ticket_works_once(self):
         self.assertEqual([self.status(self.ticket), self.status(self.ticket)], [200, 401])
+
+    def test_ticket_without_a_credential_behind_it_works_on_no_other_node(self):
+        ticket = self.issuer.issue_key(Caller(name="link", permissions=frozenset()), once=True)
+        self.assertEqual(self.status(ticket), 401)
 
     def test_only_the_hash_is_readable_on_the_way(self):
         self.status(self.ticket)

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
-from twisted.internet.defer import Deferred, execute
+from twisted.internet.defer import Deferred, execute, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
 from relay.config.auth import Permit
-from relay.core.auth import revocation_entries, revocations
+from relay.core.auth import revocation_entries, revocation_file, revocations
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_file import FILE
 from relay.core.auth.revocation_sync import SWEEP_S
@@ -19,7 +20,7 @@ from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.core.sessions.identity_record import IdentityRecord
-from relay.errors import BadBody, Denied, LimitExceeded, Unauthenticated, Unavailable
+from relay.errors import BadBody, Denied, LimitExceeded, NotFound, Unauthenticated, Unavailable
 from relay.interfaces.problems import Problem
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import Credentials, issuer, token
@@ -145,6 +146,10 @@ class RealmTests(LogoutCase):
         self.successResultOf(self.revoke_as("", token="t"))
         self.assertEqual(self.refusing_realms(), ["default", "acme"])
 
+    def test_entry_for_all_realms_applies_to_the_default_realm_of_older_nodes(self):
+        self.successResultOf(self.revoke_as("", user="ann"))
+        self.assertEqual([entry.realm for entry in self.reopened()], ["default"])
+
     def test_request_can_name_one_realm(self):
         self.successResultOf(self.revoke_as("", user="ann", realm="acme"))
         self.assertEqual(self.refusing_realms(), ["acme"])
@@ -247,3 +252,49 @@ class FailureTests(LogoutCase):
         self.serve_revocations(problems=lambda: [Problem("missing-node", "one went silent"), Problem("redis", "slow")])
         reply = self.credentials.ask("token.revoke", user="ann")
         self.assertEqual([entry.why for entry in reply.missing], ["one went silent"])
+
+
+class RetentionTests(LogoutCase):
+    """A revocation must last for as long as a token that it refuses could be accepted."""
+
+    def test_token_without_an_expiry_stays_revoked_after_its_twin_has_expired(self):
+        self.refusal_of("ann", jti="one", exp=self.now() + 60)
+        self.refusal_of("ann", jti="one")
+        self.credentials.revoke(token="one")
+        self.sweep(after_s=DAY_S)
+        self.assertEqual(self.refusal_of("ann", jti="one"), kinds.UNAUTHORIZED)
+
+    def test_known_expiry_overrides_an_earlier_one_in_the_request(self):
+        claims = {"jti": "one", "exp": self.now() + 2 * DAY_S}
+        self.refusal_of("ann", **claims)
+        self.credentials.revoke(token="one", expires_at=int(self.now()) + 60)
+        self.sweep(after_s=DAY_S)
+        self.assertEqual(self.refusal_of("ann", **claims), kinds.UNAUTHORIZED)
+
+    def test_later_cutoff_applies_to_a_user_who_is_in_a_bucket(self):
+        earlier = Revocation.of_user("default", "ann", self.now() - 60)
+        self.revocations.apply(Revocation.of_bucket(earlier.key.bucket_key(), [earlier]))
+        self.revocations.apply(Revocation.of_user("default", "ann", self.now()))
+        self.assertEqual(self.refusal_of("ann", iat=self.now() - 30), kinds.UNAUTHORIZED)
+
+    def test_full_list_expires_nothing_by_an_untrusted_clock(self):
+        self.credentials.reload(revocations_max=1)
+        self.credentials.revoke(token="one", expires_at=int(self.now()) + 60)
+        self.revocations.is_time_trusted = lambda: False
+        self.sweep(after_s=DAY_S)
+        self.assertRaises(LimitExceeded, self.credentials.revoke, token="two")
+        self.assertEqual(self.refusal_of("ann", jti="one"), kinds.UNAUTHORIZED)
+
+    def test_new_file_is_synced_into_its_directory(self):
+        synced = []
+        self.patch(revocation_file, "sync_directory", synced.append)
+        self.log_out("ann")
+        self.assertEqual(synced, [self.directory])
+
+
+class ConfirmationTests(LogoutCase):
+    def test_only_the_nodes_that_fail_are_reported(self):
+        responses = {2: succeed(None), 3: fail(Unavailable("no link")), 4: fail(NotFound("an older version"))}
+        self.core.hub.peer_requests = SimpleNamespace(peers=responses.keys, call=lambda peer, *args: responses[peer])
+        missing = self.credentials.revocation_sync.confirm(Revocation(realm="default", token="one"))
+        self.assertEqual(self.successResultOf(missing), {3: "no link"})
