@@ -109,7 +109,7 @@ def _covers(permission: tuple[str, ...], requested: list[str], literal: bool = F
             return False  # only ``**`` covers an arbitrary number of segments
         if segment == "*":
             continue
-        if segment != requested_segment or (requested_segment == "*" and not literal):
+        if segment != requested_segment:
             return False
     return len(permission) == len(requested)
 
