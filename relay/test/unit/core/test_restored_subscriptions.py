@@ -9,7 +9,7 @@ import attrs
 import msgspec
 
 from relay.core.authorization import session_may
-from relay.core.channel_access import SubscriptionGrant
+from relay.core.channel_access import NO_PERMISSIONS, SubscriptionGrant
 from relay.core.sessions.migration import outgoing
 from relay.core.sessions.persistence import CORE_PART
 from relay.node.http_hooks import install_http_hooks
@@ -248,6 +248,13 @@ class NewHookTests(RestartCase):
         self.publish("private/1")
         self.assert_continues_with("news")
 
+    def test_session_that_ends_while_the_hook_decides_is_not_continued(self):
+        self.log_in()
+        (session,) = self.core.hub.realms["default"].users["ann"]
+        self.core.sessions.end(session, "kicked")
+        self.node.respond()
+        self.assertEqual(self.device.receive(), [SERVER_UNAVAILABLE])
+
     def test_session_that_arrives_during_the_login_is_not_continued(self):
         self.patch(self.core.sessions, "find_continued", lambda *args: None)
         self.log_in()
@@ -379,6 +386,14 @@ class MigrationTests(RaceTestCase):
         session = self.ann.client.connection.session
         grant = SubscriptionGrant.of(attrs.evolve(session.identity, channel=channel), "private.1")
         self.all.cores[1].router.channels.subscribe(session, "private.1", SubscribeOptions(), grant=grant)
+
+    def test_membership_that_the_new_node_lacks_does_not_outlast_the_permission(self):
+        self.all.cores[1].sessions.memberships.join("default", "ann", "alerts", "")
+        self.ann.migrate_to(2)
+        session = self.ann.client.connection.session
+        self.assertIn("alerts", session.subscriptions)
+        self.all.cores[2].sessions.replace_identity(session, attrs.evolve(session.identity, permissions=NO_PERMISSIONS))
+        self.assertNotIn("alerts", session.subscriptions)
 
     def test_approval_keeps_its_user(self):
         self.subscribe()

@@ -52,6 +52,16 @@ class WebhookTests(SynchronousTestCase):
             self.assertRaises(Unauthenticated, node.core.identify, hello, FakePeer())
 
 
+class ChainTests(SynchronousTestCase):
+    def test_unnamed_webhook_does_not_displace_an_earlier_one(self):
+        node = LoginNode(self.mktemp(), http=[WEBHOOK | {"name": "strict"}, WEBHOOK])
+        self.assertEqual(node.chain.methods, ("strict", "http"))
+
+    def test_authorizer_authenticates_nobody(self):
+        node = LoginNode(self.mktemp(), procedures={"authorizer": "may"})
+        self.assertEqual(node.start_login(user="ann", password="junk").peer.closed, kinds.UNAUTHORIZED)
+
+
 class TokenTests(TokenTestCase):
     def test_expire_at_extends_no_session_of_other_protocols(self):
         self.peer.machine = SimpleNamespace(uses_expire_at=False)
@@ -61,18 +71,27 @@ class TokenTests(TokenTestCase):
     def test_token_about_to_expire_does_not_look_newly_issued(self):
         self.assertEqual(self.identify(sign({"sub": "ann", "exp": NOW + 1}), leeway_s=5).issued_at, 0)
 
-    def test_keys_of_the_previous_url_are_not_trusted_after_a_reload(self):
-        hello = Hello(token=sign({"sub": "ann"}, "EdDSA"))
-        previous = self.authenticator(jwks_url=URL, algorithms=("EdDSA",))
-        login = Deferred.fromCoroutine(previous.identify(hello))
-        self.agent.answer(200, key_set(jwk("EdDSA")))
-        self.successResultOf(login)
 
+class KeySetTests(TokenTestCase):
+    def setUp(self):
+        super().setUp()
+        self.with_keys = self.authenticator(jwks_url=URL, algorithms=("EdDSA",))
+        self.successResultOf(self.log_in(self.with_keys, published="EdDSA"))
+
+    def log_in(self, issuer, published):
+        login = Deferred.fromCoroutine(issuer.identify(Hello(token=sign({"sub": "ann"}, "EdDSA"))))
+        self.agent.answer(200, key_set(jwk(published)))
+        return login
+
+    def test_keys_of_the_previous_url_are_not_trusted_after_a_reload(self):
         current = self.authenticator(jwks_url=f"{URL}/new", algorithms=("EdDSA",))
-        current.inherit_keys(previous)
-        login = Deferred.fromCoroutine(current.identify(hello))
-        self.agent.answer(200, key_set(jwk("ES256")))
-        self.failureResultOf(login, Declined)
+        current.inherit_keys(self.with_keys)
+        self.failureResultOf(self.log_in(current, published="ES256"), Declined)
+
+    def test_first_issuer_of_a_key_set_decides_even_if_a_later_one_has_the_keys(self):
+        first = self.authenticator(name="strict", jwks_url=URL, algorithms=("EdDSA",))
+        first.later_issuers = [self.with_keys]
+        self.assertEqual(self.successResultOf(self.log_in(first, published="EdDSA")).method, "strict")
 
 
 class PublicKeyTests(SynchronousTestCase):

@@ -285,6 +285,13 @@ class RetentionTests(LogoutCase):
         self.assertRaises(LimitExceeded, self.credentials.revoke, token="two")
         self.assertEqual(self.refusal_of("ann", jti="one"), kinds.UNAUTHORIZED)
 
+    def test_extended_revocation_takes_no_further_space(self):
+        self.credentials.reload(revocations_max=2)
+        self.credentials.revoke(token="one", expires_at=int(self.now()) + 60)
+        self.credentials.revoke(token="one")
+        self.credentials.revoke(token="two")
+        self.assertEqual(self.refusal_of("ann", jti="two"), kinds.UNAUTHORIZED)
+
     def test_new_file_is_synced_into_its_directory(self):
         synced = []
         self.patch(revocation_file, "sync_directory", synced.append)
