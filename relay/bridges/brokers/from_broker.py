@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
 
@@ -49,7 +49,7 @@ class RecordImporter:
         self._queue_template = Template(config.queue, SOURCE_VARIABLES, names.to_segment, convert_name)
         self._user_template = Template(config.user, SOURCE_VARIABLES)
 
-    def deliver(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object] | None:
+    def deliver(self, record: BrokerRecord, keyed: bool = True) -> Deferred[Any] | None:
         """Deliver a record. If ``keyed`` is true, duplicates are detected by the record's ID.
 
         Return a Deferred if the message has to be stored, and otherwise None. A failure is a ``RelayError``, which is
