@@ -274,7 +274,7 @@ class ShardSubscriber:
         shard.connection.execute("PING").addBoth(self._batch_finished, shard)
 
     def _batch_finished(self, reply: object, shard: _Shard) -> None:
-        if isinstance(reply, Failure):
+        if isinstance(reply, Failure) and not reply.check(ResponseError):
             reply.trap(RedisError)
             self._disconnected(shard)
         if not shard.requested:
@@ -294,6 +294,8 @@ class ShardSubscriber:
     def _intercept(self, shard: _Shard, reply: Any) -> bool:
         """Handle what arrives on a connection. Return False if it is a reply to PING, or somebody else's message."""
         if isinstance(reply, ResponseError):
+            if str(reply).startswith("MISCONF"):
+                return False  # A server that cannot save answers PING like this, although pub/sub still works.
             shard.rejection = "" if str(reply).startswith("MOVED") else str(reply)
             return True
         if not isinstance(reply, list) or reply[0] == b"pong":
