@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import tarfile
 import tempfile
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -87,10 +88,11 @@ def dump(data: Path) -> list[Written]:
     return [json.loads(line) for line in relay("store", "dump", str(data)).splitlines()]
 
 
-def restore_redis(case, keys):
-    """Start a Redis that holds a fixture's keys."""
+def restore_redis(case, keys, unix_s):
+    """Start a Redis that holds a fixture's keys. Its clock decides what has expired, so it is set back too."""
     redis = RedisProcess()
     case.addCleanup(redis.close)
+    redis.shift_clock(unix_s - time.time())
     redis.start()
     for key, value in keys.items():
         redis.call("RESTORE", key.encode("latin-1"), 0, base64.b64decode(value))
@@ -472,7 +474,7 @@ class Format3RedisTests(SynchronousTestCase):
 
     def test_histories_are_complete_and_continue(self):
         written = json.loads(self.record.read_text("utf-8"))
-        redis = restore_redis(self, written["keys"])
+        redis = restore_redis(self, written["keys"], BEGINNING + 60)
         node = NodeProcess(written["config"] | {"redis": {"address": redis.address}})
         self.addCleanup(node.close)
         start([node], BEGINNING + 60)
@@ -529,7 +531,7 @@ class Format4RedisStoreTests(FixtureCase):
 
     def setUp(self):
         self.written = json.loads((DATA / "format4" / "redis_store.json").read_text("utf-8"))
-        redis = restore_redis(self, self.written["keys"])
+        redis = restore_redis(self, self.written["keys"], BEGINNING + 180)
         (outbox,) = redis.call("KEYS", "*$webhook.told")
         self.webhook_frames = redis.call("ZRANGE", outbox, 0, -1)
         node = NodeProcess(self.configuration() | {"redis": {"address": redis.address}})

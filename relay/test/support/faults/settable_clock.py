@@ -11,7 +11,10 @@ unchanged.
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
+
+from relay.test.support.requirements import require
 
 _SITE = """
 import time
@@ -21,6 +24,25 @@ def _time():
         return _real() + float(file.read())
 time.time = _time
 """
+_GETTIMEOFDAY = """
+#include <sys/select.h>
+#include <time.h>
+int gettimeofday(struct timeval *result, void *zone) {
+    struct timespec now;
+    clock_gettime(CLOCK_REALTIME, &now);
+    result->tv_sec = now.tv_sec + AHEAD_S;
+    result->tv_usec = now.tv_nsec / 1000;
+    return 0;
+}
+"""
+
+
+def shift_gettimeofday(folder, ahead_s):
+    """Return an environment that shifts a C program's clock. libfaketime cannot do it for Redis, which has jemalloc."""
+    library = str(folder / "clock.so")
+    command = [require("cc"), "-shared", "-fPIC", f"-DAHEAD_S={round(ahead_s)}", "-o", library, "-x", "c", "-"]
+    subprocess.run(command, input=_GETTIMEOFDAY, text=True, check=True)
+    return os.environ | {"LD_PRELOAD": library}
 
 
 class SteppedClock:

@@ -10,6 +10,7 @@ from typing import Any
 
 import hiredis
 
+from relay.test.support.faults.settable_clock import shift_gettimeofday
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
@@ -30,6 +31,11 @@ class RedisProcess(ServerProcess):
         self.port = free_port()
         self.settings = settings
         self.sentinel = sentinel
+        self._environment = None
+
+    def shift_clock(self, ahead_s: float) -> None:
+        """Set the server's clock ahead of the system's, from its next start."""
+        self._environment = shift_gettimeofday(self.folder, ahead_s)
 
     @property
     def address(self) -> str:
@@ -46,7 +52,7 @@ class RedisProcess(ServerProcess):
         else:
             command += ["--save", "", *self.settings]
         command += ["--port", str(self.port), "--bind", "127.0.0.1", "--dir", str(self.folder)]
-        self.launch(command, lambda: self.ask("PING") is not None)
+        self.launch(command, lambda: self.ask("PING") is not None, self._environment)
         return self
 
     def ask(self, *words: str) -> bytes | None:
