@@ -54,7 +54,7 @@ class Store(Section, frozen=True, kw_only=True):
     channels_max: Annotated[Positive, Meta(description="channels with a history, in each store")] = 1_000_000
     channel_idle_s: Annotated[
         PositiveSeconds,
-        Meta(description="an empty channel is deleted after this long; its epoch changes then"),
+        Meta(description="an empty channel is deleted after this long, which changes its epoch; in Redis, a queue too"),
     ] = 2_592_000.0
     queues_max: Annotated[Positive, Meta(description="queues, in each store")] = 1_000_000
     keys_max: Annotated[

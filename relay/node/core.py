@@ -11,7 +11,6 @@ import base64
 import math
 import os
 import random
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -71,6 +70,7 @@ class CoreService(NodeService):
         self._agent: IAgent | None = None
         self._runnable_s = math.inf  # The work of starting up does not count as saturation.
         self._next_tick_at: float | None = None
+        self._are_queues_open = False
         self._heap = HeapTrimmer(load_trim_function())
 
         self.node_id = node_id(Path(config.data))
@@ -89,7 +89,7 @@ class CoreService(NodeService):
 
         self.cluster_clock = node.deployment.cluster_clock
         self.is_time_trusted = node.deployment.is_time_trusted
-        wall = time.time if self.cluster_clock is None else self.cluster_clock.now
+        wall = node.deployment.store_time if self.cluster_clock is None else self.cluster_clock.now
         hub = self.hub = Hub(config, reactor, self.flusher, self.hooks, wall, node.collaborators, stores)
         self._process_count = node.process.count
         self._set_memory_budget(config)
@@ -137,11 +137,20 @@ class CoreService(NodeService):
         self.hub.clock_watch.start()
         stores = self.hub.stores
         if stores.queues is not None:
-            self.router.queues.open(stores.queues(), self.router.queues.schedules.start)
+            self.router.queues.open(stores.queues(), self._queues_opened)
         if stores.last_values is not None:
             self.router.last_values.load(stores.last_values, stores.last_value_bytes_max)
         if stores.sessions is not None:
             self.sessions.persistence.load(stores.sessions)
+
+    def _queues_opened(self) -> None:
+        self._are_queues_open = True
+        self._start_schedules()
+
+    def _start_schedules(self) -> None:
+        # A clock that is ahead would run a job early, and its idempotency key would then suppress the real run.
+        if self._are_queues_open and self.is_time_trusted():
+            self.router.queues.schedules.start()
 
     def drain(self) -> Deferred[None] | None:
         """Tell the nodes that keep their own histories not to expect further publications."""
@@ -185,6 +194,7 @@ class CoreService(NodeService):
         if hasattr(self._reactor, "turn"):
             self._record_load(TICK_S + metrics.lag_s)
 
+        self._start_schedules()
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()
         self._heap.poll(now_s)

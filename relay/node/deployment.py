@@ -8,6 +8,8 @@ subclasses in ``workers.deployment``.
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from relay.admin.handlers.cluster import ClusterBackend
@@ -24,6 +26,7 @@ from relay.node.storage import StorageService
 
 if TYPE_CHECKING:
     from relay.node.workers.identity import WorkerIdentity
+    from relay.redis.clock import RedisClock
 
 
 class Deployment:
@@ -33,17 +36,21 @@ class Deployment:
         local_store_kind: The kind of this process's own store. If the data is elsewhere, it is ``memory``.
         key_services: The services that provide keys and elections, unless one of the other services does.
         cluster_clock: The cluster's time, in a process that runs Raft.
+        redis_clock: Redis's time, in a process that shares a Redis.
+        store_time: Returns the Unix time by which stored data expires, unless Raft replicates that data.
         groups_workers: Whether the admin API shows a node's workers as one node.
         message_settings: The settings of the links between workers.
     """
 
     cluster_clock: ClusterClock | None = None
+    redis_clock: RedisClock | None = None
     groups_workers = False
     message_settings = ClusterMessages()
 
     def __init__(self, config: Config, process: SingleProcess) -> None:
         self._config = config
         self.process = process
+        self.store_time: Callable[[], float] = time.time
         self.local_store_kind = config.store.kind if process.owns_data else "memory"
         self.key_services = process.key_services
 

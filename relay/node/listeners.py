@@ -188,6 +188,7 @@ class ListenersService(NodeService, MultiService):
     def _complete_context(self, config: Config, service: ListenerService) -> None:
         """Give a new listener's context the parts that the node's other services provide."""
         context = service.listener_context
+        context.wall = self._core.hub.unix_time  # Dialects compare it with the expiry times that the hub has set.
         listener = context.listener
         for integration in BUILTIN_INTEGRATIONS:
             if is_enabled_on(integration, listener):

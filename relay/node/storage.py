@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import time
 from collections.abc import Iterator
 from typing import Final
 
@@ -33,7 +32,9 @@ class StorageService(NodeService):
         config = node.config
         check_data_directory(config)
         store = msgspec.structs.replace(config.store, kind=node.deployment.local_store_kind)
-        self.stores = StoreFactory(store, config.data, node.reactor, time.time, steady_s=monotonic_with_suspend)
+        self.stores = StoreFactory(
+            store, config.data, node.reactor, node.deployment.store_time, steady_s=monotonic_with_suspend
+        )
         if any(rule.history is not None and rule.history.kind == "durable" for rule in config.channels):
             _ = self.stores.history_durable
 

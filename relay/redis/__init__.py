@@ -21,11 +21,14 @@ Modules:
     sentinel              finds the primary through Sentinel
     cluster               the slot map and redirections of a Redis Cluster
     client                sends commands to a single server or a cluster, whichever it finds
+    clock, server_clock   the time of Redis, which decides every expiry
+    sweeper               deletes expired data in bounded steps
     durability            waits for replicas and the append-only file
     tls                   verifies servers that a cluster announces by IP address
     lua/, lua_files       the Lua code, and its loader
     history, scripts      channel history
     history_catalog       lists the channels that have a history
+    history_expiry        finds the histories that the sweeper must visit
     history_feed          subscribes to publications, with ``shard_subscriber``
     history_subscriber    delivers publications once each, and fetches missed ones
     transport             links between nodes, with ``shard_inboxes`` and ``missing_nodes``

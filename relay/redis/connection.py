@@ -10,6 +10,7 @@ permanently in that case, so this module sends AUTH itself.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn
 
@@ -28,7 +29,6 @@ from txredisapi import (
     RedisError,
     RedisFactory,
     RedisProtocol,
-    ResponseError,
     SubscriberFactory,
     SubscriberProtocol,
 )
@@ -36,12 +36,14 @@ from txredisapi import TimeoutError as ReplyTimeout
 from zope.interface import implementer
 
 from relay.redis.durability import Durability, WriteConfirmer
+from relay.redis.server_clock import ServerClock, is_forbidden
 
 log = Logger(namespace="relay.bridges.redis_connection")
 
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 0.5
 CHECK_INTERVAL_S: Final = 1.0
+LOGIN_ID_BYTES: Final = 6
 REASONS_MAX: Final = 4
 """The maximum number of different error messages to log during one outage."""
 REPLICA: Final = "the server is a replica; use the address of the primary"
@@ -115,6 +117,8 @@ class RedisConnection:
     Attributes:
         error: Why the connection is not working. It is "" while connected, and during the first attempt.
         info: The server's reply to INFO at login. It is empty if INFO was not sent or is not permitted.
+        login_id: A random ID that changes with every login.
+        server_clock: The server's clock. It is read at login if the connection carries commands to a primary.
     """
 
     def __init__(
@@ -132,6 +136,8 @@ class RedisConnection:
         self.protocol: Any = None
         self.error = ""
         self.info: dict[str, str] = {}
+        self.login_id = ""
+        self.server_clock = ServerClock()
         self._confirmer: WriteConfirmer | None = None
         self._stopped = False
         self._up = up
@@ -210,6 +216,8 @@ class RedisConnection:
             steps.append(protocol.select(login.database))
         if login.inspect or login.primary:
             steps.append(protocol.execute_command("INFO").addErrback(_tolerate_missing_info).addCallback(self._inspect))
+        if login.primary and self.message is None:
+            steps.append(Deferred.fromCoroutine(self.server_clock.read(protocol.execute_command)))
 
         logging_in = gatherResults(steps, consumeErrors=True)
         logging_in.addTimeout(login.timeout_s, self._clock)
@@ -233,6 +241,7 @@ class RedisConnection:
     def _logged_in(self, protocol: Any) -> None:
         protocol.begin()
         self.protocol = protocol
+        self.login_id = secrets.token_hex(LOGIN_ID_BYTES)
         self.error = ""
         self._outages.mark_healthy(self)
         if self._login.durability.requires_waiting:
@@ -311,11 +320,7 @@ def describe_login_failure(failure: Failure, login: RedisCredentials) -> str:
 
 def _tolerate_missing_info(failure: Failure) -> bytes | Failure:
     """Handle a server that forbids or does not implement INFO, by treating it as a standalone primary."""
-    text = failure.getErrorMessage()
-    is_unsupported = text.startswith("NOPERM") or "unknown command" in text
-    if failure.check(ResponseError) and is_unsupported:
-        return b""
-    return failure
+    return b"" if is_forbidden(failure.value) else failure
 
 
 def parse_info(info: bytes) -> dict[str, str]:

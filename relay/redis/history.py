@@ -18,13 +18,14 @@ each part is sent to the shard that holds that partition.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred, FirstError, gatherResults
 from twisted.python.failure import Failure
 from txredisapi import RedisError, ResponseError
@@ -53,6 +54,9 @@ REJECTION_MS: Final = 10_000
 """How long ``RedisHistory.rejection`` keeps returning the error after Redis has rejected a write."""
 MEASURED_CHANNELS_MAX: Final = 200
 """The most channels that are measured at once. Redis serves no other client while a script runs."""
+SWEPT_CHANNELS_MAX: Final = 50
+APPENDED_FRAMES_MAX: Final = 200
+"""A batch is split after this many publications. A run is never split, because its offsets must be consecutive."""
 REALM_LIMIT_REACHED: Final = "the realm's limit is reached (store.realm_bytes_max); delete data, or raise the limit"
 _BROADCAST: Final = Struct(">IdddHHH")
 _LENGTH_BYTES: Final = 4
@@ -144,14 +148,18 @@ class RedisHistory:
         reply = self._evaluate(
             script, prefix, key, self._run_id(), self.channel_topic(realm, channel), *arguments, durable=durable
         )
-        return reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
+        return reply.addErrback(_raise_relay_error)
 
     def _prefix(self, partition: int) -> str:
         return self._names if self._client.cluster is None else f"{self._names}:{{{partition}}}"
 
     def _run_id(self) -> str:
-        """Return the first characters of the server's ``run_id``, or "" if Redis is a cluster."""
-        return "" if self._client.cluster is not None else self._client.entry.info.get("run_id", "0")[:ID_LETTERS]
+        """Return what identifies this run of the server to the Lua function ``lineage``."""
+        if self._client.cluster is not None:
+            return ""
+        if not self._client.replication_id(self._names):
+            return f"?{self._client.entry.login_id}"
+        return self._client.entry.info.get("run_id", "0")[:ID_LETTERS]
 
     def _evaluate(self, script: str, prefix: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
         key = f"{prefix}:lineage"
@@ -161,16 +169,17 @@ class RedisHistory:
     # --- IHistory ---------------------------------------------------------------------------------------------------
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        """Store and publish a batch with one script call for each partition."""
+        """Store and publish a batch with separate script calls for each partition."""
         parts: dict[int, list[HistoryAppend]] = {}
         for append in batch:
             parts.setdefault(self.partition(append.realm, append.channel), []).append(append)
 
-        pending = _PendingBatch(batch, done, len(parts) + 1)
+        calls = [(partition, part) for partition, appends in parts.items() for part in _split_batch(appends)]
+        pending = _PendingBatch(batch, done, len(calls) + 1)
         self._pending.append(pending)
         new_epoch = self._random_bytes(EPOCH_BYTES).hex()
         topics_flag = int(self.has_channel_topics)
-        for partition, part in parts.items():
+        for partition, part in calls:
             rows, frames = self._encode_appends(part)
             prefix = self._prefix(partition)
             arguments = (rows, f"{prefix}:h:", self._run_id(), self._idle_ms, self.topic(partition), new_epoch)
@@ -249,44 +258,55 @@ class RedisHistory:
             oldest.done(oldest.batch)
 
     def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
-        """Read a page of history with one script call."""
-        now_ms = self._now_ms()
-        # Redis also expires channels without counting them, but never within one such period.
-        period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
-
-        def page_received(answer: Sequence[Any]) -> None:
-            epoch, first, last, publications, retained, evicted = answer
-            done(
-                HistoryResult(
-                    epoch.decode(),
-                    first,
-                    last,
-                    tuple(Publication(*row) for row in publications),
-                    Publication(*retained) if retained else None,
-                    None,
-                    period + evicted,
-                )
-            )
+        """Read a page of history."""
 
         def failed(failure: Failure) -> None:
             done(HistoryResult(epoch="", first=1, last=0, error=to_relay_error(failure)))
 
+        Deferred.fromCoroutine(self._read_page(query)).addCallbacks(done, failed)
+
+    async def _read_page(self, query: HistoryQuery) -> HistoryResult:
+        """Join as many steps as the page needs. Callers would take an empty page for the end of the history."""
+        bytes_max = query.bytes_max or READ_BYTES_MAX
+        page, stopped_at = await self._read_step(query)
+        while stopped_at:
+            found = page.publications
+            found_bytes = sum(len(publication.frame) for publication in found)
+            rest = replace(query, limit=query.limit - len(found), bytes_max=bytes_max - found_bytes)
+            rest = replace(rest, before=stopped_at) if query.backwards else replace(rest, after=stopped_at)
+            step, stopped_at = await self._read_step(rest)
+            if step.epoch != page.epoch:
+                raise RedisError("the history got a new epoch while it was read; try again")
+            # A backward read has not seen what was published after its first step.
+            newest = page if query.backwards else step
+            page = replace(newest, first=min(step.first, newest.last + 1), publications=found + step.publications)
+        return page
+
+    async def _read_step(self, query: HistoryQuery) -> tuple[HistoryResult, int]:
+        now_ms = self._now_ms()
+        # Redis also expires channels without counting them, but never within one such period.
+        period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
         prefix = self._prefix(self.partition(query.realm, query.channel))
-        self._evaluate(
+        epoch, first, last, rows, retained, evicted, stopped_at = await self._evaluate(
             scripts.READ,
             prefix,
             f"{prefix}:h:{query.realm}\0{query.channel}",
             now_ms,
             self._idle_ms,
             self._run_id(),
-            f"({query.after}-0" if query.after else "-",
-            f"({query.before}-0" if query.before else "+",
+            query.after,
+            query.before,
             query.since_ms,
             query.limit,
             query.bytes_max or READ_BYTES_MAX,
             int(query.backwards),
             _deletion_counter(query.realm, query.channel),
-        ).addCallbacks(page_received, failed)
+            int.from_bytes(self._random_bytes(EPOCH_BYTES)),
+        )
+        publications = tuple(Publication(*row) for row in rows)
+        last_value = Publication(*retained) if retained else None
+        page = HistoryResult(epoch.decode(), first, last, publications, last_value, forgotten=period + evicted)
+        return page, stopped_at
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's history and its epoch. The next publication starts a new epoch."""
@@ -318,6 +338,49 @@ class RedisHistory:
             except FirstError as error:
                 raise to_relay_error(error.subFailure) from None
         return sizes
+
+    async def sweep(self, partition: int) -> bool:
+        """Delete some of a partition's expired data, and return whether there is more. Raises ``RelayError``."""
+        prefix = self._prefix(partition)
+        index = f"{prefix}:due"
+        words = ("ZRANGEBYSCORE", index, "-inf", self._now_ms(), "LIMIT", 0, SWEPT_CHANNELS_MAX)
+        keys = await self._client.execute(index, *words).addErrback(_raise_relay_error)
+        channels = []
+        for key in keys:
+            realm, _, channel = key.decode().removeprefix(f"{prefix}:h:").partition("\0")
+            channels.append((realm, channel))
+        has_more = await self.sweep_channels(partition, channels)
+        return has_more or len(keys) == SWEPT_CHANNELS_MAX
+
+    async def sweep_channels(self, partition: int, channels: Sequence[tuple[str, str]]) -> bool:
+        """Like ``sweep``, for the given realms and channels. From then on, ``sweep`` finds them by itself."""
+        prefix = self._prefix(partition)
+        rows = [(f"{prefix}:h:{realm}\0{name}", _deletion_counter(realm, name)) for realm, name in channels]
+        has_more = False
+        for start in range(0, len(rows), SWEPT_CHANNELS_MAX):
+            packed = _pack(rows[start : start + SWEPT_CHANNELS_MAX])
+            reply = self._evaluate(scripts.SWEEP, prefix, packed, self._now_ms(), self._idle_ms)
+            is_unfinished, errors = await reply.addErrback(_raise_relay_error)
+            has_more |= bool(is_unfinished)
+            for error in set(errors):
+                log.error("cannot delete the expired publications of a channel: {error}", error=error.decode())
+        return has_more
+
+
+def _split_batch(appends: list[HistoryAppend]) -> Iterator[list[HistoryAppend]]:
+    start = 0
+    frame_count = 0
+    for index, append in enumerate(appends):
+        if frame_count >= APPENDED_FRAMES_MAX:
+            yield appends[start:index]
+            start = index
+            frame_count = 0
+        frame_count += 1 + len(append.more)
+    yield appends[start:]
+
+
+def _raise_relay_error(failure: Failure) -> NoReturn:
+    raise to_relay_error(failure)
 
 
 def decode_broadcast(content: bytes) -> list[tuple[str, str, str, Publication]]:

@@ -1,6 +1,6 @@
 """Lists the channels that have a history in Redis.
 
-There is no index of the channels, because Redis expires them by itself. They are found by scanning all keys instead.
+No index has all channels, because Redis expires them by itself. They are found by scanning all keys instead.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from relay.redis.client import RedisClient
 from relay.redis.connection import RedisConnection, log
 from relay.redis.history import RedisHistory
 from relay.redis.history_subscriber import ChannelKey
+from relay.redis.server_clock import is_forbidden
 from relay.redis.state.keyspace import report_to
 
 KEYS_PER_STEP: Final = 1000
@@ -39,8 +40,8 @@ class RedisHistoryCatalog:
         self._history = history
         self._channels_max = channels_max
         self._clock = clock
-        self._key_glob = f"{re.escape(names)}:*\0s"
-        self._key_pattern = re.compile(re.escape(names) + r":(?:\{\d+\}:)?h:(?P<realm>.*)\0(?P<channel>.*)\0s")
+        self._key_glob = f"{re.escape(names)}:*h:*"
+        self._key_pattern = re.compile(re.escape(names) + r":(?:\{\d+\}:)?h:(?P<realm>.*)\0(?P<channel>.*)")
         self._scanning = DeferredLock()
         self._channels: dict[str, set[str]] = {}
         self._reuse_until = 0.0
@@ -71,10 +72,7 @@ class RedisHistoryCatalog:
         """Return the names of the channels of each realm. Raises ``RelayError``."""
         async with self._scanning:
             if self._clock.seconds() >= self._reuse_until:
-                try:
-                    await self._scan()
-                except RedisError as error:
-                    raise _listing_error(error) from None
+                await self._scan()
         return self._channels
 
     async def find_active(self, since_ms: Callable[[ChannelKey], int | None]) -> AsyncIterator[ChannelKey]:
@@ -86,7 +84,7 @@ class RedisHistoryCatalog:
             for primary in self._client.primaries:
                 cursor = b"0"
                 while True:
-                    cursor, channels = await self._scan_step(primary, cursor)
+                    cursor, channels = await self.scan_step(primary, cursor)
                     for channel in await self._select_active(primary, channels, since_ms):
                         yield channel
                     if cursor == b"0":
@@ -107,15 +105,19 @@ class RedisHistoryCatalog:
                 active.append(channels[key])
         return active
 
-    async def _scan_step(self, primary: RedisConnection, cursor: bytes) -> tuple[bytes, dict[bytes, ChannelKey]]:
-        """Return the next cursor, and some channels by the keys of their hashes."""
-        options = ("MATCH", self._key_glob, "COUNT", KEYS_PER_STEP, "TYPE", "stream")
-        cursor, keys = await primary.execute("SCAN", cursor, *options)
+    async def scan_step(self, primary: RedisConnection, cursor: bytes) -> tuple[bytes, dict[bytes, ChannelKey]]:
+        """Return the next cursor, and some channels by the keys of their hashes. Raises ``RelayError``."""
+        # A channel has no stream once all its publications have expired.
+        options = ("MATCH", self._key_glob, "COUNT", KEYS_PER_STEP, "TYPE", "hash")
+        try:
+            cursor, keys = await primary.execute("SCAN", cursor, *options)
+        except RedisError as error:
+            raise _listing_error(error) from None
         channels = {}
         for key in keys:
             match = self._key_pattern.fullmatch(key.decode(errors="replace"))
             if match is not None:
-                channels[key.removesuffix(b"\0s")] = match["realm"], match["channel"]
+                channels[key] = match["realm"], match["channel"]
         return cursor, channels
 
     async def _scan(self) -> None:
@@ -125,7 +127,7 @@ class RedisHistoryCatalog:
         for primary in self._client.primaries:
             cursor = b"0"
             while count < self._channels_max:
-                cursor, found = await self._scan_step(primary, cursor)
+                cursor, found = await self.scan_step(primary, cursor)
                 for realm, channel in found.values():
                     channels.setdefault(realm, set()).add(channel)
                 count += len(found)
@@ -138,6 +140,6 @@ class RedisHistoryCatalog:
 
 
 def _listing_error(error: RedisError) -> RelayError:
-    if str(error).startswith("NOPERM"):
+    if is_forbidden(error):
         return Denied("cannot list the histories in Redis; add +scan to relay's ACL user")
     return Unavailable(f"cannot list the histories in Redis: {error}")

@@ -289,6 +289,9 @@ class RedisHistorySubscriber:
             self._subscribed -= changed
             return
 
+        # Before the first connection, the time came from the system clock, which may be ahead of Redis's.
+        self._started_at_ms = min(self._started_at_ms, self._now_ms())
+        self._receiving_since_ms = min(self._receiving_since_ms, self._now_ms())
         self._subscribed |= changed
         if self._subscribers is not None:
             self.open_gaps |= dict.fromkeys(changed, self._now_ms())

@@ -8,6 +8,9 @@ The scripts use these keys, in which NUL stands for a zero byte:
   - ``cm``, ``bm``, ``am``: the retention limits on count, bytes and age.
   - ``ro``, ``rf``, ``rt``, ``rx``: the offset, frame, time and expiry of the last value (retained message).
   - ``w``: for a session journal, the bytes that were ever written.
+  - ``d``: the channel's score in ``due``.
+  - ``tm``, ``td``, ``tl``: the latest time of any publication, the most by which a publication's time is before that of
+    an earlier one, and the offset up to which both were measured.
 
 - The channel's key followed by ``NUL s`` is a stream of the publications, with their offsets as IDs. Each entry has the
   fields ``f`` (frame), ``t`` (time stored) and ``x`` (expiry).
@@ -15,6 +18,8 @@ The scripts use these keys, in which NUL stands for a zero byte:
 - ``PREFIX:DATABASE:forgotten`` is a hash of 256 counters. Deleting a channel increments one of them, so that readers
   can detect the deletion. On a single server, its field ``primary`` holds the run ID, replication ID and epoch suffix
   that the latest script saw. Its field ``base`` is added to every counter, and changes with the epoch suffix.
+- ``PREFIX:DATABASE:due`` is a sorted set of channels' keys, by the time at which the sweeper must visit them.
+- ``PREFIX:DATABASE:logins`` is a sorted set of the latest connections that may not call INFO.
 - ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. A
   server gets a new replication ID whenever it restarts or is promoted to primary, so a mismatch reveals either event.
 
@@ -26,8 +31,8 @@ any command whose keys are not all present on one server. To trigger this check,
 ``lineage`` and the ``forgotten`` key. ``lineage`` is never created in a cluster, so it is always missing. Redis
 therefore rejects the script, and ``RedisCluster`` retries it until the migration has finished.
 
-Times are Unix time in milliseconds, supplied by the calling node. The last argument of every script is the result of
-``RedisClient.replication_id``.
+Times are Unix time in milliseconds, which the caller takes from ``RedisClock``. The last argument of every script is
+the result of ``RedisClient.replication_id``. The scripts must work with the ACL of relay 0.2, which has no TIME.
 """
 
 from __future__ import annotations
@@ -68,9 +73,17 @@ FAILED: Final = 4
 READ: Final = COMMON + read_lua("history/read")
 """The script that reads one page of a channel's history.
 
-Its arguments are the channel's key, the current time, the idle time, the server's run ID, the lowest and highest stream
-IDs, the earliest publication time, the maximum count, the maximum size, 1 to read backwards, and the channel's field in
-``forgotten``.
+Its arguments are the channel's key, the current time, the idle time, the server's run ID, the exclusive bounds on
+offsets, the earliest publication time, the maximum count, the maximum size, 1 to read backwards, the channel's field in
+``forgotten``, and a random number for a new ``base``.
+
+It examines a limited number of entries. The last item of its reply is the offset at which that stopped it, or 0.
+"""
+
+SWEEP: Final = COMMON + read_lua("history/sweep")
+"""The script that deletes a limited amount of what has expired in some channels, and schedules their next visits.
+
+Its arguments are those of ``MEASURE``. It returns 1 if it reached its limit, and the errors of damaged channels.
 """
 
 MEASURE: Final = COMMON + read_lua("history/measure")

@@ -76,7 +76,7 @@ class ClockWatch:
             direction = "forward" if jump_s > 0 else "back"
             log.warn(
                 "this node's time jumped {way} by {by_s:.0f} s; either the system clock changed, or the node adopted "
-                "its cluster's time",
+                "its cluster's time, or Redis's",
                 way=direction,
                 by_s=abs(jump_s),
             )

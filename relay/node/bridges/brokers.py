@@ -7,7 +7,6 @@ stored queue, the sink's outbox, until the broker accepts them.
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -129,7 +128,7 @@ class BridgeService(NodeService):
                 config,
                 node.deployment.outbox_store(node),
                 core.hub.wheel,
-                now_ms=_now_ms,
+                now_ms=self._now_ms,
                 random=random.random,
                 later=partial(node.reactor.callLater, 0),
                 counts=counts,
@@ -155,7 +154,10 @@ class BridgeService(NodeService):
             self._store_record(sink, record, client_of(lifecycle_event.user, lifecycle_event.session))
 
     def _store_record(self, sink: str, record: BrokerRecord, client: str) -> None:
-        self._outboxes[sink].add(record, _now_ms(), client)
+        self._outboxes[sink].add(record, self._now_ms(), client)
+
+    def _now_ms(self) -> int:
+        return int(self._node.deployment.store_time() * 1000)
 
     def _forward_to_primary(self, sink: str, record: BrokerRecord, client: str) -> None:
         from relay.node.workers.links import WorkerLinkService
@@ -199,7 +201,3 @@ class BridgeService(NodeService):
 
 def _stop_all(routes: Iterable[ReconnectingService]) -> Deferred[None]:
     return gatherResults([route.stopService() for route in routes]).addCallback(lambda _: None)
-
-
-def _now_ms() -> int:
-    return int(time.time() * 1000)

@@ -87,7 +87,7 @@ class WebhookService(NodeService):
                 agent=core.http_client,
                 clock=self._node.reactor,
                 wheel=core.hub.wheel,
-                unix_time=time.time,
+                unix_time=self._node.deployment.store_time,
                 random=random.random,
                 random_bytes=os.urandom,
                 metrics=core.hub.metrics,

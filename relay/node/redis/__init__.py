@@ -19,6 +19,7 @@ Modules:
     messaging: The links to other processes, and the feed of publications.
     missed_channels: Finds the channels that pattern subscribers have missed.
     workers, worker_transport: Combine those links with the ones between workers.
+    expiry: Follows Redis's clock, runs the sweeper, and reports lost data.
     users: The directory for ``redis.users``.
     state: Connects the other stores to the core, with the following modules.
     membership: Joins the other processes, at start-up and after every interruption.

@@ -10,6 +10,7 @@ from relay.node.auth import AuthService
 from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.core import CoreService
 from relay.node.deployment import Deployment
+from relay.node.redis.expiry import RedisExpiryService, RedisStoreExpiryService
 from relay.node.redis.messaging import RedisBroadcastService, RedisLookupService, RedisService
 from relay.node.redis.state import RedisStateService
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
@@ -18,13 +19,25 @@ from relay.node.redis.workers import RedisWorkerLinkService, RedisWorkerStateSer
 from relay.node.service import NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.storage import StorageService
+from relay.redis.clock import RedisClock
 
 
 class RedisDeployment(Deployment):
     """A node with its own store. Redis has only the last-seen times, and the histories with ``kind: redis``."""
 
+    redis_clock: RedisClock
+
+    def __init__(self, config: Config, process: SingleProcess) -> None:
+        super().__init__(config, process)
+        self.redis_clock = RedisClock()
+        self.store_time = self.redis_clock.now
+
+    def is_time_trusted(self) -> bool:
+        return self.redis_clock.is_trusted()
+
     def core_services(self) -> ServiceClasses:
-        return StorageService, RedisStorageService, CoreService, RedisBroadcastService, RedisUserService, AuthService
+        storage = StorageService, RedisStorageService
+        return *storage, CoreService, RedisBroadcastService, RedisUserService, AuthService, RedisExpiryService
 
     def link_services(self) -> ServiceClasses:
         return (WebhookHandoverService,)
@@ -53,7 +66,8 @@ class RedisStoreDeployment(RedisDeployment):
 
     def core_services(self) -> ServiceClasses:
         storage = StorageService, RedisOnlyStorageService
-        return *storage, CoreService, RedisLookupService, RedisUserService, AuthService, RedisStateService
+        state = RedisStateService, RedisStoreExpiryService
+        return *storage, CoreService, RedisLookupService, RedisUserService, AuthService, *state
 
     def link_services(self) -> ServiceClasses:
         return self.process.worker_services(RedisWorkerLinkService, RedisWorkerStateService)

@@ -19,6 +19,7 @@ from relay.node.redis.history_interest import HistoryInterest
 from relay.redis.state.last_values import RedisLastValues
 from relay.redis.state.poller import Poller
 from relay.redis.state.retaining_history import RetainingHistory
+from relay.redis.sweeper import Sweeper
 from relay.wire.names import is_pattern
 
 FINISH_COPIES: Final = "last_values.finish_copies"
@@ -26,7 +27,7 @@ SWEEP_INTERVAL_S: Final = 5.0
 
 
 class SharedLastValues:
-    """Implements ``LastValueSource``. ``sweeper`` deletes expired values and updates the metrics."""
+    """Implements ``LastValueSource``. ``poller`` has expired values deleted, and updates the metrics."""
 
     def __init__(
         self,
@@ -35,8 +36,10 @@ class SharedLastValues:
         history: RetainingHistory,
         history_interest: HistoryInterest,
         rounds: LookupRounds,
+        sweeper: Sweeper,
     ) -> None:
-        self.sweeper = Poller(self._sweep, core.hub.clock, SWEEP_INTERVAL_S)
+        self.poller = Poller(self._sweep, core.hub.clock, SWEEP_INTERVAL_S)
+        self._sweeper = sweeper
         self._hub = core.hub
         self._table = core.router.last_values
         self._store = store
@@ -73,4 +76,5 @@ class SharedLastValues:
         return finished
 
     async def _sweep(self) -> None:
-        self._table.count, self._table.bytes = await self._store.sweep()
+        await self._sweeper.sweep("last values", self._store.sweep)
+        self._table.count, self._table.bytes = self._store.usage

@@ -25,7 +25,7 @@ from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
 from relay.node.redis.missed_channels import MissedChannels
-from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService, now_ms
+from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.redis.worker_transport import RedisWorkerTransport
 from relay.node.service import NodeService, NodeServices
 from relay.redis.history_feed import HistoryFeed
@@ -76,7 +76,7 @@ class RedisService(LeaderlessStatus, NodeService):
             self._core.router.histories.queue_shared,
             self._followed_channels,
             node.reactor,
-            now_ms,
+            self._stores.clock.now_ms,
             history.partition,
             self._config.silent_s,
             self._missed_channels,

@@ -39,7 +39,8 @@ from relay.interfaces.records import (
     StoredSession,
 )
 from relay.node.redis.local_data import LocalData, Name, identify
-from relay.node.redis.storage import client_for, key_prefix, now_ms
+from relay.node.redis.storage import client_for, key_prefix
+from relay.redis.clock import RedisClock
 from relay.redis.history import RedisHistory
 from relay.redis.state.command_log import RedisCommandLog
 from relay.redis.state.last_values import RedisLastValues
@@ -69,6 +70,9 @@ class DataMove:
         self._counts: Counter[str] = Counter()
 
         client = self._client = client_for(config.redis, reactor)
+        clock = RedisClock()
+        clock.follow(client)
+        now_ms = self._now_ms = clock.now_ms
         names = self._names = key_prefix(config.redis)
         self._roster = Roster(client, names, f"move-{secrets.token_hex(6)}", NO_NODE, reactor)
         self._queues = RedisQueues(client, names, config.store, now_ms)
@@ -183,7 +187,7 @@ class DataMove:
         schedules_s = [schedule.missed_s + LATE_S for schedule in self._config.schedules]
         for keys in self._data.queue_keys:
             keep_s = max([rule_of(self._config.queues, keys.name).idempotency_s, *schedules_s])
-            await self._queues.import_keys(keys.realm, keys.name, keys.rows, now_ms() + int(keep_s * 1000))
+            await self._queues.import_keys(keys.realm, keys.name, keys.rows, self._now_ms() + int(keep_s * 1000))
 
     async def _move_messages(self, node: str, record: QueueRecord) -> None:
         name = record.realm, record.name
@@ -196,7 +200,7 @@ class DataMove:
         for row in record.rows:
             put = QueuePut(*name, row.frame, row.at_ms, row.due_ms, row.expires_ms, row.priority, row.ordering_key)
             put.key = f"$move\n{node}\n{row.number}\n{row.at_ms}"
-            put.key_until_ms = now_ms() + REPEAT_MS
+            put.key_until_ms = self._now_ms() + REPEAT_MS
             puts.append(put)
         if record.name.startswith((WEBHOOKS, SINKS)):
             await _call(self._outboxes.put, puts)

@@ -15,6 +15,7 @@ from relay.redis.state.poller import Poller
 from relay.redis.state.queue_partition import QueuePartition
 from relay.redis.state.queues import RedisQueues
 from relay.redis.state.roster import Roster
+from relay.redis.sweeper import Sweeper
 from relay.util.node_ids import NodeId
 
 
@@ -22,9 +23,12 @@ from relay.util.node_ids import NodeId
 class RedisQueueRouting(QueueTransport):
     """Makes every queue in ``store`` available to all clients. A partition's owner leads its queues."""
 
-    def __init__(self, store: RedisQueues, roster: Roster, core: CoreService, exchange: MessageExchange) -> None:
+    def __init__(
+        self, store: RedisQueues, roster: Roster, core: CoreService, exchange: MessageExchange, sweeper: Sweeper
+    ) -> None:
         super().__init__(roster.node, exchange)
         self._store = store
+        self._sweeper = sweeper
         self._roster = roster
         self._failover = share_queues(core, self, self._describe_outage)
 
@@ -59,8 +63,7 @@ class RedisQueueRouting(QueueTransport):
 
     async def _maintain(self, partition: QueuePartition) -> None:
         if partition.is_owned:
-            if await self._store.trim(partition):
-                self.pollers[partition].wake()
+            await self._sweeper.sweep(partition.tag, partial(self._store.trim, partition))
             return
 
         # A process that cannot renew its entry may have been replaced, and must not take partitions back.

@@ -32,7 +32,7 @@ from relay.node.redis.messaging import RedisLookupService
 from relay.node.redis.names import NameTableMaintainer
 from relay.node.redis.queues import RedisQueueRouting
 from relay.node.redis.readiness import Readiness
-from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService, now_ms
+from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.service import NodeService, NodeServices
 from relay.node.sharing import share_sessions
 from relay.redis.durability import describe_risks
@@ -62,6 +62,7 @@ class RedisStateService(NodeService):
         core = self._core = node[CoreService]
         reactor = self._reactor = node.reactor
         names = storage.names
+        now_ms = storage.clock.now_ms
         assert isinstance(links.connector.exchange, LookupExchange)
         self._exchange = links.connector.exchange
         self._is_primary_worker = node.owns_data
@@ -74,7 +75,7 @@ class RedisStateService(NodeService):
         self.keys = RedisKeyValueStore(node, self._roster)
         self.outboxes = RedisOutboxes(client, names, self._roster, reactor, now_ms)
         self.queues = RedisQueues(client, names, node.config.store, now_ms)
-        routing = RedisQueueRouting(self.queues, self._roster, core, self._exchange)
+        routing = RedisQueueRouting(self.queues, self._roster, core, self._exchange, storage.sweeper)
 
         grace_s = node.config.redis.unready_after_s
         self._readiness = Readiness(self.keys.tables.synchronize, lambda: client.up, grace_s, reactor)
@@ -97,7 +98,9 @@ class RedisStateService(NodeService):
         )
         values = last_values.RedisLastValues(client, names, lambda: core.hub.config.last_values, now_ms)
         self.history = RetainingHistory(subscribed_history, values)
-        self._last_values = SharedLastValues(core, values, self.history, self._history_interest, self._exchange.rounds)
+        self._last_values = SharedLastValues(
+            core, values, self.history, self._history_interest, self._exchange.rounds, storage.sweeper
+        )
 
         self._session_store = RedisSessions(client, names, self._roster, self._is_linked, reactor)
         self._sessions = share_sessions(core, self._session_store)
@@ -109,7 +112,7 @@ class RedisStateService(NodeService):
             "names": name_maintainer.verifier,
         }
         """The pollers of the state that every process has a copy of, by hash tag."""
-        self._maintainers = [*self._session_store.pollers, self._last_values.sweeper, name_maintainer.reconciler]
+        self._maintainers = [*self._session_store.pollers, self._last_values.poller, name_maintainer.reconciler]
         """The pollers of the state that is divided among the processes."""
         if self._is_primary_worker:
             self._maintainers += [*routing.pollers.values(), *self.outboxes.pollers, name_maintainer.sweeper]
@@ -130,6 +133,11 @@ class RedisStateService(NodeService):
         )
         self._followers[realm_quota.TAG] = quota.reader
         self._maintainers.append(quota.measurer)
+
+    @property
+    def processes(self) -> roster.Roster:
+        """The roster of the processes that share the store."""
+        return self._roster
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return attrs.evolve(found, shared_tables=self.keys.tables)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -13,6 +12,7 @@ from twisted.internet.endpoints import clientFromString, quoteStringArgument
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.logger import Logger
 
+from relay.config import Config
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
 from relay.interfaces.problems import Problem
@@ -27,6 +27,7 @@ from relay.redis.history import RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.presence import RedisPresence
 from relay.redis.sentinel import SentinelEndpoint
+from relay.redis.sweeper import Sweeper
 from relay.redis.tls import FallbackTlsEndpoint
 from relay.util.reactor_interface import IReactor
 
@@ -73,6 +74,8 @@ class RedisStorageService(RedisClientService):
 
     Attributes:
         names: The prefix of all Redis keys.
+        clock: The node's clock. It shows Redis's time if Redis holds any histories.
+        sweeper: Deletes expired data. ``RedisExpiryService`` runs it.
         catalog: Lists the channels of ``history``.
         presence: The store of last-seen times, which also writes to the node's own store.
     """
@@ -80,22 +83,36 @@ class RedisStorageService(RedisClientService):
     def __init__(self, node: NodeServices, has_channel_topics: bool = False) -> None:
         super().__init__(node, writes=True)
         self._node = node
+        assert node.deployment.redis_clock is not None
+        self.clock = node.deployment.redis_clock
+        self.sweeper = Sweeper(node.reactor)
+        self._choose_clock(node.config)
         store = node.config.store
         self.names = key_prefix(self.settings)
         self.presence = RedisPresence(self.client, self.names, store.users_max, node[StorageService].presence)
         idle_ms = int(store.channel_idle_s * 1000)
         self.history = RedisHistory(
-            self.client, self.names, idle_ms, now_ms, os.urandom, has_channel_topics=has_channel_topics
+            self.client, self.names, idle_ms, self.clock.now_ms, os.urandom, has_channel_topics=has_channel_topics
         )
         self.catalog = RedisHistoryCatalog(self.client, self.names, self.history, store.channels_max, node.reactor)
 
+    def reconfigure(self, config: Config) -> None:
+        """Adopt Redis's time if the first history has been added."""
+        self._choose_clock(config)
+
+    def _choose_clock(self, config: Config) -> None:
+        # A Redis that only carries messages has no say in when tokens or the node's own data expire.
+        if self.has_histories(config):
+            self.clock.follow(self.client)
+
     def history_catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the catalog in one worker, if any history is in Redis. An outage is reported by ``problems``."""
-        if self._has_histories() and self._node.owns_data and self.client.up:
+        if self.has_histories(self._node.config) and self._node.owns_data and self.client.up:
             yield self.catalog
 
-    def _has_histories(self) -> bool:
-        return any(rule.history is not None and rule.history.kind == "redis" for rule in self._node.config.channels)
+    def has_histories(self, config: Config) -> bool:
+        """Return whether ``config`` keeps any history in Redis."""
+        return any(rule.history is not None and rule.history.kind == "redis" for rule in config.channels)
 
     def problems(self) -> Iterator[Problem]:
         """Report that Redis is unreachable or rejects writes.
@@ -127,18 +144,13 @@ class RedisOnlyStorageService(RedisStorageService):
         self.routing_client = client_for(self.settings, node.reactor)
         self._clients.append(self.routing_client)
 
-    def _has_histories(self) -> bool:
+    def has_histories(self, config: Config) -> bool:
         return True
 
 
 def key_prefix(config: Redis) -> str:
     """Return the prefix of all Redis keys and pub/sub channels."""
     return f"{config.prefix}:{config.database}"
-
-
-def now_ms() -> int:
-    """Return the Unix time in milliseconds."""
-    return int(time.time() * 1000)
 
 
 def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisClient:

@@ -31,6 +31,7 @@ from relay.wire.names import is_pattern
 PARTITIONS: Final = 16
 SCANNED_MAX: Final = 500
 """The most names that one script examines. Redis serves no other client meanwhile."""
+SWEPT_MAX: Final = 50
 MATCHES_MAX: Final = 32
 """The most values that one partition adds to a page."""
 MATCH_BYTES_MAX: Final = 16_384
@@ -58,11 +59,15 @@ class RedisLastValues:
     """The Redis implementation of ``ILastValues``. The coroutines raise ``RelayError``.
 
     Each partition gets an equal share of the limits that ``get_limits`` returns.
+
+    Attributes:
+        usage: The number of values and their size in bytes, as of the latest ``sweep``.
     """
 
     def __init__(
         self, client: RedisClient, names: str, get_limits: Callable[[], LastValues], now_ms: Callable[[], int]
     ) -> None:
+        self.usage = 0, 0
         self._partitions = [Keyspace(client, names, f"v{number}") for number in range(PARTITIONS)]
         self._get_limits = get_limits
         self._now_ms = now_ms
@@ -101,13 +106,12 @@ class RedisLastValues:
         rows = [(name.encode(), packed)] if packed and pattern > after else []
         return LastValuePage(_decode_rows(rows), continue_after="")
 
-    async def sweep(self) -> tuple[int, int]:
-        """Delete the expired values, and return the number and size of the remaining ones."""
-        while True:
-            sweeps = [partition.run(_SWEEP, self._now_ms(), SCANNED_MAX) for partition in self._partitions]
-            deleted_counts, counts, sizes = zip(*await _gather(sweeps), strict=True)
-            if max(deleted_counts) < SCANNED_MAX:
-                return sum(counts), sum(sizes)
+    async def sweep(self) -> bool:
+        """Delete some expired values, and return whether there are more."""
+        sweeps = [partition.run(_SWEEP, self._now_ms(), SWEPT_MAX) for partition in self._partitions]
+        deleted_counts, counts, sizes = zip(*await _gather(sweeps), strict=True)
+        self.usage = sum(counts), sum(sizes)
+        return SWEPT_MAX in deleted_counts
 
     async def _scan(self, realm: str, pattern: str, after: str) -> LastValuePage:
         realm_prefix = f"{realm}\0".encode()

@@ -44,6 +44,8 @@ COUNT_TRIMMABLE: Final = _FENCED + read_lua("queues/count_trimmable")
 
 TRIM: Final = _WRITING + read_lua("queues/trim")
 
+REPAIR: Final = _WRITING + read_lua("queues/repair")
+
 LOAD: Final = _FENCED + read_lua("queues/load")
 
 LIST: Final = _FENCED + read_lua("queues/list")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Coroutine, Sequence
+from itertools import product
 from typing import Any, Final, TypeVar
 
 from msgspec import msgpack
@@ -20,13 +21,14 @@ from relay.redis.client import RedisClient
 from relay.redis.history import REALM_LIMIT_REACHED
 from relay.redis.state import queue_scripts as scripts
 from relay.redis.state.damage import decode_or_skip
-from relay.redis.state.keyspace import OUT_OF_MEMORY, partition_of, report_to
+from relay.redis.state.keyspace import OUT_OF_MEMORY, log, partition_of, report_to
 from relay.redis.state.queue_partition import QueuePartition
 
 PARTITIONS: Final = 64
 """The number of partitions. It determines the keys of stored queues, so it must not change."""
 ROWS_MAX: Final = 500
 """The most messages that one script handles. Redis serves no other client while a script runs."""
+TRIM_ROWS_MAX: Final = 100
 EXPIRED_GRACE_MS: Final = 10_000
 """The delay before an expired message is deleted, which gives the engine time to dead-letter it."""
 RETRY_KEY_MS: Final = 60_000
@@ -46,6 +48,7 @@ class RedisQueues:
 
     Attributes:
         full_realms: The realms whose queues accept no messages.
+        repaired_count: The number of queues that this process has repaired because Redis had lost one of their keys.
     """
 
     def __init__(
@@ -53,8 +56,10 @@ class RedisQueues:
     ) -> None:
         self.partitions = [QueuePartition(client, names, number) for number in range(partitions)]
         self.full_realms: frozenset[str] = frozenset()
+        self.repaired_count = 0
         self._queues_max = math.ceil(options.queues_max / partitions)
-        self._trim_rows = options.trim_rows
+        self._trim_rows = min(options.trim_rows, TRIM_ROWS_MAX)
+        self._idle_ms = int(options.channel_idle_s * 1000)
         self._now_ms = now_ms
 
     def partition(self, realm: str, queue: str) -> QueuePartition:
@@ -113,14 +118,42 @@ class RedisQueues:
     async def trim(self, partition: QueuePartition) -> bool:
         """Delete some of a partition's expired data, and return whether there is more. Raises ``RelayError``.
 
-        This also reveals when an idle partition has been taken by another process or has lost writes.
+        This also repairs damaged queues, and reveals when an idle partition has a new owner or has lost writes.
         """
         now_ms = self._now_ms()
-        thresholds = now_ms, now_ms - EXPIRED_GRACE_MS, math.ceil(self._queues_max * EVICT_SHARE)
-        count: int = await partition.read(scripts.COUNT_TRIMMABLE, *thresholds)
+        evict_from = math.ceil(self._queues_max * EVICT_SHARE)
+        thresholds = now_ms, now_ms - EXPIRED_GRACE_MS, evict_from, now_ms - self._idle_ms
+        count, damaged_name = await partition.read(scripts.COUNT_TRIMMABLE, *thresholds)
         if count:
             await partition.write(scripts.TRIM, *thresholds, self._trim_rows, durable=False)
-        return count > self._trim_rows
+        if damaged_name is None:
+            return bool(count > self._trim_rows)
+
+        while damaged_name is not None:
+            await self._repair(partition, damaged_name.decode())
+            _, damaged_name = await partition.read(scripts.COUNT_TRIMMABLE, *thresholds)
+        partition.release()  # The engine must read the repaired queues again.
+        return False
+
+    async def _repair(self, partition: QueuePartition, name: str) -> None:
+        lost_count = 0
+        for list_name, command in product(("waiting", "dead"), ("ZSCAN", "HSCAN")):
+            cursor = b"0"
+            while True:
+                cursor, lost = await partition.write(scripts.REPAIR, name, list_name, command, cursor, durable=False)
+                lost_count += lost
+                if cursor == b"0":
+                    break
+
+        self.repaired_count += 1
+        realm, _, queue = name.partition("\0")
+        log.error(
+            "Redis has lost a key of queue {queue!r} in realm {realm!r}, and with it {count} of the messages; "
+            "set `maxmemory-policy noeviction`",
+            queue=queue,
+            realm=realm,
+            count=lost_count,
+        )
 
     def _write_batch(
         self,
@@ -186,6 +219,8 @@ class RedisQueues:
             now_ms = self._now_ms()
             for number, body, status in rows:
                 after = number
+                if body is None or status is None:
+                    continue  # ``trim`` removes and reports it.
                 item = decode_or_skip(f"message {number} of queue {queue}", _decode_item, number, body, status)
                 if item is None:
                     continue

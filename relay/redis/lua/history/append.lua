@@ -17,8 +17,8 @@ local function open(name, now, slot)
   if state and now - state.u > idle then state = find(name, now, idle, slot) end
   if not state then
     -- A stream without its hash was left by an eviction: its offsets mean nothing any more.
-    redis.call('DEL', name, name .. '\0s')
-    state = {e = new_epoch, l = 0, b = 0, count = 0, name = name, stream = name .. '\0s'}
+    delete_keys(name)
+    state = {e = new_epoch, l = 0, b = 0, tm = 0, td = 0, count = 0, name = name, stream = name .. '\0s'}
   end
   state.needs_expiry = state.count == 0 or math.floor(now / expiry_step) ~= math.floor(state.u / expiry_step)
   states[name] = state
@@ -35,7 +35,9 @@ end
 local function save(state)
   trim(state, state.u)
   expire_last_value(state, state.u)
-  redis.call('HSET', state.name, 'l', text(state.l), 'b', text(state.b), 'u', text(state.u))
+  redis.call('HSET', state.name, 'l', text(state.l), 'b', text(state.b), 'u', text(state.u),
+    'tm', text(state.tm), 'td', text(state.td), 'tl', text(state.l))
+  schedule_sweep(state, idle)
   if state.written then redis.call('HINCRBY', state.name, 'w', text(state.written)) end
   if state.am > 0 and state.needs_expiry then
     redis.call('PEXPIRE', state.name, text(state.am + idle + expiry_step))
@@ -64,6 +66,8 @@ local function append(realm, channel, first, last, now, expires, cm, bm, am, slo
 
   if cm ~= state.cm or bm ~= state.bm or am ~= state.am then set_limits(state, now, cm, bm, am) end
   state.u = now
+  state.tm = math.max(state.tm, now)
+  state.td = math.max(state.td, state.tm - now)
   state.has_changed = true
   local first_offset = state.l + 1
   -- Half a millisecond marks a last value. Earlier versions, whose format has no such flag, round it away.
@@ -78,6 +82,8 @@ local function append(realm, channel, first, last, now, expires, cm, bm, am, slo
     state.l = state.l + 1
     state.b = state.b + #frame
     state.count = state.count + 1
+    -- Trimming must keep up with any rate of publishing.
+    trim_budget = trim_budget + cost_of(frame)
     redis.call('XADD', state.stream, text(state.l), 'f', frame, 't', text(now), 'x', text(expires))
     local content = struct.pack('>I4d', 8 + #header + #frame, state.l) .. header .. frame
     if filters then

@@ -1,11 +1,28 @@
 local deletions = KEYS[2]
+local key_prefix = string.sub(deletions, 1, -#'forgotten' - 1)
+local due_channels = key_prefix .. 'due'
+-- Without INFO, a new connection is the only sign of a restart. Record the caller's, and return the newest one's ID.
+local function newest_login(login)
+  local LOGINS_MAX, logins = 4096, key_prefix .. 'logins'
+  local newest = redis.call('ZRANGE', logins, -1, -1, 'WITHSCORES')
+  if redis.call('ZSCORE', logins, login) then return newest[1] end
+  -- Deleting first lets the script write even if Redis is full.
+  redis.call('ZREMRANGEBYRANK', logins, 0, -LOGINS_MAX)
+  redis.call('ZADD', logins, (newest[2] or 0) + 1, login)
+  return login
+end
 -- Return the epoch suffix that identifies this server's current term as primary. The replication ID changes with every
 -- restart and promotion. Earlier versions of relay use the run ID, so a single server keeps using that until its
 -- replication ID first changes, which lets both versions agree during an upgrade. `run` is empty in a cluster.
+-- If the caller could not identify the server, it is a question mark and the ID of the caller's login.
 local function lineage(run)
   local id, was_not_promoted = replication_id()
   if run == '' then return id or error({err = 'ERR INFO does not report master_replid'}) end
-  if not id then return run end
+  if string.sub(run, 1, 1) == '?' then
+    if not id then return newest_login(string.sub(run, 2)) end
+    -- INFO has been permitted since that login.
+    run = string.match(redis.call('INFO', 'server'), 'run_id:(%x%x%x%x%x%x%x%x)') or '0'
+  end
   local last_run, last_id, suffix = string.match(redis.call('HGET', deletions, 'primary') or '', '(%S+) (%S+) (%S+)')
   if last_run == run and last_id == id then return suffix end
 
@@ -29,41 +46,81 @@ local function number(text) return tonumber(text) or 0 end
 local function is_over_limit(state, count, size)
   return (state.cm > 0 and count > state.cm) or (state.bm > 0 and size > state.bm)
 end
--- Delete the publications that have expired or exceed the channel's limits, oldest first, and update `state`.
+-- Return how many entries to fetch at once. Large ones are fetched in smaller pages.
+local function page_size(state, wanted)
+  local PAGE_MAX, PAGE_BYTES = 64, 262144
+  return text(math.min(wanted, PAGE_MAX, math.ceil(PAGE_BYTES * state.count / (state.b + 1))))
+end
+-- Return the time from which an entry counts as deleted.
+local function expiry_of(state, values)
+  local expires = values[6] ~= '0' and number(values[6]) or math.huge
+  return state.am > 0 and math.min(expires, number(values[4]) + state.am + 1) or expires
+end
+-- Work is measured in small entries. Redis serves no other client while a script runs.
+local function cost_of(frame) return 1 + #frame / 4096 end
+local trim_budget = 250
+-- Delete the publications that have expired or exceed the channel's limits, oldest first, while the budget lasts.
+-- Set `state.trim_at` to the time at which there is more to delete.
 local function trim(state, now)
-  local PAGE_MAX = 64
-  local page_size = state.cm > 0 and math.max(state.count - state.cm, 0) + 1 or 1
-  while state.count > 0 do
-    local entries = redis.call('XRANGE', state.stream, '-', '+', 'COUNT', text(math.min(page_size, PAGE_MAX)))
-    local removed = 0
-    for _, entry in ipairs(entries) do
+  local wanted = state.cm > 0 and math.max(state.count - state.cm, 0) + 1 or 1
+  state.trim_at = now
+  while state.count > 0 and state.trim_at == now and trim_budget > 0 do
+    local count_before = state.count
+    for _, entry in ipairs(redis.call('XRANGE', state.stream, '-', '+', 'COUNT', page_size(state, wanted))) do
       local values = entry[2]
-      if not is_over_limit(state, state.count, state.b) then
-        local is_too_old = state.am > 0 and number(values[4]) < now - state.am
-        local has_expired = values[6] ~= '0' and number(values[6]) <= now
-        if not (is_too_old or has_expired) then break end
+      if not is_over_limit(state, state.count, state.b) and expiry_of(state, values) > now then
+        state.trim_at = expiry_of(state, values)
+        break
       end
-      state.b = state.b - #values[2]
+      state.b = math.max(0, state.b - #values[2])
       state.count = state.count - 1
-      removed = removed + 1
+      trim_budget = trim_budget - cost_of(values[2])
     end
-    if removed == 0 then return end
+    if state.count == count_before then return end
     redis.call('XTRIM', state.stream, 'MAXLEN', text(state.count))
-    if removed < #entries then return end
-    page_size = 2 * page_size
+    wanted = 2 * wanted
   end
+  if state.count == 0 then state.trim_at = math.huge end
+end
+-- Delete a channel's keys, and return whether it had any. The ACL of relay 0.3 does not permit UNLINK.
+local function delete_keys(name)
+  local LONG, stream = 1000, name .. '\0s'
+  local is_unlinked = number(redis.pcall('XLEN', stream)) > LONG and redis.pcall('UNLINK', stream) == 1
+  return redis.call('DEL', name, stream) > 0 or is_unlinked
 end
 local function delete_channel(name, slot)
-  if redis.call('DEL', name, name .. '\0s') > 0 then redis.call('HINCRBY', deletions, slot, 1) end
+  if delete_keys(name) then redis.call('HINCRBY', deletions, slot, 1) end
+  redis.call('ZREM', due_channels, name)
 end
 -- Return the channel's state as it is stored, or nil if it does not exist.
 local function load(name)
-  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx')
+  local ASSUMED_DISORDER_MS = 10000
+  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'd', 'tm', 'td', 'tl')
   if not rows[1] then return nil end
   local stream = name .. '\0s'
-  return {e = rows[1], l = number(rows[2]), b = number(rows[3]), u = number(rows[4]),
+  local state = {e = rows[1], l = number(rows[2]), b = number(rows[3]), u = number(rows[4]),
     cm = number(rows[5]), bm = number(rows[6]), am = number(rows[7]), rx = tonumber(rows[8]),
+    d = tonumber(rows[9]), tm = number(rows[10]), td = number(rows[11]),
     name = name, stream = stream, count = redis.call('XLEN', stream)}
+  if state.count == 0 then
+    -- The stored size is wrong if Redis has evicted the stream.
+    state.b, state.tm, state.td = 0, 0, 0
+  elseif rows[12] ~= rows[2] then
+    -- An earlier version has appended, without measuring how far the times are out of order.
+    state.tm, state.td = math.max(state.tm, state.u), math.max(state.td, ASSUMED_DISORDER_MS)
+  end
+  return state
+end
+-- Have the sweeper visit a trimmed channel when something in it expires, unless it comes earlier anyway.
+local function schedule_sweep(state, idle)
+  local due = state.trim_at
+  if state.rx and state.rx > 0 then due = math.min(due, state.rx) end
+  -- With an age limit, Redis itself expires the key of an empty channel.
+  if state.count == 0 and not state.rx and state.am == 0 then due = state.u + idle + 1 end
+  if due < (state.d or math.huge) then
+    redis.call('ZADD', due_channels, text(due), state.name)
+    redis.call('HSET', state.name, 'd', text(due))
+  end
 end
 local function expire_last_value(state, now)
   if state.rx and state.rx > 0 and state.rx <= now then

@@ -5,4 +5,5 @@ if has_subscribers(topic, is_cluster) then redis.call(is_cluster and 'SPUBLISH' 
 local state = load(name)
 if not state then return {'', 0, 0, 0} end
 local latest = redis.call('XREVRANGE', state.stream, '+', '-', 'COUNT', 1)[1]
-return {state.e .. '.' .. run, state.l, latest and number(latest[2][4]) or 0, number(redis.call('HGET', name, 'w'))}
+local at = latest and number(latest[2][4]) or state.u
+return {state.e .. '.' .. run, state.l, at, number(redis.call('HGET', name, 'w'))}

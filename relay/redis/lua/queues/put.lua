@@ -17,6 +17,7 @@ local function put(body, name, size, now, due, expires, key, key_until, digest, 
   if bytes_max > 0 and queue.waiting + queue.dead + size > bytes_max then return QUEUE_FULL, 0 end
 
   queue.last = math.max(queue.last, skip_to) + 1
+  queue.keys_until = math.max(queue.keys_until, now)
   local number = text(queue.last)
   add_message('waiting', name, number, {size, due, expires, 0, ''}, body)
   if expires > 0 then redis.call('ZADD', expiries, text(expires), number .. ' ' .. name) end

@@ -9,11 +9,11 @@ local function settle(name, number, action, deliveries, due, reason)
     return 1
   end
 
-  if action == DEAD then
+  local body = (action == DEAD or action == REVIVED) and redis.call('HGET', messages_key(list, name), number)
+  if body and action == DEAD then
     status[DELIVERIES], status[REASON] = deliveries, reason
-    add_message('dead', name, number, status, redis.call('HGET', messages_key(list, name), number))
-  elseif action == REVIVED then
-    local body = redis.call('HGET', messages_key(list, name), number)
+    add_message('dead', name, number, status, body)
+  elseif body then
     add_message('waiting', name, number, {status[SIZE], due, 0, 0, ''}, body)
   end
   remove_message(list, name, number, status)

@@ -2,12 +2,19 @@ local STORED, DUPLICATE, CONFLICT, QUEUE_FULL, TOO_MANY_QUEUES, REDIS_FULL, REAL
 local is_full = begin_writing()
 redis.call('HINCRBY', state, 'sequence', 1)
 
--- In a queue's summary, `waiting` and `dead` are the sizes of its lists in bytes.
+-- In a queue's summary, `waiting` and `dead` are the sizes of its lists in bytes. `keys_until` is when its last
+-- idempotency key expires, or when it last got a message if that is later.
 local queues = {}
+-- Return a new summary if other keys show that Redis has lost the queue's. The time is above all used numbers.
+local function replace_lost_summary(name)
+  if check_list('waiting', name) + check_list('dead', name) > 0 then mark_damaged(name)
+  elseif not redis.call('ZSCORE', idle, name) then return nil end
+  return {last = microseconds(), waiting = 0, dead = 0, paused = 0, keys_until = 0}
+end
 local function find_queue(name)
   if not queues[name] then
     local packed = redis.call('HGET', summaries, name)
-    queues[name] = packed and cmsgpack.unpack(packed) or nil
+    queues[name] = packed and cmsgpack.unpack(packed) or replace_lost_summary(name)
   end
   return queues[name]
 end
@@ -19,6 +26,10 @@ local function create_queue(name, queues_max)
 end
 local function save_queues()
   for name, queue in pairs(queues) do
+    -- After a loss, a size is wrong until its list is empty. It must still show whether that is the case.
+    for _, list in ipairs({'waiting', 'dead'}) do
+      queue[list] = check_list(list, name) > 0 and math.max(queue[list], 1) or 0
+    end
     redis.call('HSET', summaries, name, cmsgpack.pack(queue))
     if queue.waiting + queue.dead + queue.paused == 0 then redis.call('ZADD', idle, text(queue.keys_until), name)
     else redis.call('ZREM', idle, name) end

@@ -13,6 +13,7 @@ from relay.redis.state.queues import RedisQueues
 from relay.redis.state.realm_quota import RealmQuota
 from relay.redis.state.roster import Roster
 from relay.test.support.fixtures.redis import RedisTestCase
+from relay.test.support.fixtures.redis_acls import ACL_0_4, LOGIN
 from relay.test.support.models.store_contract_queues import QueueContract
 
 
@@ -21,8 +22,8 @@ class RedisQueueTests(QueueContract, RedisTestCase):
 
     async def setUp(self):
         super().setUp()
-        self.redis = self.server(valkey=self.valkey)
-        self.client = await self.connected(self.redis.address, silent_s=60)
+        self.redis = self.server("--user", *ACL_0_4.split(), "~test:*", "&test:*", valkey=self.valkey)
+        self.client = await self.connected(self.redis.address, silent_s=60, **LOGIN)
 
     def store(self, **settings):
         queues = RedisQueues(self.client, "test", Store(**settings), lambda: self.now_ms, partitions=1)
@@ -93,6 +94,63 @@ class RedisQueueTests(QueueContract, RedisTestCase):
         self.redis.call("HSET", key, job.number, "damaged")
         items = await self.ask(store, store.queues.load, job.realm, job.queue, 0, 1, False)
         self.assertEqual([item.number for item in items], [job.number + 1])
+
+    async def lose_key(self, name):
+        """Store two messages, delete a key of their partition, and store a third. Return the store, once repaired."""
+        store = self.store()
+        await self.put(store, self.message(b"1"), self.message(b"2"))
+        self.assertEqual(self.redis.call("DEL", f"test:{{q0}}:{name}"), 1)
+        await self.put(store, self.message(b"3"))
+        await self.repair(store)
+        return store
+
+    async def repair(self, store):
+        await self.load(store)
+        await self.trimmed(store)
+        self.assertEqual(store.queues.repaired_count, 1)
+        await store.partition.acquire()
+
+    async def test_queue_continues_without_its_lost_messages(self):
+        store = await self.lose_key("waiting-messages:r\0q")
+        self.assertEqual(await self.numbers(store), [3])
+        await self.settle(store, 3, ACKED)
+        self.assertEqual(await self.states(store), {})
+
+    async def test_lost_index_is_rebuilt(self):
+        store = await self.lose_key("waiting:r\0q")
+        self.assertEqual(await self.numbers(store), [1, 2, 3])
+
+    async def test_lost_summary_does_not_let_new_messages_overwrite_old_ones(self):
+        store = await self.lose_key("queues")
+        self.assertEqual([item.frame for item in await self.load(store)], [b"1", b"2", b"3"])
+
+    async def test_missing_body_costs_one_message(self):
+        store = self.store()
+        await self.put(store, self.message(), self.message())
+        self.redis.call("HDEL", "test:{q0}:waiting-messages:r\0q", 1)
+        await self.repair(store)
+        self.assertEqual(await self.numbers(store), [2])
+
+    async def count_queues_after(self, store, elapsed_ms):
+        self.now_ms += elapsed_ms
+        await self.trimmed(store)
+        return self.redis.call("HLEN", "test:{q0}:queues")
+
+    async def test_idle_queue_is_deleted_without_reusing_its_numbers(self):
+        store = self.store(channel_idle_s=10)
+        await self.put(store, self.message())
+        await self.settle(store, 1, ACKED)
+        self.assertEqual(await self.count_queues_after(store, 9000), 1)
+        self.assertEqual(await self.count_queues_after(store, 1000), 0)
+        self.assertEqual(await self.put(store, self.message()), [2])
+
+    async def test_idle_time_of_an_earlier_versions_queue_starts_when_it_is_found(self):
+        store = self.store(channel_idle_s=10)
+        await self.put(store, self.message())
+        await self.settle(store, 1, ACKED)
+        self.redis.call("ZADD", "test:{q0}:idle", 0, "r\0q")
+        self.assertEqual(await self.count_queues_after(store, 60_000), 1)
+        self.assertEqual(await self.count_queues_after(store, 10_000), 0)
 
     async def test_former_owner_cannot_write(self):
         former = self.store()

@@ -262,7 +262,8 @@ class LastValueTests(StateTestCase):
     async def test_deletion_frees_the_space(self):
         for frame in (b"long", b"1", b"", b""):
             await self.write(a=frame)
-        self.assertEqual(await self.store.sweep(), (0, 0))
+        await self.store.sweep()
+        self.assertEqual(self.store.usage, (0, 0))
 
     async def test_number_of_values_is_limited(self):
         self.limits = LastValues(values_max=32)

@@ -1,0 +1,107 @@
+"""Finds the histories that have expired publications, even if nobody uses their channels any more.
+
+Each partition has an index of its channels by their next expiry. Versions up to 0.4 do not maintain it, and Redis may
+evict it, so a slow scan of all keys adds the channels that it lacks. Any number of processes may do this at once.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict, deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from relay.errors import Denied, RelayError
+from relay.redis.client import RedisClient
+from relay.redis.connection import RedisConnection, log
+from relay.redis.history import PARTITIONS, RedisHistory
+from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.sweeper import Sweeper
+
+TAG: Final = "histories"
+GROUPS: Final = 32
+"""The partitions of a Redis Cluster are assigned to processes, and checked, in this many groups."""
+SCAN_PAUSE_S: Final = 600.0
+
+
+class HistoryExpiry:
+    """Passes histories to ``sweeper``. Call the coroutines periodically; they raise ``RelayError``.
+
+    Args:
+        is_assigned_here: Returns whether this process should do the work with a given name.
+    """
+
+    def __init__(
+        self,
+        client: RedisClient,
+        history: RedisHistory,
+        catalog: RedisHistoryCatalog,
+        sweeper: Sweeper,
+        is_assigned_here: Callable[[str], bool],
+        clock: IReactorTime,
+    ) -> None:
+        self._client = client
+        self._history = history
+        self._catalog = catalog
+        self._sweeper = sweeper
+        self._is_assigned_here = is_assigned_here
+        self._clock = clock
+        self._groups = deque(random.sample(range(GROUPS), GROUPS))
+        self._cursors: dict[RedisConnection, bytes] = {}
+        """The servers that the current scan has not finished."""
+        self._next_scan_s = 0.0
+        self._has_logged_denial = False
+
+    async def sweep_due_channels(self) -> None:
+        """Check the indexes of the next group of partitions. A shard that is down does not stop the others."""
+        failure = None
+        for partition in self._next_partitions():
+            try:
+                await self._sweeper.sweep(f"{TAG} {partition}", partial(self._history.sweep, partition))
+            except RelayError as error:
+                failure = error
+        if failure is not None:
+            raise failure
+
+    def _next_partitions(self) -> range:
+        if self._client.cluster is None:
+            return range(1 if self._is_assigned_here(TAG) else 0)
+        for _ in range(GROUPS):
+            self._groups.rotate()
+            if self._is_assigned_here(f"{TAG} {self._groups[0]}"):
+                return range(self._groups[0], PARTITIONS, GROUPS)
+        return range(0)
+
+    async def scan_keys(self) -> None:
+        """Advance the scan by one step on each server."""
+        if not self._client.up or not self._is_assigned_here(TAG) or self._clock.seconds() < self._next_scan_s:
+            return
+        primaries = self._client.primaries
+        if not self._cursors or not self._cursors.keys() <= set(primaries):
+            self._cursors = dict.fromkeys(primaries, b"0")
+        try:
+            for primary in list(self._cursors):
+                await self._scan_server(primary)
+        except Denied as error:
+            self._cursors.clear()
+            if not self._has_logged_denial:
+                self._has_logged_denial = True
+                log.warn("{error}, so that it can delete what earlier versions left to expire", error=str(error))
+        if not self._cursors:
+            self._next_scan_s = self._clock.seconds() + SCAN_PAUSE_S
+
+    async def _scan_server(self, primary: RedisConnection) -> None:
+        cursor, found = await self._catalog.scan_step(primary, self._cursors[primary])
+        by_partition = defaultdict(list)
+        for realm, channel in found.values():
+            by_partition[self._history.partition(realm, channel)].append((realm, channel))
+        for partition, channels in by_partition.items():
+            await self._history.sweep_channels(partition, channels)
+
+        if cursor == b"0":
+            del self._cursors[primary]
+        else:
+            self._cursors[primary] = cursor

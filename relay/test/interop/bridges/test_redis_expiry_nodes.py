@@ -1,0 +1,91 @@
+"""Tests for node processes on a Redis whose clock differs from theirs, or that loses data."""
+
+import asyncio
+import json
+import time
+import urllib.request
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.aio import connect
+from relay.test.support.faults.settable_clock import SteppedClock
+from relay.test.support.fixtures import mqtt
+from relay.test.support.fixtures.mqtt_socket import MqttSocket
+from relay.test.support.fixtures.redis_acls import ACL_0_3, ACL_0_4, LOGIN
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess
+
+HOUR_S = 3600
+CHANNELS = [
+    {"pattern": "hour", "history": {"kind": "redis", "age_s_max": HOUR_S}},
+    {"pattern": "brief", "history": {"kind": "redis", "age_s_max": 0.1}},
+]
+
+
+class NodeTests(SynchronousTestCase):
+    def start_node(self, acl, store, ahead_s=0, **settings):
+        self.redis = RedisProcess("--user", *acl.split())
+        self.addCleanup(self.redis.close)
+        redis = {"address": self.redis.start().address, **LOGIN}
+        self.node = NodeProcess({"store": {"kind": store}, "redis": redis, "channels": CHANNELS, **settings})
+        self.addCleanup(self.node.close)
+        self.clock = SteppedClock(self.node.folder)
+        self.clock.set(ahead_s)
+        self.node.start()
+
+    def tearDown(self):
+        self.assertNotIn("Traceback", self.node.log)
+
+    def request(self, action):
+        async def connect_and_act():
+            async with await connect(self.node.tcp, user="ann") as client:
+                return await action(client)
+
+        return asyncio.run(asyncio.wait_for(connect_and_act(), 60))
+
+    def problem_kinds(self):
+        with urllib.request.urlopen(f"{self.node.page}readyz?exclude=redis", timeout=60) as response:
+            return [problem["kind"] for problem in json.load(response).get("problems", ())]
+
+    def check_histories_expire_by_the_clock_of_redis(self):
+        self.request(lambda client: client.publish("hour", "kept"))
+        self.request(lambda client: client.publish("brief", "swept"))
+        self.clock.set(4 * HOUR_S)
+        self.node.wait_until(lambda: not self.redis.call("KEYS", "*brief\0s"))
+        page = self.request(lambda client: client.history("hour"))
+        self.assertEqual([event.value for event in page.events], ["kept"])
+        self.assertEqual(self.problem_kinds(), ["clock"])
+
+    def test_wrong_clock_does_no_harm_with_the_acl_of_version_0_3(self):
+        self.start_node(ACL_0_3, "sqlite")
+        self.check_histories_expire_by_the_clock_of_redis()
+
+    def test_wrong_clock_does_no_harm_to_the_store(self):
+        cron = time.strftime("%M %H * * *", time.gmtime(time.time() + 2 * HOUR_S))
+        schedule = {"name": "later", "cron": cron, "queue": "jobs", "missed_s": 600}
+        self.start_node(ACL_0_4, "redis", ahead_s=2 * HOUR_S, schedules=[schedule])
+        self.request(lambda client: client.enqueue("jobs", "expiring", ttl_ms=HOUR_S * 1000))
+        self.request(lambda client: client.publish("door", "open", flags=["retained"], ttl_ms=HOUR_S * 1000))
+        self.check_histories_expire_by_the_clock_of_redis()
+
+        jobs = self.request(lambda client: client.queue("jobs", "peek"))["messages"]
+        self.assertEqual([job["offset"] for job in jobs], [1])
+        with MqttSocket(self.node.stream, "device") as device:
+            device.request(mqtt.subscribe(1, "door"))
+            self.assertEqual(device.receive().topic, "door")
+
+    def test_erasure_stays_a_problem_after_the_store_works_again(self):
+        self.start_node(ACL_0_4, "redis")
+        self.redis.call("FLUSHDB")
+        self.node.wait_until(lambda: "was erased" in self.node.log)
+        self.request(lambda client: client.enqueue("jobs", "new"))
+        self.assertIn("damage", self.problem_kinds())
+
+    def test_queue_with_a_lost_key_delivers_new_jobs_and_is_reported(self):
+        self.start_node(ACL_0_4, "redis")
+        self.request(lambda client: client.enqueue("jobs", "lost"))
+        self.redis.call("DEL", *self.redis.call("KEYS", "*waiting-messages:*"))
+        self.request(lambda client: client.enqueue("jobs", "new"))
+        self.node.wait_until(lambda: "damage" in self.problem_kinds())
+        job = self.request(lambda client: anext(aiter(client.consume("jobs", ack="explicit"))))
+        self.assertEqual(job.value, "new")
