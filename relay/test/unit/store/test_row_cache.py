@@ -20,6 +20,8 @@ class EvictionTests(InFile):
         store = self.store()
         for _ in range(6):
             self.append(store)
+        # With outdated rows, the trimming below would never end.
+        self.assertEqual([row.last_offset for row in store.writer.trimmer.pending_channels()], [6])
         store.tick()
         store.run_once()
         self.assertEqual(check_file(self.path).problems, [])

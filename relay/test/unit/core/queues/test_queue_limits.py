@@ -145,8 +145,8 @@ class LimitTests(SynchronousTestCase):
         for rule in (QueueRule(pattern="jobs", messages_max=3), QueueRule(pattern="jobs", bytes_max=3 * 180)):
             core = self.core_with_limits(rule)
             ann = core.connect("ann")
-            for _ in range(3):
-                self.assertEqual(core.put(ann, ttl_ms=1000).kind, kinds.REPLY)
+            for ttl_ms in (1000, 1000, 60_000):  # If all expired, the queue would be forgotten without a recount.
+                self.assertEqual(core.put(ann, ttl_ms=ttl_ms).kind, kinds.REPLY)
             self.assertEqual(core.put(ann).get(kinds.ERROR_CODE), errors.Full.code)
 
             core.pass_time(12)
