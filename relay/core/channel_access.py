@@ -2,7 +2,7 @@
 
     subscribing, and every later recheck ─▶ check_subscription(session, name, grant)
     history, presence, last values       ─▶ authorize_read
-    each event that matches a pattern    ─▶ is_excluded, may_watch_by_pattern
+    each event that matches a pattern    ─▶ is_excluded
     WAMP's meta API                      ─▶ may_see_members
 
 Three things restrict access, in this order. A channel can be *closed* to a login by ``deny`` or ``user_channels``. The
@@ -287,11 +287,6 @@ def is_excluded(session: Session, channel: str) -> bool:
     """Return whether ``deny`` withholds the events of ``channel`` from the session's pattern subscriptions."""
     is_denied = session.identity.permissions.rules["subscribe"]._overlaps_denied(channel)
     return is_denied and not _has_entered(session, channel)
-
-
-def may_watch_by_pattern(session: Session, pattern: str, channel: str) -> bool:
-    """Return whether a watcher of ``pattern`` gets the presence and occupancy events of a matching channel."""
-    return pattern_reaches(pattern, channel) and not is_excluded(session, channel)
 
 
 def may_receive_buffered(session: Session, channel: str) -> bool:

@@ -28,7 +28,7 @@ import msgspec
 from relay import errors
 from relay.config import ChannelRule
 from relay.core.authorization import USER_CHANNEL_PREFIX
-from relay.core.channel_access import authorize_read, may_watch_by_pattern
+from relay.core.channel_access import authorize_read, is_excluded
 from relay.core.channels.presence_batches import PresenceBatcher
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
 from relay.core.channels.user_presence import UserPresenceTracker
@@ -448,7 +448,7 @@ def _add_watchers(watchers: dict[Session, None], realm: Realm, name: str) -> Non
         return
     for pattern in realm.patterns.match(name):
         for session in pattern.presence_watchers or ():
-            if may_watch_by_pattern(session, pattern.name, name):
+            if not is_excluded(session, name):
                 watchers[session] = None
 
 
@@ -459,7 +459,7 @@ def _watchers_of_updates(name: str, channels: Iterable[Channel | None]) -> dict[
         if channel is None or not channel.presence_watchers:
             continue
         for session in channel.presence_watchers:
-            if channel.members[session].options.updates and may_watch_by_pattern(session, channel.name, name):
+            if channel.members[session].options.updates and not is_excluded(session, name):
                 watchers[session] = None
     return watchers
 
