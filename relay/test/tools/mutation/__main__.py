@@ -18,6 +18,7 @@ OTHER_TESTS = (
     "test_cluster_time",
     "test_raft_procedures",
     "test_shared_tables",
+    "test_side_files",
     "test_upload_access",
 )
 EXCLUDED_TESTS = re.compile("model|garbage|fastpath|storms|grpc_schema")

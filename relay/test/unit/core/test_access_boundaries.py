@@ -63,6 +63,11 @@ class SubscriptionTokenTests(ChannelAccessCase):
 
 
 class PermissionTests(ChannelAccessCase):
+    def test_deny_expands_the_users_name(self):
+        ann = self.connect("ann", {"publish": ["**"], "deny": {"publish": ["votes.{user}"]}})
+        self.assertEqual(self.result(ann, kinds.PUBLISH, "votes.bob"), "ok")
+        self.assertEqual(self.result(ann, kinds.PUBLISH, "votes.ann"), "denied")
+
     def test_user_channel_allows_no_publishing(self):
         ann = self.connect("ann", {"user_channels": ["dm.*"]})
         self.assertEqual(self.result(ann, kinds.SUBSCRIBE, "dm.chat#ann"), "ok")

@@ -58,8 +58,8 @@ class ChainTests(SynchronousTestCase):
         self.assertEqual(node.chain.methods, ("strict", "http"))
 
     def test_authorizer_authenticates_nobody(self):
-        node = LoginNode(self.mktemp(), procedures={"authorizer": "may"})
-        self.assertEqual(node.start_login(user="ann", password="junk").peer.closed, kinds.UNAUTHORIZED)
+        node = LoginNode(self.mktemp(), order=["procedure"], procedures={"authorizer": "may"})
+        self.assertEqual(node.chain.methods, ())
 
 
 class TokenTests(TokenTestCase):

@@ -20,7 +20,7 @@ from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.core.sessions.identity_record import IdentityRecord
-from relay.errors import BadBody, Denied, LimitExceeded, NotFound, Unauthenticated, Unavailable
+from relay.errors import BadBody, ConfigError, Denied, LimitExceeded, NotFound, Unauthenticated, Unavailable
 from relay.interfaces.problems import Problem
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import Credentials, issuer, token
@@ -291,6 +291,19 @@ class RetentionTests(LogoutCase):
         self.credentials.revoke(token="one")
         self.credentials.revoke(token="two")
         self.assertEqual(self.refusal_of("ann", jti="two"), kinds.UNAUTHORIZED)
+
+    def test_damaged_line_does_not_pass_for_one_without_a_checksum(self):
+        self.log_out("ann")
+        path = self.directory / FILE
+        path.write_bytes(path.read_bytes().replace(b"format", b"formax").replace(b"ann", b"anx"))
+        self.assertRaises(ConfigError, self.reopened)
+
+    def test_last_entry_survives_without_its_newline(self):
+        self.log_out("ann")
+        path = self.directory / FILE
+        path.write_bytes(path.read_bytes().removesuffix(b"\n"))
+        self.log_out("bob")
+        self.assertEqual([entry.user for entry in self.reopened()], ["ann", "bob"])
 
     def test_new_file_is_synced_into_its_directory(self):
         synced = []
