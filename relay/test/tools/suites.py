@@ -63,13 +63,15 @@ EXTENDED_MODULES = frozenset(
     )
 )
 """The modules in those directories that need other programs, start many nodes, or try many crashes or random inputs."""
+QUICK_REDIS_MODULES = frozenset(("test_redis_expiry", "test_redis_history", "test_redis_queues", "test_redis_state"))
+"""The other modules of the quick suite. They need only ``redis-server``, and are skipped without it."""
 
 
 def suite_of(path):
     """Return the name of the suite that a test file belongs to."""
     directory = path.relative_to(TESTS).parts[0]
     is_quick = directory in QUICK_DIRECTORIES and path.stem not in EXTENDED_MODULES
-    return "quick" if is_quick else "extended"
+    return "quick" if is_quick or path.stem in QUICK_REDIS_MODULES else "extended"
 
 
 def suite_modules(suite):
