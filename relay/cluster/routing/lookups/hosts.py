@@ -34,6 +34,11 @@ def channel_of_key(key: Key) -> str:
     return USER_CHANNEL_PREFIX + name if kind == USER else name
 
 
+def lists_members(listings: Listings, key: Key) -> bool:
+    """Return whether the table lists members on any process, even a lost one."""
+    return any(flags & OCCUPIED for _, flags in ENTRY.iter_unpack(listings.entries.get(key) or b""))
+
+
 class HostResolver:
     """Finds the peers that have a flag, such as ``HERE``, for a name.
 

@@ -18,11 +18,11 @@ from twisted.internet.interfaces import IReactorTime
 from relay.cluster.routing.codec import OCCUPANCY, numbered_record
 from relay.cluster.routing.interest import OCCUPIED, WATCHED, Key
 from relay.cluster.routing.lookups.announcer import ListingAnnouncer
-from relay.cluster.routing.lookups.hosts import HostResolver, channel_of_key
+from relay.cluster.routing.lookups.hosts import HostResolver, channel_of_key, lists_members
 from relay.cluster.routing.lookups.rounds import LookupRounds, OnListings
 from relay.cluster.routing.lookups.watched import WatchedOccupancy
 from relay.cluster.routing.peers import PeerNodes
-from relay.core.internode.lookups import ENTRY, Listings
+from relay.core.internode.lookups import Listings
 from relay.core.internode.reporters import choose_reporters
 from relay.errors import RemoteProtocolError
 from relay.util.node_ids import NodeId, NodeMask
@@ -109,7 +109,7 @@ class OccupancyReporter:
         """Report a rewritten name as occupied if the table had no members."""
         if key not in listings.entries or not self.is_occupied_here(key):
             return
-        if not any(flags & OCCUPIED for _, flags in ENTRY.iter_unpack(listings.entries[key] or b"")):
+        if not lists_members(listings, key):
             self._notify(key, listings, is_occupied=True, to_webhooks=to_webhooks)
 
     def report_later(self, keys: Iterable[Key]) -> None:
@@ -130,9 +130,8 @@ class OccupancyReporter:
             self._read_with_time(key, partial(looked_up, key))
 
     def correct_watchers(self, key: Key, *, is_occupied: bool) -> None:
-        """Tell the local watchers a name's state, unless they have it."""
-        if not self.watched.is_shown_as(key, is_occupied=is_occupied):
-            self._apply(OccupancyChange(key, is_occupied, at_us=0, should_report=False))
+        """Tell the local watchers a name's state."""
+        self._apply(OccupancyChange(key, is_occupied, at_us=0, should_report=False))
 
     def read_in_order(self, key: Key, callback: OnListings) -> None:
         """Look a name up, and hold back the changes that arrive meanwhile, which may be newer than the result."""

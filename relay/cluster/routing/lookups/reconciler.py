@@ -11,6 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay.cluster.routing.codec import ASK, numbered_record
 from relay.cluster.routing.interest import CHANNEL, OCCUPIED, Key
+from relay.cluster.routing.lookups.hosts import lists_members
 from relay.cluster.routing.queries import PendingQuery
 from relay.core.internode.lookups import Listings, SharedNameTable
 from relay.errors import RelayError
@@ -37,6 +38,8 @@ class OccupancyReconciler:
         self._needs_check = False
         self._needs_search = False
         self._undecided: set[Key] = set()
+        self._differing: set[Key] = set()
+        self._differed_before: set[Key] = set()
         self._settled_at_s = 0.0
 
     def request(self, *, search: bool) -> None:
@@ -53,7 +56,9 @@ class OccupancyReconciler:
         if self._clock.seconds() >= self._settled_at_s and not self._exchange.hosts.is_partitioned:
             self._occupancy.repeat_reports(REPORTS_PER_POLL)
 
-        keys = self._undecided
+        keys = self._undecided | self._differing
+        self._differed_before = self._differing
+        self._differing = set()
         self._undecided = set()
         if self._needs_check:
             self._needs_check = False
@@ -83,15 +88,19 @@ class OccupancyReconciler:
     def _compare(self, key: Key, listings: Listings) -> None:
         exchange = self._exchange
         hosts = exchange.hosts
-        # The entries of an unlisted or unreachable process may be out of date.
+        # The entries of an unlisted, unreachable or lost process are about to be rewritten or removed.
         node_mask = hosts.find_known(listings, key, OCCUPIED) & ~exchange.directory.unlisted_mask
         is_occupied = bool(node_mask) or self._occupancy.is_occupied_here(key)
-        may_be_occupied = hosts.has_remote_members(listings, key) or hosts.find_possible(listings, key, OCCUPIED)
+        may_be_occupied = lists_members(listings, key) or hosts.find_possible(listings, key, OCCUPIED)
         if not listings.is_certain(key) or (may_be_occupied and not is_occupied):
             self._undecided.add(key)
             return
 
-        self._occupancy.correct_watchers(key, is_occupied=is_occupied)
+        if not self._occupancy.watched.is_shown_as(key, is_occupied=is_occupied):
+            if key not in self._differed_before:
+                self._differing.add(key)  # The change may still be on its way, and would then arrive twice.
+                return
+            self._occupancy.correct_watchers(key, is_occupied=is_occupied)
         kind, realm, name = key
         if kind == CHANNEL:
             exchange.remote_nodes.presence_resync.resync_channel(node_mask, realm, name)

@@ -82,6 +82,7 @@ class ReconciliationTests(LookupTestCase):
         self.cluster.join(1)
         await self.settle()
         await self.reconcile()
+        await self.reconcile()  # A difference is corrected when it is found for the second time.
 
     def changes(self):
         events = self.watcher.receive(kinds.OCCUPIED, kinds.VACATED)
@@ -115,6 +116,14 @@ class ReconciliationTests(LookupTestCase):
         await self.reconcile()
         self.cluster.partition(1)
         await self.repair()
+        self.assertEqual(self.changes(), [("occupied", "room.1")])
+
+    async def test_channels_of_a_lost_process_are_left_to_the_sweeper(self):
+        await self.enter(2, "bob", "room.1")
+        self.cluster.partition(2)
+        self.cluster.settle(15)
+        await self.reconcile()
+        await self.reconcile()
         self.assertEqual(self.changes(), [("occupied", "room.1")])
 
     async def test_report_that_was_lost_with_its_link_is_repeated(self):
