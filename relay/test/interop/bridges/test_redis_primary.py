@@ -6,11 +6,25 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from twisted.internet.defer import Deferred
+
 from relay.errors import Full, Unavailable
 from relay.redis.connection import REPLICA
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.test.support.fixtures.tls import Authority
 from relay.util.ports import free_port
+
+
+class VanishedHostTests(RedisTestCase):
+    async def test_dedicated_connection_gives_up_an_unanswered_attempt(self):
+        client = await self.connected(self.server().address, silent_s=1)
+        dropped_packets = self.patch(client._entries[0], "connect", lambda factory: Deferred())
+        subscriber = client.connect("", lambda _: None, lambda: None, lambda *_: None)
+        subscriber.start()
+        self.addCleanup(subscriber.stop)
+        await self.until(lambda: subscriber.error == "no connection after 1 s")
+        dropped_packets.restore()
+        await self.until(lambda: subscriber.protocol)
 
 
 class PrimaryTests(RedisTestCase):

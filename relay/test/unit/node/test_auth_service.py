@@ -4,6 +4,7 @@ import math
 from types import SimpleNamespace
 
 import msgspec
+from twisted.internet.defer import Deferred
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -11,6 +12,7 @@ from relay.admin.auth import hash_of
 from relay.config import Config
 from relay.config.api import Api, ApiKey
 from relay.config.auth import Auth
+from relay.core.auth.revocation_entries import Revocation
 from relay.errors import Denied, Unauthenticated
 from relay.node.assembly import service_classes
 from relay.node.auth import AuthService
@@ -98,6 +100,31 @@ class TokenLifetimeTests(AssembledNodeCase):
         for plugin, expected in ((SimpleNamespace(), 60), (SimpleNamespace(authenticate=lambda *args: None), math.inf)):
             node[CoreService].plugins = [plugin]
             self.assertEqual(node[AuthService].token_lifetime_s(), expected)
+
+
+class OutdatedRevocationTests(AssembledNodeCase):
+    def setUp(self):
+        self.service = self.build(jwt=[JWT], order=["jwt", "anonymous"])[AuthService]
+        self.read = Deferred()
+        self.service.await_revocations = lambda: self.read
+
+    def assert_late_revocation_applies(self, authentication):
+        result = Deferred.fromCoroutine(authentication)
+        self.assertNoResult(result)
+        self.service.revocations.apply(Revocation(realm="default", token="stolen"))
+        self.read.callback(None)
+        self.failureResultOf(result, Unauthenticated)
+
+    def test_login_is_checked_again_after_the_read(self):
+        hello = Hello(token=token("ann", jti="stolen", exp=2**32), features=("operate",))
+        self.assert_late_revocation_applies(self.service.identify(hello, FakePeer()))
+
+    def test_bearer_token_is_checked_again_after_the_read(self):
+        stolen = token("ann", jti="stolen", exp=2**32)
+        self.assert_late_revocation_applies(self.service.identify_token(stolen, "default"))
+
+    def test_anonymous_operator_does_not_wait(self):
+        self.assertEqual(self.service.identify(Hello(features=("operate",)), FakePeer()).user, "")
 
 
 class LocalAdminTests(AssembledNodeCase):

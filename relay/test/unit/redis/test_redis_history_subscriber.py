@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from types import SimpleNamespace
 from typing import cast
 
 import msgspec
@@ -86,6 +87,42 @@ class MissedPublicationTests(SynchronousTestCase):
         self.assertEqual([offset for name, offset in self.delivered if name == "b"], [1, 2])
         self.store("a", 1)
         self.assertEqual(self.delivered[-1], ("a", 1204))
+
+    def reconnect_with_a_pattern(self, missed_count):
+        """Return the list that records each abandoned search."""
+        abandoned = []
+        subscribers = SimpleNamespace(
+            subscribed_since_ms=lambda key: START_MS,
+            search_channels=lambda: None,
+            report_abandoned_search=lambda: abandoned.append(True),
+        )
+        self.subscriber = RedisHistorySubscriber(
+            self, self.deliver, list, self.clock, self.now_ms, subscribers=subscribers
+        )
+        self.store("new", missed_count, is_received=False)
+        self.clock.advance(3600)
+        self.subscriber.set_subscribed(True)
+        return abandoned
+
+    def test_live_publication_that_overtakes_the_search_hides_nothing(self):
+        self.reconnect_with_a_pattern(missed_count=2)
+        self.store("new", 1)
+        self.assertEqual(self.delivered, [("new", 1), ("new", 2), ("new", 3)])
+
+    def test_gap_that_reopens_during_a_search_stays_open(self):
+        self.reconnect_with_a_pattern(missed_count=1)
+        searched = dict(self.subscriber.open_gaps)
+        self.clock.advance(1)
+        self.subscriber.set_subscribed(True)
+        self.subscriber.close_gaps(searched)
+        self.assertTrue(self.subscriber.open_gaps)
+
+    def test_too_many_channels_during_a_search_are_reported(self):
+        self.patch(history_subscriber, "CHANNELS_MAX", 2)
+        abandoned = self.reconnect_with_a_pattern(missed_count=1)
+        for name in "abcd":
+            self.store(name, 1)
+        self.assertEqual(abandoned, [True])
 
     def test_catch_up_pauses_while_disconnected(self) -> None:
         """A stopped node therefore leaves no timer running."""
