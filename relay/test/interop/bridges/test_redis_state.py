@@ -317,6 +317,19 @@ class SessionTests(StateTestCase):
         await self.second.partition.adopt_some("first")
         self.assertEqual([session.number for session in self.second.adopted], [2])
 
+    async def test_device_of_an_evicted_session_has_none(self):
+        await self.first.write(1, OWNER)
+        self.redis.call("DEL", "relay:0:{s0}:session:1")
+        self.assertIsNone(await self.second.partition.find(OWNER[1:]))
+
+    async def test_sessions_with_many_messages_are_adopted_separately(self):
+        messages = [(position, b"x") for position in range(1, 2001)]
+        await self.first.write(1, OWNER, messages=messages)
+        await self.first.write(2, ("mqtt", "r", "bob", "phone"), messages=messages)
+        for count in (1, 2):
+            await self.second.partition.adopt_some("first")
+            self.assertEqual(len(self.second.adopted), count)
+
     async def test_session_that_cannot_be_restored_is_deleted(self):
         await self.first.write(1, OWNER)
         core = SimpleNamespace(adopt=lambda session: 1 / 0)
