@@ -1,0 +1,64 @@
+"""Compares nodes with the model of access: ``python -m relay.test.campaigns.access [TOPOLOGY...]``."""
+
+import argparse
+import contextlib
+import sys
+import time
+
+from relay.test.support.access.comparison import Disagreement, Search
+from relay.test.support.access.machine import AccessMachine, RestartMachine, run
+from relay.test.support.access.nodes import TOPOLOGIES, Nodes
+from relay.test.support.access.strategies import HOOKS
+from relay.test.support.polling import TIMEOUT_S
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("topologies", nargs="*", help=f"by default all: {', '.join(TOPOLOGIES)}")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--examples", type=int, default=50, help="examples for each set of hooks")
+    parser.add_argument("--restarts", type=int, default=5, help="further examples for each set, with a restart")
+    parser.add_argument("--steps", type=int, default=30, help="steps in an example")
+    parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
+    parser.add_argument("--python", default=sys.executable, help="run the nodes from this interpreter's installation")
+    parser.add_argument("--legacy", action="store_true", help="use only the settings that version 0.4 has")
+    on_failure = parser.add_mutually_exclusive_group()
+    on_failure.add_argument("--shrink", action="store_true", help="simplify the first disagreement")
+    on_failure.add_argument("--keep-going", action="store_true", help="report every kind of disagreement")
+    arguments = parser.parse_args()
+    if not set(arguments.topologies) <= set(TOPOLOGIES):
+        parser.error(f"choose from {', '.join(TOPOLOGIES)}")
+    return arguments
+
+
+def search_topology(topology, arguments):
+    """Search one topology, print the results, and return whether it agreed with the model."""
+    started = time.monotonic()
+    findings = {}
+    with contextlib.closing(Nodes(topology, arguments.python)) as nodes:
+        search = Search(nodes, is_legacy=arguments.legacy, patience_s=arguments.patience)
+        search.findings = findings if arguments.keep_going else None
+        try:
+            for hooks in HOOKS:
+                for machine, examples in ((AccessMachine, arguments.examples), (RestartMachine, arguments.restarts)):
+                    if examples:
+                        run(machine, search, hooks, arguments.seed, examples, arguments.steps, arguments.shrink)
+        except Disagreement as disagreement:
+            findings[disagreement.args[0]] = disagreement
+        finally:
+            for disagreement in findings.values():
+                print(disagreement, end="\n\n")
+    for (question, answer), count in sorted(search.counts.items()):
+        print(f"{question:30} {answer:10} {count:7}")
+    print(f"{topology}: {len(findings)} kinds of disagreement in {time.monotonic() - started:.0f} s", flush=True)
+    return not findings
+
+
+def main():
+    arguments = parse_arguments()
+    results = [search_topology(topology, arguments) for topology in arguments.topologies or TOPOLOGIES]
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

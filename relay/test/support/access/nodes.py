@@ -1,0 +1,199 @@
+"""Runs nodes with a model's configuration, and operates them through their files and the HTTP API."""
+
+import contextlib
+import hashlib
+import http.client
+import itertools
+import json
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+from relay.test.support.access.application import SERVICE, Application, password_of, token_key
+from relay.test.support.access.clients import HOST
+from relay.test.support.access.model import CHANNELS, PROCEDURE_ROLE, REALMS, STATIC_USER
+from relay.test.support.polling import TIMEOUT_S, wait_until
+from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.node_process import NodeProcess, merged, twistd_command
+from relay.test.support.servers.redis_process import RedisProcess
+from relay.util.ports import free_port
+
+TOPOLOGIES = ("one", "workers", "cluster", "redis")
+AUTHENTICATORS = ("static", "jwt", "http", "procedure", "anonymous")
+
+
+def _hash(secret):
+    return f"sha256${hashlib.sha256(secret.encode()).hexdigest()}"
+
+
+def _api_key(realm):
+    return f"relay_key_for_{realm or 'all'}"
+
+
+SETTINGS = {
+    "api": {
+        "keys": [
+            {"name": realm or "all", "realm": realm, "role": "admin", "hash": _hash(_api_key(realm))}
+            for realm in ("", *REALMS)
+        ],
+        "nodes_timeout_s": TIMEOUT_S,
+    },
+    "majula": {"node": "relay"},
+    "channels": [{"pattern": "**", "history": {"messages_max": 2}}],
+    # No timer may end a session while a busy machine keeps the test waiting.
+    "timing": {"heartbeat_s": 3600, "resume_window_s": 3600, "handshake_timeout_s": 600, "drain_s": 0, "handover_s": 0},
+}
+
+
+def auth_settings(model, url):
+    """Return the ``auth`` section for a model, whose application is at ``url``."""
+    configuration = model.configuration
+    guest = configuration.permissions["guest"]
+    entries = {
+        "static": {"name": STATIC_USER, "password_scrypt": _hash(password_of(STATIC_USER, configuration.password))},
+        "jwt": {
+            "algorithms": ["HS256"],
+            "secret": token_key(configuration.key),
+            "role_claim": "api_role",
+            "guest_permissions": guest if configuration.guest_tokens else None,
+        },
+        "http": {"url": f"{url}/login", "cookies": ["sessionid"], "timeout_s": TIMEOUT_S, "guest_permissions": guest},
+    }
+    for name, entry in entries.items():
+        entry["permissions"] = configuration.permissions[name]
+        if name in model.policy.roles:
+            entry["authrole"] = model.policy.roles[name]
+    settings = {
+        "order": configuration.order,
+        **{name: [entry] for name, entry in entries.items() if name in configuration.order},
+        "anonymous": {"permissions": guest},
+        "wamp": [{"name": SERVICE.user, "secret": SERVICE.password}],
+        "procedures": {
+            "authenticator": "app.authenticate" if "procedure" in configuration.order else "",
+            "authorizer": "app.authorize",
+            "authorized_roles": model.policy.authorized_roles,
+            "roles": [{"name": PROCEDURE_ROLE, "permissions": configuration.permissions["procedure"]}],
+            "timeout_s": TIMEOUT_S,
+        },
+        "expiry_warning_s": 0,
+    }
+    if model.policy.methods is not None and "procedure" in configuration.order:
+        settings["procedures"]["methods"] = model.policy.methods
+    return settings
+
+
+class Nodes:
+    """The nodes of one topology, and their application. They run from the installation that ``python`` belongs to."""
+
+    def __init__(self, topology="one", python=sys.executable):
+        self._cleanup = contextlib.ExitStack()
+        self._nodes = self._create(topology)
+        self.application = Application()
+        self._cleanup.callback(self.application.close)
+        self._running_hooks = None
+        self._reload_markers = itertools.count(1)
+        for node in self._nodes:
+            self._cleanup.callback(node.close)
+            node.config = merged(node.config, SETTINGS)
+            node.inside = lambda command, node=node: twistd_command(node.file, python)
+            node.teleport = self._add_listener(node, "teleport", teleport={"version": 7, "auth": True})
+            node.cable = self._add_listener(node, "cable")
+            node.janus = self._add_listener(node, "janus", janus={"encrypted": False, "idle_timeout_s": 3600})
+            node.majula = self._add_listener(node, "majula", "http")
+        self._processes = sum(node.config.get("workers", 1) for node in self._nodes)
+
+    def _create(self, topology):
+        if topology == "cluster":
+            return list(ClusterProcesses(cluster={"profile": "wan"}).nodes.values())
+        if topology == "redis":
+            redis = RedisProcess()
+            self._cleanup.callback(redis.close)
+            redis.start()
+            return [NodeProcess({"redis": {"address": redis.address}, "store": {"kind": "redis"}}) for _ in range(2)]
+        return [NodeProcess({"workers": 2} if topology == "workers" else {})]
+
+    def _add_listener(self, node, *protocols, **settings):
+        port = free_port()
+        listener = {"name": protocols[0], "address": f"{HOST}:{port}", "protocols": protocols, **settings}
+        node.config["listeners"].append(listener)
+        return port
+
+    def __getitem__(self, number):
+        return self._nodes[number % len(self._nodes)]
+
+    def close(self):
+        self._cleanup.close()
+
+    def configure(self, model, restart=False):
+        """Apply the model's configuration. A reload does that, unless the hooks change or ``restart`` is set."""
+        self.application.model = model
+        url = self.application.url
+        for node in self._nodes:
+            node.config["auth"] = auth_settings(model, url)
+            node.config["http_hooks"] = [
+                {"event": event, "names": names, "url": f"{url}/{event}", "timeout_s": TIMEOUT_S}
+                for event, names in model.hooks.items()
+                if names
+            ]
+        if restart or model.hooks != self._running_hooks:
+            self._restart()
+            self._running_hooks = model.hooks
+        else:
+            self._reload()
+
+    def _reload(self):
+        # Other workers apply a reload after it is answered. A setting that nothing here uses shows when they have.
+        marker = next(self._reload_markers)
+        for node in self._nodes:
+            node.config["limits"] = {"routes_max": marker}
+            node.write_config()
+            self.operate("node.reload", via=node)
+        if "workers" in self[0].config:
+            wait_until(lambda: self._marker_of_second_worker() == marker, "the second worker to reload")
+
+    def _marker_of_second_worker(self):
+        settings = self.operate("node.config", node="2")["settings"]
+        return next(int(setting["value"]) for setting in settings if setting["path"] == "limits.routes_max")
+
+    def _restart(self):
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(NodeProcess.end, self._nodes))
+            list(pool.map(NodeProcess.start, self._nodes))
+        for node in self._nodes:
+            node.wait_until(partial(self._is_linked, node), interval_s=0.1)
+        for node in self._nodes:
+            self.application.provide_procedures(node)
+        for realm, channel in itertools.product(REALMS, CHANNELS):
+            wait_until(partial(self._set_last_value, realm, channel), f"{channel} to accept publications")
+
+    def _is_linked(self, node):
+        return self.operate("session.list", via=node).get("answered", 1) == self._processes
+
+    def _set_last_value(self, realm, channel):
+        fields = {"channel": channel, "body": {"text": f"last-{realm}"}, "retained": True}
+        status, _ = self.request(self[0], _api_key(realm), "publish", fields)
+        return status == 200
+
+    def request(self, node, bearer, operation, fields):
+        """Send a request to the HTTP API, and return the status and the body of the response."""
+        with contextlib.closing(http.client.HTTPConnection(HOST, node.web, timeout=TIMEOUT_S)) as connection:
+            connection.request(
+                "POST", f"/api/v1/{operation}", json.dumps(fields), {"Authorization": f"Bearer {bearer}"}
+            )
+            response = connection.getresponse()
+            return response.status, json.load(response)
+
+    def operate(self, operation, realm="", via=None, **fields):
+        """Run an admin operation, which must succeed, with the key for one realm or for all."""
+        status, response = self.request(via or self[0], _api_key(realm), operation, fields)
+        assert status == 200, (operation, response)
+        return response
+
+    def log_out(self, realm, user):
+        self.operate("token.revoke", realm, user=user, issuer_time_us=time.time_ns() // 1000)
+
+    def end_sessions(self):
+        """End all sessions, including stored ones, except those of the application."""
+        for method in AUTHENTICATORS:
+            self.operate("session.end", method=method)
