@@ -42,7 +42,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(prog="bin/mutate", description=__doc__)
     parser.add_argument("modules", nargs="*", help="test modules to use instead of the default ones")
     parser.add_argument("--seed", type=int, default=1, help="selects the sample (default: %(default)s)")
-    parser.add_argument("--count", type=int, default=400, help="size of the sample (default: %(default)s)")
+    parser.add_argument("--count", type=int, default=500, help="size of the sample (default: %(default)s)")
     parser.add_argument("--survivors", action="store_true", help="skip the mutants that earlier runs have killed")
     parser.add_argument("--build", type=Path, required=True, help=argparse.SUPPRESS)
     return parser.parse_args()
