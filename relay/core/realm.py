@@ -16,6 +16,7 @@ from relay.wire import names
 from relay.wire.names import PatternTable
 
 if TYPE_CHECKING:
+    from relay.core.channels.presence_batches import PresenceBacklog
     from relay.core.sessions.session import Session
     from relay.util.token_bucket import TokenBucket
     from relay.wire.handshake import SubscribeOptions
@@ -106,6 +107,7 @@ class Channel:
 
     Attributes:
         presence_watchers: The subscribers that receive join and leave events, or None if there are none.
+        join_backlog: The batched presence events while they include a join, and otherwise None.
         selective: The subscribers that do not receive every event, or None if there are none.
         offline_count: The number of subscribers that have been disconnected for so long that presence no longer lists
             them.
@@ -113,7 +115,16 @@ class Channel:
             delivered. None if it is unknown.
     """
 
-    __slots__ = ("is_pattern", "members", "name", "offline_count", "position", "presence_watchers", "selective")
+    __slots__ = (
+        "is_pattern",
+        "join_backlog",
+        "members",
+        "name",
+        "offline_count",
+        "position",
+        "presence_watchers",
+        "selective",
+    )
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -122,6 +133,7 @@ class Channel:
         self.position: Position | None = None
         self.members: dict[Session, Subscription] = {}
         self.presence_watchers: dict[Session, None] | None = None
+        self.join_backlog: PresenceBacklog | None = None
         self.selective: dict[Session, Subscription] | None = None
 
 

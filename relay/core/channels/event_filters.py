@@ -11,7 +11,7 @@ A subscription can have these states and options:
     deny            a pattern receives no events of the channels that the session's permissions deny
 
 A subscription that is not plain is called *selective*. ``Realm.selective_count`` counts these subscriptions, and no
-filtering is done while it is zero.
+filtering is done while it is zero. It also counts the channels that have a join waiting in ``presence_batches``.
 
 With the ``latest`` option, events that exceed ``max_rate`` are delayed rather than dropped. A newer event replaces a
 delayed event if both have the same conflation key, which marks them as updates of the same value.
@@ -329,10 +329,14 @@ def subscribers_of(realm: Realm, name: str) -> Collection[Session]:
 def select_receivers(realm: Realm, event: Message, skip: Session | None, policy: str | None) -> Iterable[Session]:
     """Return the distinct sessions that should get ``event`` now.
 
-    The event is also offered to subscriptions that are still recovering missed events.
+    The event is also offered to subscriptions that are still recovering missed events. If its sender's ``joined`` event
+    is waiting in a batch, that is sent first.
     """
     name = event.name
     channel = realm.channels.get(name)
+    if channel is not None and channel.join_backlog is not None:
+        channel.join_backlog.announce_sender(event)
+
     sources = [] if channel is None else [channel]
     if len(realm.patterns):
         sources += realm.patterns.match(name)

@@ -384,7 +384,7 @@ class Presence:
             for session in watchers:
                 self.batcher.catch_up(session, event.name)
         elif channel is not None and channel.presence_watchers and self.batcher.applies_to(channel):
-            self.batcher.add_event(channel, event, member)
+            self.batcher.add_event(realm, channel, event, member)
             pattern_watchers: dict[Session, None] = {}
             _add_watchers(pattern_watchers, realm, event.name)
             watchers = {}

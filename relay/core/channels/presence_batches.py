@@ -5,6 +5,9 @@ appended to a backlog, and each watcher periodically gets what it has not seen, 
 ones, in the usual order, so clients need not know about batches.
 
 A watcher must ``catch_up`` before anything that depends on the events so far, such as a member list.
+
+A member's ``joined`` must also precede its publications. While a join is waiting, the backlog is the channel's
+``join_backlog`` and counts towards ``Realm.selective_count``, which every delivery path already tests.
 """
 
 from __future__ import annotations
@@ -14,10 +17,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from relay.core.sessions.message_batch import MessageBatch, split_into_batches
+from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.realm import Channel
+    from relay.core.realm import Channel, Realm
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
@@ -33,15 +37,21 @@ BACKLOG_EVENTS_MAX: Final = 10_000
 """Beyond this backlog, each new event makes one watcher catch up, which slows down whatever causes the events."""
 
 
-class _Backlog:
+class PresenceBacklog:
     """The events of one channel that some watcher has not been sent. They are numbered consecutively.
 
     Attributes:
         positions: The number of each watcher's next event, in ascending order.
         migrating: The watchers that need each event at once, because a migration must know which node it came from.
+        joins: The number of each waiting ``joined`` event, by the member's session ID.
     """
 
-    def __init__(self, watchers: dict[Session, None]) -> None:
+    def __init__(self, realm: Realm, channel: Channel) -> None:
+        watchers = channel.presence_watchers
+        assert watchers is not None
+        self._realm = realm
+        self._channel = channel
+        self.joins: dict[str, int] = {}
         self.events: list[Message] = []
         self.positions = OrderedDict.fromkeys(watchers, 0)
         self.migrating = {session: None for session in watchers if session.migration is not None}
@@ -53,6 +63,22 @@ class _Backlog:
     def end(self) -> int:
         """The number of the next event."""
         return self._first + len(self.events)
+
+    def append(self, event: Message) -> None:
+        """Add an event for the watchers."""
+        if event.kind == kinds.JOINED:
+            self.joins[_sender_session(event)] = self.end
+            if self._channel.join_backlog is None:
+                self._channel.join_backlog = self
+                self._realm.selective_count += 1
+        self.events.append(event)
+
+    def announce_sender(self, publication: Message) -> None:
+        """Make all watchers catch up, if the ``joined`` event of the publication's sender is waiting."""
+        if _sender_session(publication) in self.joins:
+            for session in list(self.positions):
+                self.catch_up(session)
+            self.trim()
 
     def skip_to_end(self, session: Session) -> None:
         """Record that a watcher needs none of the events so far."""
@@ -77,8 +103,24 @@ class _Backlog:
     def trim(self) -> None:
         """Forget the events that every watcher has been sent."""
         oldest = next(iter(self.positions.values()), self.end)
+        for number, event in enumerate(self.events[: oldest - self._first], self._first):
+            session_id = _sender_session(event)
+            if self.joins.get(session_id) == number:  # Otherwise the member may have joined again.
+                del self.joins[session_id]
         del self.events[: oldest - self._first]
         self._first = oldest
+
+        if not self.joins and self._channel.join_backlog is self:
+            self._channel.join_backlog = None
+            self._realm.selective_count -= 1
+
+
+def _sender_session(message: Message) -> str:
+    """Return the sender's session ID, which a stored or forwarded message may have as a field."""
+    if message.sender is not None:
+        return message.sender.session
+    session_id: str = message.get(kinds.FROM_SESSION, "")
+    return session_id
 
 
 class PresenceBatcher:
@@ -86,7 +128,7 @@ class PresenceBatcher:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self._backlogs: dict[Channel, _Backlog] = {}
+        self._backlogs: dict[Channel, PresenceBacklog] = {}
         self._is_round_pending = False
 
     def applies_to(self, channel: Channel) -> bool:
@@ -94,20 +136,19 @@ class PresenceBatcher:
         watchers = channel.presence_watchers
         return watchers is not None and (len(watchers) >= WATCHERS_MIN or channel in self._backlogs)
 
-    def add_event(self, channel: Channel, event: Message, member: Session | None) -> None:
+    def add_event(self, realm: Realm, channel: Channel, event: Message, member: Session | None) -> None:
         """Queue an event for the channel's watchers other than ``member``."""
         backlog = self._backlogs.get(channel)
         if backlog is None:
-            assert channel.presence_watchers is not None
-            backlog = self._backlogs[channel] = _Backlog(channel.presence_watchers)
+            backlog = self._backlogs[channel] = PresenceBacklog(realm, channel)
             self._schedule_round()
 
         if member is not None and member in backlog.positions:
             backlog.catch_up(member)
-            backlog.events.append(event)
+            backlog.append(event)
             backlog.skip_to_end(member)
         else:
-            backlog.events.append(event)
+            backlog.append(event)
 
         for session in list(backlog.migrating):
             backlog.catch_up(session)

@@ -269,15 +269,23 @@ class FastPath:
             realm.name, route.name
         ):
             return None
-        subscribers = self.subscribers(realm, route)
+        subscribers = self.subscribers(realm, route, session)
         if subscribers is not None and hub.metrics.publications is not None:
             hub.metrics.publications.begin_batch((realm.name, route.name))
         return subscribers
 
-    def subscribers(self, realm: Realm, route: CachedRoute) -> Iterable[Session] | None:
-        """Return the local subscribers of a channel, or None if any of them has a filter."""
+    def subscribers(self, realm: Realm, route: CachedRoute, sender: Session | None = None) -> Iterable[Session] | None:
+        """Return the local subscribers of a channel.
+
+        Returns None if any of them has a filter, or may still need the ``joined`` event of ``sender``. A publication
+        from another node has no ``sender``.
+        """
         if realm.selective_count:
-            sources = (realm.channels.get(route.name), *realm.patterns.match(route.name))
+            channel = realm.channels.get(route.name)
+            backlog = None if channel is None else channel.join_backlog
+            if backlog is not None and (sender is None or sender.id in backlog.joins):
+                return None
+            sources = (channel, *realm.patterns.match(route.name))
             if any(source is not None and source.selective for source in sources):
                 return None
         return subscribers_of(realm, route.name) or _NO_RECEIVERS

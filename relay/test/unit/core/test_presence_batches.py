@@ -8,6 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits
 from relay.core.channels import presence_batches
+from relay.core.channels.event_filters import deliver_locally
 from relay.core.channels.presence_batches import DELAY_S_MAX, WATCHERS_MIN
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.listener import ListenerHarness, binary_stream
@@ -15,6 +16,7 @@ from relay.test.support.fixtures.presence import WATCHED
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.handshake import Member, read, write
+from relay.wire.message import Message
 
 
 def changes(client):
@@ -42,6 +44,42 @@ class LargeRoomTestCase(SynchronousTestCase):
         self.wait_for_batch()
         for watcher in self.watchers:
             watcher.receive()
+
+
+class PublicationOrderTests(LargeRoomTestCase):
+    def received_kinds(self):
+        return [message.kind for message in self.watcher.receive()]
+
+    def test_join_precedes_the_members_publication(self):
+        self.join("ann").send(kinds.PUBLISH, "room")
+        self.wait_for_batch()
+        self.assertEqual(self.received_kinds(), [kinds.JOINED, kinds.EVENT])
+
+    def test_join_precedes_a_publication_on_the_fast_path(self):
+        listener = ListenerHarness()
+        listener.listener_context.gate = self.core.gate
+        transport = listener.connect()
+        transport.feed(binary_stream(write(kinds.HELLO, {}), write(kinds.SUBSCRIBE, {}, seq=1, name="room")))
+        transport.feed(encode_stream(write(kinds.PUBLISH, {}, name="room")))
+        self.assertEqual(self.received_kinds(), [kinds.JOINED, kinds.EVENT])
+
+    def test_join_precedes_a_publication_from_another_node(self):
+        realm = self.watcher.connection.session.realm
+        sender = {kinds.FROM_SESSION: "remote"}
+        self.core.router.presence.notify_watchers(realm, Message(kinds.JOINED, "room", fields=sender))
+        deliver_locally(self.core.hub, realm, Message(kinds.EVENT, "room", fields=sender), skip=None, policy=None)
+        self.assertEqual(self.received_kinds(), [kinds.JOINED, kinds.EVENT])
+
+    def test_known_members_publication_leaves_the_batch_waiting(self):
+        self.join("ann")
+        self.watchers[1].send(kinds.PUBLISH, "room")
+        self.assertEqual(self.received_kinds(), [kinds.EVENT])
+
+    def test_publications_are_not_inspected_after_the_batch(self):
+        self.join("ann")
+        self.join("bob")
+        self.wait_for_batch()
+        self.assertEqual(self.watcher.connection.session.realm.selective_count, 0)
 
 
 class BatchTests(LargeRoomTestCase):
