@@ -13,7 +13,7 @@ MULTICAST = "multicast"
 class Mesh(Section, frozen=True, kw_only=True):
     """A mesh: nodes that discover each other and exchange messages, with no quorum or peer list.
 
-    See `docs/deployment/mesh.md`.
+    See `docs/deployment/scaling.md#mesh`.
     """
 
     secret: Annotated[

@@ -22,7 +22,7 @@ A segment's header and the hint file each end with the CRC-32C (RFC 3720) of the
     header   "RLYWAL" CR LF · version u32 · header length u32 · segment u64 · salt u64 · file length u64 · crc u32
     hint     "RLYSYN" CR LF · version u32 · segment u64 · its salt u64 · offset u64 · crc u32
 
-The header is padded with zeros. Everything before the hint's offset is synced. ``docs/internals/write-ahead-log.md``
+The header is padded with zeros. Everything before the hint's offset is synced. ``docs/internals/storage.md``
 has an example of each.
 """
 

@@ -93,7 +93,7 @@ class FormatTests(unittest.TestCase):
             examples[2].hex(" "),
             "1a 00 00 00 b6 2a 94 f0 01 07 00 00 00 2a 00 00 00 00 00 00 00 03 00 00 00 00 00 00 00 72 65 6c 61 79",
         )
-        page = DOCS / "internals/write-ahead-log.md"
+        page = DOCS / "internals/storage.md"
         if page.exists():  # not where relay is installed
             lines = page.read_text(encoding="utf-8").splitlines()
             for data in examples:
