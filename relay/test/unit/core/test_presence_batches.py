@@ -58,9 +58,15 @@ class PublicationOrderTests(LargeRoomTestCase):
     def test_join_precedes_a_publication_on_the_fast_path(self):
         listener = ListenerHarness()
         listener.listener_context.gate = self.core.gate
-        transport = listener.connect()
-        transport.feed(binary_stream(write(kinds.HELLO, {}), write(kinds.SUBSCRIBE, {}, seq=1, name="room")))
-        transport.feed(encode_stream(write(kinds.PUBLISH, {}, name="room")))
+        join_hall = binary_stream(write(kinds.HELLO, {}), write(kinds.SUBSCRIBE, {}, seq=1, name="hall"))
+        listener.connect().feed(join_hall)  # The C code needs a real connection among the first members.
+        for watcher in self.watchers:
+            watcher.send(kinds.SUBSCRIBE, "hall", WATCHED)
+        self.discard_events()
+
+        newcomer = listener.connect()
+        newcomer.feed(join_hall)
+        newcomer.feed(encode_stream(write(kinds.PUBLISH, {}, name="hall")))
         self.assertEqual(self.received_kinds(), [kinds.JOINED, kinds.EVENT])
 
     def test_join_precedes_a_publication_from_another_node(self):
