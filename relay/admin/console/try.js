@@ -21,7 +21,7 @@ const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** @type {Record<string, (url: string, kind: Kind, body: string) => string>} */
 const LANGUAGES = {
-  curl: (url, kind, body) => `curl -H "Authorization: Bearer $RELAY_KEY" \\\n     -H "Content-Type: application/json" \\\n     -d ${shell(body)} \\\n     ${url}${kind}`,
+  curl: (url, kind, body) => `curl -H "Authorization: Bearer $RELAY_API_KEY" \\\n     -H "Content-Type: application/json" \\\n     -d ${shell(body)} \\\n     ${url}${kind}`,
   Python: (url, kind, body) => `import json
 import os
 from urllib.request import Request, urlopen
@@ -29,13 +29,13 @@ from urllib.request import Request, urlopen
 request = Request(
     ${JSON.stringify(url + kind)},
     data=json.dumps(json.loads(${JSON.stringify(body)})).encode(),
-    headers={"Authorization": f"Bearer {os.environ['RELAY_KEY']}", "Content-Type": "application/json"},
+    headers={"Authorization": f"Bearer {os.environ['RELAY_API_KEY']}", "Content-Type": "application/json"},
 )
 with urlopen(request) as answer:
     print(json.load(answer))`,
   JavaScript: (url, kind, body) => `const answer = await fetch(${JSON.stringify(url + kind)}, {
   method: "POST",
-  headers: { Authorization: \`Bearer \${process.env.RELAY_KEY}\`, "Content-Type": "application/json" },
+  headers: { Authorization: \`Bearer \${process.env.RELAY_API_KEY}\`, "Content-Type": "application/json" },
   body: JSON.stringify(${body}),
 });
 console.log(answer.status, await answer.json());`,
@@ -73,7 +73,7 @@ export class Try {
         h("div", { class: "actions" }, this.send), may("publish") ? null : h("p", { class: "about" }, "Your key is read-only. Sending requires a key with the role publish or operate."), this.answer),
         h("section", { class: "card form" }, h("h2", {}, "The same request in code"), this.#languages(), this.code,
           h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy"),
-            h("small", { class: "about" }, "Set RELAY_KEY to a key from ", h("code", {}, "relay key api NAME"))))));
+            h("small", { class: "about" }, "Set RELAY_API_KEY to a key from ", h("code", {}, "relay key api NAME"))))));
     this.#written();
   }
 

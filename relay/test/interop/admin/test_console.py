@@ -318,7 +318,7 @@ class ConsoleTests(SynchronousTestCase):
         for number, command in enumerate((["bash", "-c"], ["python3", "-c"], ["node", "--input-type=module", "-e"])):
             tab.driver.execute_script("document.getElementsByName('language')[arguments[0]].click()", number)
             code = tab.one(".code").text
-            environment = {"PATH": os.environ["PATH"], "RELAY_KEY": BOSS}
+            environment = {"PATH": os.environ["PATH"], "RELAY_API_KEY": BOSS}
             program = subprocess.Popen(
                 [*command, code], env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
             )
