@@ -20,6 +20,16 @@ INTRODUCTION: Final = """\
 Every setting, with its default. [Configuring relay](../deployment/configuration.md) explains files, units, secrets and
 environment variables. [`relay.yaml`](../examples/relay.yaml) is an example, and `relay config docs` prints this page.
 
+## Common settings
+
+Most deployments need only these. Each links to its section, which has the default and the details.
+
+| Setting | Use it to |
+|---|---|
+{common_rows}
+
+## Notation
+
 Unless its description ends with a type in italics, a setting has the type of its default, a required one is non-empty
 text, and a list holds text. A setting whose default is `null` also accepts `null`.
 
@@ -28,10 +38,33 @@ text, and a list holds text. A setting whose default is `null` also accepts `nul
 year.
 
 **[Names](../getting-started/concepts.md#names-and-patterns)** have 1 to 255 characters. **Secrets** are text,
-`{file: PATH}` or `{env: NAME}`.
+`{{file: PATH}}` or `{{env: NAME}}`.
 
 A linked setting is a section, or with `[]` a list of sections.
 """
+
+COMMON_SETTINGS: Final = {
+    "data": "choose the directory for stored data",
+    "listeners[].address": "choose a port and an interface",
+    "listeners[].protocols": "choose the protocols that a port accepts",
+    "listeners[].tls": "serve TLS with your certificate",
+    "listeners[].websocket.origins": "let pages from your site connect",
+    "listeners[].proxies": "trust a load balancer to report client addresses",
+    "listeners[].anonymous": "admit clients without a login",
+    "auth.jwt": "accept tokens from your back end or identity provider",
+    "auth.static": "accept user names and passwords",
+    "api.keys": "give back ends and operators access to the HTTP API",
+    "channels[].history": "keep a channel's messages",
+    "queues": "set the retries, leases and sizes of queues",
+    "webhooks": "notify your back end of sessions and presence",
+    "limits.frame_bytes_max": "allow larger messages",
+    "limits.frames_per_s_max": "limit the rate of each client",
+    "timing.resume_window_s": "choose how long a disconnected client can resume its session",
+    "log.level": "log more or less",
+    "workers": "use several cores",
+    "cluster": "replicate data across several nodes",
+    "store.kind": "keep data in SQLite, in memory or in Redis",
+}
 
 LIVE: Final = """\
 ## Changes while the node runs
@@ -52,8 +85,9 @@ _UNITS: Final = {"s": "seconds", "ms": "milliseconds", "bytes": "bytes"}
 
 def page() -> str:
     """Return the reference as Markdown."""
-    parts = [INTRODUCTION]
     all_sections = sections()
+    common_rows = [f"| {_link_to_setting(path, all_sections)} | {use} |" for path, use in COMMON_SETTINGS.items()]
+    parts = [INTRODUCTION.format(common_rows="\n".join(common_rows))]
     earlier_tables: Tables = {}
     for paths, type_info in all_sections.values():
         parts.append(f"## {_title(paths)}\n")
@@ -96,6 +130,17 @@ def _nested_section(type_info: inspect.Type) -> tuple[inspect.StructType | None,
 Sections = dict[type, tuple[list[str], inspect.StructType]]
 Tables = dict[str, list[str]]
 """The rows of each section's table, by the link to that section."""
+
+
+def _link_to_setting(path: str, all_sections: Sections) -> str:
+    """Return a link to the section that describes a setting. Raises ``KeyError`` if there is no such setting."""
+    section = schema.root()
+    for name in path.replace("[]", "").split("."):
+        fields = {field.encode_name: field for field in section.fields}
+        inner, _ = _nested_section(fields[name].type)
+        section = inner or section
+    paths, _ = all_sections[section.cls]
+    return f"[`{path}`]({_anchor(paths)})"
 
 
 def _describe_settings(

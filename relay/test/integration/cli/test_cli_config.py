@@ -116,11 +116,11 @@ class DocumentationTests(CommandCase):
     def test_page_is_complete(self):
         """Every setting is listed in its own section, and every link points to a heading."""
         text = page()
-        _introduction, *section_texts, _reloading = text.split("\n## ")
+        _introduction, _common, _notation, *section_texts, _reloading = text.split("\n## ")
         for (_, shape), section_text in zip(sections().values(), section_texts, strict=True):
             for field in shape.fields:
                 self.assertRegex(section_text, rf"\n(\| \[?|It also .*)`{field.encode_name}(\[\])?`")
-        titles = {line[3:].lower() for line in text.splitlines() if line.startswith("## ")}
+        titles = {line[3:].lower().replace(" ", "-") for line in text.splitlines() if line.startswith("## ")}
         anchors = {
             "".join(character for character in title if character.isalnum() or character in "_-") for title in titles
         }
