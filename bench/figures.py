@@ -96,14 +96,14 @@ def for_manual(figures: Sequence[Figure]) -> list[str]:
             ratio = f"{each.median:.2f} ({_bound(min(each.values))}\N{EN DASH}{_bound(max(each.values))})"
             rows.append((each.title + peer, each.measured.removesuffix(" µs"), ratio))
         elif each.kind == "cost":
-            costs.append(f"{each.title} {each.median:.1f}")
+            costs.append((each.title, f"{each.median:.1f}"))
         elif each.kind == "revision":
             others.append(f"{each.title}: {each.measured}.")
         else:
             others.append(f"{each.title}: {each.summary}" + (f" ({each.compared_with})." if each.baseline else "."))
     return [
         report.table(("Workload (peer, if not nats-server)", "µs", "Ratio"), rows),
-        report.paragraph(f"CPU time as a multiple of the plain case: {'; '.join(costs)}."),
+        report.table(("Case", "CPU time as a multiple of the plain case"), costs),
         report.paragraph(" ".join(others)),
     ]
 

@@ -1,6 +1,6 @@
 """The ``$direct.…`` and ``$turn.credentials`` procedures for peer-to-peer calls.
 
-See "Signaling" in ``docs/guides/peer-to-peer.md``.
+See ``docs/reference/service-protocols.md``.
 """
 
 from __future__ import annotations

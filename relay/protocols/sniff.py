@@ -3,7 +3,7 @@
     tls            16 03                       a TLS handshake record (RFC 8446 section 5.1)
     relay.binary   D2 52 4C 59 (D2 'RLY')      docs/reference/protocol.md section 1
     relay.secure   D2 52 4C 53 (D2 'RLS')      docs/integrations/secure-channel.md
-    relay.tunnel   D2 52 4C 54 (D2 'RLT')      docs/guides/tunnels.md
+    relay.tunnel   D2 52 4C 54 (D2 'RLT')      docs/reference/service-protocols.md
     relay.json     7B ({)                      docs/reference/protocol.md section 1
     wamp.raw…      7F and one byte of options  RawSocket (https://wamp-proto.org)
     mqtt           10                          CONNECT (MQTT 5 section 3.1)

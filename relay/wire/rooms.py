@@ -1,4 +1,6 @@
-"""The JSON messages between clients and game rooms, and the state deltas that they carry. See ``docs/guides/games.md``.
+"""The JSON messages between clients and game rooms, and the state deltas that they carry.
+
+See ``docs/reference/service-protocols.md``.
 
     client ── call $room.join ─▶ Seat        ── push $room.input ─▶  lossy: repeated until an update confirms it
            ◀─ push $room.state: StateUpdate  lossy: each is based on a state that the client has confirmed

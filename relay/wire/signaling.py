@@ -1,6 +1,6 @@
 """The signaling messages that set up a peer-to-peer call between two clients.
 
-See ``docs/guides/peer-to-peer.md``, "Signaling".
+See ``docs/reference/service-protocols.md``.
 """
 
 from __future__ import annotations

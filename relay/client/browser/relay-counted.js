@@ -4,7 +4,7 @@
 //   line = NUMBER " " RECEIVED " " TEXT        a frame, with the count of frames received
 //        | "0 " RECEIVED                       a bare acknowledgement
 //
-// See "Frames of a call" in docs/guides/peer-to-peer.md.
+// See docs/reference/service-protocols.md.
 
 import { RequestError } from "./relay-form.js";
 

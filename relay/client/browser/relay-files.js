@@ -5,7 +5,7 @@
 //   await receiveFiles(relay, { accept: ({ user, name, size }) => confirm(`${name} from ${user}?`), onFile });
 //
 // Verified chunks are stored in IndexedDB, so a transfer resumes after either page reloads. Hashing requires a secure
-// context (HTTPS or localhost). See relay-files.d.ts for the API and docs/guides/files.md for the protocol.
+// context (HTTPS or localhost). See relay-files.d.ts for the API and docs/reference/service-protocols.md for the protocol.
 
 import { RelayError, RequestError } from "./relay-form.js";
 

@@ -6,7 +6,7 @@
 //   room.input({ dx: 1, dy: 0 });                                     // the room gets this, or a newer one
 //   const { before, after, part } = room.around(0.1);                 // for drawing smoothly
 //
-// A new session rejoins its rooms automatically. See relay-rooms.d.ts for the API and docs/guides/games.md for the protocol.
+// A new session rejoins its rooms automatically. See relay-rooms.d.ts for the API and docs/reference/service-protocols.md for the protocol.
 
 import { RequestError } from "./relay-form.js";
 

@@ -1,7 +1,7 @@
 """Exactly-once, in-order delivery of a conversation's frames over paths that can fail at any time.
 
 Frames are numbered independently of the path and buffered until they are acknowledged. See "Frames of a call" in
-``docs/guides/peer-to-peer.md``::
+``docs/reference/service-protocols.md``::
 
     send ─▶ waiting ─▶ in flight ─▶ acknowledged         receive ─▶ reorder buffer ─▶ deliver ─▶ acknowledge
                   ◀─ path change ─┘

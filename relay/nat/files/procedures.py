@@ -1,4 +1,7 @@
-"""The ``$files.…`` procedures, with which clients use the node's file store. See ``docs/guides/files.md``."""
+"""The ``$files.…`` procedures, with which clients use the node's file store.
+
+See ``docs/reference/service-protocols.md``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The ``$tunnel.…`` procedures, with which clients manage their tunnels. See ``docs/guides/tunnels.md``."""
+"""The ``$tunnel.…`` procedures, with which clients manage their tunnels.
+
+See ``docs/reference/service-protocols.md``.
+"""
 
 from __future__ import annotations
 

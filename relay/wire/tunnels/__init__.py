@@ -1,6 +1,6 @@
 """Multiplexes the streams of a client's tunnels over one resumable connection, which is called the *carrier*.
 
-Both ends of a tunnel use this package. It does no I/O. ``docs/guides/tunnels.md`` specifies the formats.
+Both ends of a tunnel use this package. It does no I/O. ``docs/reference/service-protocols.md`` specifies the formats.
 
     messages          tunnel requests and the node's replies
     frames            the carrier's handshake and frame formats

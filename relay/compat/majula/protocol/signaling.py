@@ -3,7 +3,7 @@
 In this module, a *node* is a member of a Majula network (docs/integrations/majula.md) that connects to relay as a
 client.
 
-Connection requests are mapped to relay's own signaling calls (see "Signaling" in ``docs/guides/peer-to-peer.md``).
+Connection requests are mapped to relay's own signaling calls (see ``docs/reference/service-protocols.md``).
 
     requesting node                           the core                        target node
     register ───────────────────────────────▶ hello: its ID is the user
