@@ -136,6 +136,8 @@ class RedisUserDirectory:
             try:
                 self._apply_replies([user], await self._fetch([user]))
             except RedisError as error:
+                if user in self._cache:  # Its entry may have expired during the wait.
+                    self._memberships.unread_users.add((identity.realm, user))
                 self._log_unavailable(Failure(error))
         return identity
 
@@ -209,6 +211,7 @@ class RedisUserDirectory:
 
     def _update_memberships(self, user: str, channels: dict[str, str]) -> None:
         """Update the user's memberships to match ``channels``. Memberships that did not come from Redis are kept."""
+        self._memberships.unread_users.discard((self._config.realm, user))
         cached = self._cache.get(user)
         if cached is None or cached.channels == channels:
             return

@@ -39,6 +39,8 @@ class Memberships:
         self._by_user: dict[tuple[str, str], dict[str, str]] = {}
         self.directory_realms: set[str] = set()
         """The realms whose memberships are read from a user directory at each login."""
+        self.unread_users: set[tuple[str, str]] = set()
+        """The realm and name of each user for whom that read has failed."""
 
     def __len__(self) -> int:
         return self._count

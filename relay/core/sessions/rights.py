@@ -189,6 +189,8 @@ class SessionRights:
         removed = self.removed_memberships(session)
         if not removed:
             return
+        if (session.realm.name, session.user) in self._sessions.memberships.unread_users:
+            raise errors.Unavailable("the session's channels cannot be read from the user directory; try again")
         channels = self._router.channels
         for name in removed:
             channels.leave(session, name)

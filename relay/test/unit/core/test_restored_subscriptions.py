@@ -498,6 +498,15 @@ class ForgottenMembershipTests(RestartCase):
         self.log_in()
         self.assert_continues_with("news")
 
+    def test_it_survives_an_outage_of_the_directory(self):
+        self.restart()
+        self.core.sessions.memberships.directory_realms.add("default")
+        self.core.sessions.memberships.unread_users.add(("default", "ann"))
+        self.log_in({})
+        (session,) = self.core.hub.sessions.values()
+        self.assertIsNone(session.peer)
+        self.assertIn("alerts", session.subscriptions)
+
     def test_directory_of_another_realm_does_not_decide(self):
         self.restart()
         self.core.sessions.memberships.directory_realms.add("other")
