@@ -35,6 +35,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.config import Listener
     from relay.core.hub import Hub
+    from relay.core.identity import Identity
     from relay.core.router import Router
     from relay.core.sessions.session import Session
 
@@ -220,12 +221,13 @@ class ConnectionAdmission:
         if options.token:
             self._authenticate_token(session, message, options.token)
             return
+        before = session.identity
         if options.user:
             authorize(session, "bind", "user", options.user)
             self.sessions.bind(session, options.user)
         else:
             self.sessions.drop_user(session)
-        self._reply_with_identity(session, message)
+        self._finish_identity_change(session, before, message)
 
     def _refresh(self, session: Session, message: Message) -> None:
         """Handle a refresh request, which carries a new token for the same user."""
@@ -266,8 +268,17 @@ class ConnectionAdmission:
 
         if message.kind == kinds.REFRESH and identity.user != session.user:
             raise errors.Denied("the token is for another user: refresh keeps the user, bind changes it")
+        before = session.identity
         self.sessions.rebind(session, identity)
-        self._reply_with_identity(session, message)
+        self._finish_identity_change(session, before, message)
+
+    def _finish_identity_change(self, session: Session, before: Identity, message: Message) -> None:
+        async def finish() -> None:
+            await self.sessions.rights.reauthorize(session, before)
+            if not session.ended:
+                self._reply_with_identity(session, message)
+
+        Deferred.fromCoroutine(finish())
 
     def _reply_with_identity(self, session: Session, message: Message) -> None:
         if not message.seq:

@@ -166,6 +166,26 @@ class SessionRights:
         for recheck in self._hub.on_identity_changed:
             recheck(session, before)
 
+    async def reauthorize(self, session: Session, before: Identity) -> None:
+        """If the session has another user or role, end the subscriptions that the authorizer does not approve again."""
+        authorizer = self._hub.authorizer
+        principal = _principal_of(session.identity)
+        if authorizer is None or principal == _principal_of(before):
+            return
+
+        channels = self._router.channels
+        configured = self._sessions.server_subscriptions(session)
+        for name in channels.names_of(session):
+            if session.ended or _principal_of(session.identity) != principal:
+                return  # A later change has started its own check.
+            grant = grant_of(session, name)
+            if name in configured or (grant is not None and grant.reason is Reason.SERVER):
+                continue
+            try:
+                await authorizer.approve(session, subscription_request(name))
+            except errors.RelayError as error:
+                channels.revoke(session, name, errors.Denied(str(error)))
+
     def removed_memberships(self, session: Session) -> list[str]:
         """Return the subscriptions of a restored session whose memberships no longer exist.
 
@@ -295,6 +315,10 @@ def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayE
     if prefix:
         message.fields = {**(message.fields or {}), kinds.BEYOND: prefix}
     session.send(message)
+
+
+def _principal_of(identity: Identity) -> tuple[str, str]:
+    return identity.acting_user, identity.known_as
 
 
 def _matches_any(patterns: list[str], channel: str) -> bool:

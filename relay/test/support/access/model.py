@@ -326,6 +326,8 @@ class Model:
         self.check_again(session)
 
     def _still_holds(self, session, name, subscription):
+        if not self._authorizer_approves(session, name):
+            return False
         if subscription.watches and not self.sees_joins(session, name):
             return False
         if subscription.token is not None:

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.app import Application
 from relay.config import ChannelHistory, ChannelRule, Config
-from relay.config.auth import EVERYTHING, Permit
+from relay.config.auth import EVERYTHING, Auth, Permit, Procedures
 from relay.config.tunnels import Tunnels
 from relay.core.authorization import authorize_async
 from relay.core.internode.outbound import resolve_remote_target, target_of
@@ -284,3 +284,37 @@ class ResponseTopicTests(SynchronousTestCase):
         service.publish("$private/x", b"hidden from wildcards")
         service.publish("public", b"1")
         self.assertEqual(eve.receive(), [Published("public", b"1")])
+
+
+class ReauthorizationTests(SynchronousTestCase):
+    """The authorizer decides about users, but not about guests."""
+
+    def setUp(self):
+        self.core = Core(AUTHORIZED)
+        self.authorizer = Authorizer(self.core)
+        self.core.hub.reconfigure(
+            Config(auth=Auth(procedures=Procedures(authorizer="may", authorized_roles=("user",))))
+        )
+        self.client = guest(self.core, "", Permit(subscribe=("news", "tips"), bind=("**",)))
+        self.session = self.client.connection.session
+        for name in ("news", "tips"):
+            self.client.send(kinds.SUBSCRIBE, name)
+        self.client.receive()
+
+    def test_bind_keeps_only_the_approved_subscriptions(self):
+        self.client.send(kinds.BIND, "", {"user": "ann"})
+        self.authorizer.answer(lambda uri: uri == "tips")
+        self.assertEqual(list(self.session.subscriptions), ["tips"])
+        self.assertEqual([message.kind for message in self.client.receive()], [kinds.UNSUBSCRIBE, kinds.REPLY])
+
+    def test_subscriptions_end_if_the_authorizer_fails(self):
+        self.client.send(kinds.BIND, "", {"user": "ann"})
+        self.authorizer.answer({"allow": "perhaps"})
+        self.assertEqual(list(self.session.subscriptions), [])
+
+    def test_subscriptions_that_the_server_made_stay(self):
+        self.core.node.subscribe(self.session, "alerts")
+        self.core.node.subscribe_user("default", "ann", "team")
+        self.client.send(kinds.BIND, "", {"user": "ann"})
+        self.authorizer.answer(False)
+        self.assertEqual(set(self.session.subscriptions), {"alerts", "team"})
