@@ -19,7 +19,7 @@ from twisted.logger import Logger
 
 from relay.core.rooms.differences import compare_values, custom_attributes
 from relay.core.rooms.room_types import RoomType
-from relay.core.rooms.settings import CONSTRAINTS, instance_settings, is_declared, why_ignored
+from relay.core.rooms.settings import CONSTRAINTS
 from relay.rooms import Room
 
 if TYPE_CHECKING:
@@ -54,7 +54,6 @@ class RoomChecker:
         started_at = clock.seconds()
         try:
             self._warn(room_type, _check_attributes(room, initial_summaries))
-            self._warn(room_type, _check_overrides(room))
             self._warn(room_type, _check_state(room_type, room, self._hub.config.rooms.move_bytes_max))
         finally:
             duration_s = clock.seconds() - started_at
@@ -81,22 +80,13 @@ def _check_attributes(room: Room, initial_summaries: dict[str, str]) -> Iterator
     """Yield the kind and the text of each problem with the room's custom attributes."""
     for name, summary in summarize_attributes(room).items():
         if name in CONSTRAINTS:
-            yield name, f"self.{name} {why_ignored(room, name)}, so the setting of the class applies"
+            yield name, f"self.{name} is not {CONSTRAINTS[name].description}, so the setting of the class applies"
             continue
 
         is_recreated = summary == initial_summaries.get(name)
         is_cache = isinstance(inspect.getattr_static(type(room), name, None), functools.cached_property)
         if not (is_recreated or is_cache or _may_restore(type(room), name)):
             yield name, f"self.{name} is lost when the room migrates; return it from save() and set it in restore()"
-
-
-def _check_overrides(room: Room) -> Iterator[tuple[str, str]]:
-    """Yield the kind and the text of a warning for each setting that the room may override by accident."""
-    for name in sorted(instance_settings(room)):
-        # ``self.seats = 2`` is the manual's own example.
-        if name != "seats" and not is_declared(type(room), name):
-            advice = f"declare `{name}` in the class if that is intended, or else rename the attribute"
-            yield f"undeclared {name}", f"self.{name} overrides a room setting; {advice}"
 
 
 def _check_state(room_type: RoomType, room: Room, bytes_max: int) -> Iterator[tuple[str, str]]:

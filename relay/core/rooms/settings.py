@@ -1,16 +1,8 @@
-"""Reads a room's settings, such as ``seats`` and ``rate``, from the instance or else from its class.
-
-Versions before 0.4 read only the class, so a game may keep its own data under one of these names. ``why_ignored``
-recognizes the attributes that are unlikely to be meant as settings.
-"""
+"""Reads a room's settings, such as ``seats`` and ``rate``, from the instance or else from its class."""
 
 from __future__ import annotations
 
-import dis
-import inspect
 import math
-from functools import lru_cache
-from itertools import pairwise
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -64,43 +56,14 @@ _get_settings: Final = attrgetter(*RoomSettings._fields)
 
 
 def instance_settings(room: Room) -> dict[str, Any]:
-    """Return the settings that a room has assigned to itself."""
+    """Return the valid settings that a room has assigned to itself.
+
+    An invalid value is not an error. Versions before 0.4 read only the class, so a game may use one of the names for
+    its own data, as in ``self.changes = []``.
+    """
     attributes = vars(room)
     names = CONSTRAINTS.keys() & attributes.keys()
-    return {name: attributes[name] for name in names if not why_ignored(room, name)}
-
-
-def why_ignored(room: Room, name: str) -> str:
-    """Return why an instance attribute does not override the setting ``name``, or "" if it does."""
-    value = vars(room)[name]
-    if not CONSTRAINTS[name].accepts(value):
-        return f"is not {CONSTRAINTS[name].description}"
-    if name == "seats" and _decrements_seats(type(room).joined):
-        return "is counted down in joined()"
-    if name == "rate" and value < 1 and not is_declared(type(room), name):
-        return "is below 1 in a class that does not declare `rate`"
-    return ""
-
-
-def is_declared(room_class: type[Room], name: str) -> bool:
-    """Return whether the game's own classes set ``name``, which shows that it is known to be a setting."""
-    return any(name in vars(base) for base in room_class.__mro__ if base is not Room)
-
-
-@lru_cache(maxsize=256)
-def _decrements_seats(method: Any) -> bool:
-    """Return whether ``method`` applies ``-=`` to the attribute ``seats``.
-
-    The value cannot tell: with three seats, ``self.seats -= 1`` and ``self.seats = 2`` give the same one.
-    """
-    function = inspect.unwrap(method)
-    if not inspect.isfunction(function):
-        return False
-    instructions = (each for each in dis.get_instructions(function) if each.opname != "SWAP")
-    return any(
-        first.argrepr == "-=" and (second.opname, second.argval) == ("STORE_ATTR", "seats")
-        for first, second in pairwise(instructions)
-    )
+    return {name: attributes[name] for name in names if CONSTRAINTS[name].accepts(attributes[name])}
 
 
 def effective_settings(room: Room) -> RoomSettings:

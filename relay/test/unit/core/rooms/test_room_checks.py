@@ -99,23 +99,6 @@ class WarningTests(RoomCase):
         (warning,) = self.collect_warnings(Hasty)
         self.assertIn("self.rate is not a number from 0.1 to 200", warning)
 
-    def test_count_of_free_seats(self):
-        class Counting(Careful):
-            def joined(self, player):
-                self.seats -= 1
-
-        (warning,) = self.collect_warnings(Counting)
-        self.assertIn("self.seats is counted down", warning)
-
-    def test_only_undeclared_overrides_are_reported(self):
-        class Patient(Careful):
-            empty_s = 1
-
-            def joined(self, player):
-                self.hold_s = self.empty_s = 5
-
-        self.assertEqual(self.collect_warnings(Patient), ["self.hold_s overrides a room setting"])
-
     def test_checks_do_not_call_save_or_restore(self):
         calls = []
 

@@ -1,7 +1,6 @@
 """Tests for the settings that a room assigns to itself."""
 
 from relay import errors
-from relay.rooms import Room
 from relay.test.support.fixtures.rooms import Game, RoomCase
 
 
@@ -51,10 +50,6 @@ class SettingsTests(RoomCase):
         self.assertEqual(self.ann.seat["rate"], 2)
         self.assertEqual(self.count_steps(duration_s=2), 4)
 
-    def test_declared_rate_can_be_lowered_below_one(self):
-        self.ann.join(properties={"rate": 0.5})
-        self.assertEqual(self.ann.seat["rate"], 0.5)
-
     def test_higher_rate_applies_before_the_next_step(self):
         self.ann.join(properties={"rate": 0.1})
         self.ann.ask("rate", 10)
@@ -79,49 +74,3 @@ class SettingsTests(RoomCase):
         self.player("bob").join("game.a")
         self.assertAlmostEqual(self.count_steps(duration_s=1), 10, delta=1)
         self.assertNotEqual(self.ann.updates[-1].base, 0)
-
-
-class OwnDataTests(RoomCase):
-    """Games that were written when only the class had settings."""
-
-    def rate_after_assigning(self, rate):
-        class Bank(Room):
-            pattern = "game.*"
-
-            def created(self):
-                self.rate = rate
-
-        self.start(Bank)
-        ann = self.player("ann")
-        ann.join()
-        return ann.seat["rate"]
-
-    def assert_seats(self, room_class, count):
-        self.start(room_class)
-        for number in range(count):
-            self.player(f"u{number}").join("game.a")
-        self.assertRaises(errors.Full, self.player("late").join, "game.a")
-
-    def test_count_of_free_seats_is_not_a_setting(self):
-        class Table(Game):
-            seats = 4
-
-            def joined(self, player):
-                self.seats -= 1
-
-        self.assert_seats(Table, 4)
-
-    def test_seats_assigned_in_joined_are_a_setting(self):
-        class Duel(Game):
-            seats = 3
-
-            def joined(self, player):
-                self.seats = 2
-
-        self.assert_seats(Duel, 2)
-
-    def test_undeclared_rate_below_one_is_not_a_setting(self):
-        self.assertEqual(self.rate_after_assigning(0.1), Room.rate)
-
-    def test_undeclared_rate_of_one_is_a_setting(self):
-        self.assertEqual(self.rate_after_assigning(1), 1)
