@@ -30,6 +30,7 @@ from relay.test.support.access.clients import (
 )
 from relay.test.support.access.comparison import Comparison, serial_numbers
 from relay.test.support.access.model import CHANNELS, PATTERNS, REALMS, USERS, Credential, Model, Session, is_pattern
+from relay.test.support.access.nodes import last_value
 from relay.test.support.strategies import runs
 
 MAIN_PROTOCOLS = (RelayClient, MqttClient, WampClient, CentrifugeClient)
@@ -413,6 +414,8 @@ class RestartMachine(AccessMachine):
         self.nodes.configure(self.model, restart=True)
         for actor in self.actors:
             self.model.restore(actor.session)
+        for realm in REALMS:
+            self.announce(realm, "message", CHANNELS, last_value(realm))
         self.probe()
         self.reconnect(node, None)
 

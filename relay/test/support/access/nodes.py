@@ -27,6 +27,11 @@ def _hash(secret):
     return f"sha256${hashlib.sha256(secret.encode()).hexdigest()}"
 
 
+def last_value(realm):
+    """Return the text that is published to every channel, and retained, each time the nodes have started."""
+    return f"last-{realm}"
+
+
 def _api_key(realm):
     return f"relay_key_for_{realm or 'all'}"
 
@@ -171,7 +176,7 @@ class Nodes:
         return self.operate("session.list", via=node).get("answered", 1) == self._processes
 
     def _set_last_value(self, realm, channel):
-        fields = {"channel": channel, "body": {"text": f"last-{realm}"}, "retained": True}
+        fields = {"channel": channel, "body": {"text": last_value(realm)}, "retained": True}
         status, _ = self.request(self[0], _api_key(realm), "publish", fields)
         return status == 200
 
