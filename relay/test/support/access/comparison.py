@@ -138,7 +138,7 @@ class Comparison(RuleBasedStateMachine):
     def release_queued(self, actor):
         """Allow those of a stored session's queued messages that its new login may read."""
         for delivery in actor.queued:
-            if self.may_get(actor, delivery) or self.model.may_read(actor.session, "last_values", delivery.channel):
+            if self.model.keeps_queued(actor.session, delivery.channel):
                 actor.allowed.add(delivery)
         actor.queued.clear()
 

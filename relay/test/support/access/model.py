@@ -403,6 +403,12 @@ class Model:
             return True
         return any_covers(session.subscriptions, channel) and not self._permissions(session).excludes(channel)
 
+    def keeps_queued(self, session, channel):
+        """Return whether a queued message survives a new login. The authorizer is not asked about it again."""
+        if self.receives(session, channel):
+            return True
+        return self._permissions(session).may_subscribe(channel) and self._hook_approves(session, channel)
+
     def sees_joins(self, session, channel):
         may_watch = self._may_watch(session, channel) or self.is_permitted_to_read(session, "presence", channel)
         return may_watch and self.receives(session, channel)
