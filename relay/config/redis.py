@@ -94,7 +94,7 @@ class Redis(Section, frozen=True, kw_only=True):
             description="with `store.kind: redis`, a node that has been without Redis for this long fails `/readyz` "
             "and refuses new logins; 0: never, so it may accept tokens that were revoked meanwhile"
         ),
-    ] = 10.0
+    ] = 15.0
     wait_replicas: Annotated[
         int, Meta(ge=0, le=16, description="replicas that must have a write before relay acknowledges it")
     ] = 0
