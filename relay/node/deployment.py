@@ -34,6 +34,7 @@ class Deployment:
 
     Attributes:
         local_store_kind: The kind of this process's own store. If the data is elsewhere, it is ``memory``.
+        local_users_max: The number of users per realm whose last-seen times that store keeps.
         key_services: The services that provide keys and elections, unless one of the other services does.
         cluster_clock: The cluster's time, in a process that runs Raft.
         redis_clock: Redis's time, in a process that shares a Redis.
@@ -52,6 +53,7 @@ class Deployment:
         self.process = process
         self.store_time: Callable[[], float] = time.time
         self.local_store_kind = config.store.kind if process.owns_data else "memory"
+        self.local_users_max = config.store.users_max
         self.key_services = process.key_services
 
     def core_services(self) -> ServiceClasses:

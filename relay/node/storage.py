@@ -31,7 +31,9 @@ class StorageService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         config = node.config
         check_data_directory(config)
-        store = msgspec.structs.replace(config.store, kind=node.deployment.local_store_kind)
+        store = msgspec.structs.replace(
+            config.store, kind=node.deployment.local_store_kind, users_max=node.deployment.local_users_max
+        )
         self.stores = StoreFactory(
             store, config.data, node.reactor, node.deployment.store_time, steady_s=monotonic_with_suspend
         )

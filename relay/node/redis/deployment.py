@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config
 from relay.core.outbox_store import OutboxStore
@@ -20,6 +22,9 @@ from relay.node.service import NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.storage import StorageService
 from relay.redis.clock import RedisClock
+
+LOCAL_USERS_MAX: Final = 10_000
+"""With the Redis store, a process needs its own last-seen times only to bridge an outage."""
 
 
 class RedisDeployment(Deployment):
@@ -62,6 +67,7 @@ class RedisStoreDeployment(RedisDeployment):
         assert config.redis is not None
         self.message_settings = config.redis.messages
         self.local_store_kind = "memory"
+        self.local_users_max = min(config.store.users_max, LOCAL_USERS_MAX)
         self.key_services = ()
 
     def core_services(self) -> ServiceClasses:
