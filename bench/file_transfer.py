@@ -26,8 +26,8 @@ from delay_line import delay_line
 
 from relay.client.aio import connect
 from relay.client.files.sending import send
-from relay.test.campaigns.faults_network import run
 from relay.test.support.faults.nat_lab import NODE, Host, Lab
+from relay.test.support.faults.network import run
 
 TARGET: Final = 0.85
 """The fraction of TCP's speed that the default transfer must reach on a limited link."""

@@ -14,16 +14,16 @@ from relay.cluster.raft.types import Entry, HardState
 from relay.store.filesystem import OsFileSystem
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite, LogOptions
-from relay.test.campaigns.faults import Campaign, main, parser
-from relay.test.campaigns.faults_canaries import differences
-from relay.test.campaigns.faults_cluster import FaultCluster
-from relay.test.campaigns.faults_data import flip_bit, revert_pages
-from relay.test.campaigns.faults_kinds import FAULTS
-from relay.test.campaigns.faults_ledger import Ledger
-from relay.test.campaigns.faults_logs import GROUP, log_differences
-from relay.test.campaigns.faults_mqtt import MqttLedger
-from relay.test.campaigns.faults_record import Record
-from relay.test.campaigns.faults_sessions import revocation_problems
+from relay.test.campaigns.faults.campaign import Campaign, main, parser
+from relay.test.campaigns.faults.canaries import differences
+from relay.test.campaigns.faults.catalog import FAULTS
+from relay.test.campaigns.faults.data_faults import flip_bit, revert_pages
+from relay.test.campaigns.faults.key_record import Record
+from relay.test.campaigns.faults.ledger import Ledger
+from relay.test.campaigns.faults.mqtt import MqttLedger
+from relay.test.campaigns.faults.raft_cluster import FaultCluster
+from relay.test.campaigns.faults.raft_logs import GROUP, log_differences
+from relay.test.campaigns.faults.session_faults import revocation_problems
 
 OPTIONS = LogOptions(
     segment_bytes=1 << 20,

@@ -13,9 +13,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.nat import describe_network
 from relay.client.aio import connect
 from relay.client.direct.nat_report import NatReport
-from relay.test.campaigns.faults_network import NETWORK, run
 from relay.test.campaigns.nat_matrix import MESSAGES, Matrix, until
 from relay.test.support.faults.nat_lab import Lab
+from relay.test.support.faults.network import NETWORK, run
 from relay.test.support.requirements import require
 
 WORDS = {

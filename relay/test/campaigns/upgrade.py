@@ -27,12 +27,12 @@ from typing import Final
 import relay
 from relay.cli.raft_run import call_raft
 from relay.client.aio import connect
-from relay.test.campaigns import faults
-from relay.test.campaigns.faults_canaries import Canaries
-from relay.test.campaigns.faults_cluster import CLIENT, GROUPS, FaultCluster, FaultNode, patiently
-from relay.test.campaigns.faults_kinds import FAULTS, Fault
-from relay.test.campaigns.faults_scene import Scene
-from relay.test.campaigns.faults_sessions import Token, revocation_problems
+from relay.test.campaigns.faults.campaign import Campaign, add_load_options, run_and_report
+from relay.test.campaigns.faults.canaries import Canaries
+from relay.test.campaigns.faults.catalog import FAULTS, Fault
+from relay.test.campaigns.faults.raft_cluster import CLIENT, GROUPS, FaultCluster, FaultNode, patiently
+from relay.test.campaigns.faults.scene import Scene
+from relay.test.campaigns.faults.session_faults import Token, revocation_problems
 
 BALLAST_CHANNELS: Final = ("ballast.0", "ballast.3", "ballast.6")
 """One in each Raft group that stores channels."""
@@ -43,7 +43,7 @@ AUDIT_S: Final = 4.0
 """Time for the upgraded nodes to start using their new features, and to compare the digests of their replicas."""
 
 
-class Upgrade(faults.Campaign):
+class Upgrade(Campaign):
     """A campaign whose rounds are the steps of a rolling upgrade from the installation of ``python``."""
 
     def __init__(self, options: argparse.Namespace, python: str) -> None:
@@ -167,10 +167,10 @@ def main(arguments: list[str]) -> int:
     """Run the command and return its exit status."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_version_options(parser)
-    faults.add_load_options(parser)
+    add_load_options(parser)
     options = parser.parse_args(arguments)
     with old_installation(parser, options) as python:
-        return faults.run_and_report(Upgrade(options, python))
+        return run_and_report(Upgrade(options, python))
 
 
 if __name__ == "__main__":

@@ -108,7 +108,7 @@ def _can_mount():
 
 
 def _can_create_namespaces():
-    from relay.test.campaigns.faults_network import can_create_network
+    from relay.test.support.faults.network import can_create_network
 
     return can_create_network()
 

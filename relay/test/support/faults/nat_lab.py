@@ -32,7 +32,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from typing import Any, Final, Self, TypeVar
 
-from relay.test.campaigns.faults_network import NETWORK, Network, run
+from relay.test.support.faults.network import NETWORK, Network, run
 from relay.test.support.servers.node_process import NodeProcess
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from relay.client.aio import connect
-from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, FaultCluster, cancel, read_history
+from relay.test.campaigns.faults.raft_cluster import CLIENT, WAIT_S, FaultCluster, cancel, read_history
 from relay.test.campaigns.mqtt_device import Device
 from relay.test.support.polling import holds_within
 

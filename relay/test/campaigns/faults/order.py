@@ -3,7 +3,7 @@
 A channel or queue is an append-only log, and the server reveals the order of its operations: an append returns its
 offset, and a read returns the last one. So no search is needed. The history is linearizable exactly if that order
 agrees with real time, which is to say that no operation falls before a position that some client had already seen when
-the operation was called. (``faults_ledger`` checks that an offset holds one message.)
+the operation was called. (``ledger`` checks that an offset holds one message.)
 
 Offsets are comparable only within an epoch.
 """

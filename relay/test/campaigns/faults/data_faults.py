@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from relay.test.campaigns.faults_canaries import CHANNELS, MESSAGES, QUEUES, Canaries
-from relay.test.campaigns.faults_cluster import FaultNode
-from relay.test.campaigns.faults_scene import Scene
+from relay.test.campaigns.faults.canaries import CHANNELS, MESSAGES, QUEUES, Canaries
+from relay.test.campaigns.faults.raft_cluster import FaultNode
+from relay.test.campaigns.faults.scene import Scene
 from relay.test.support.faults.settable_clock import SteppedClock
 
 TARGETS: Final = {"history": CHANNELS, "queue": QUEUES}

@@ -15,7 +15,8 @@ import jwt
 
 from relay.client.aio import Client, connect
 from relay.errors import RelayError, Unauthenticated
-from relay.test.campaigns.faults_cluster import (
+from relay.test.campaigns.faults.messages import Follower
+from relay.test.campaigns.faults.raft_cluster import (
     GROUPS,
     JWT_SECRET,
     ONCE,
@@ -24,8 +25,7 @@ from relay.test.campaigns.faults_cluster import (
     cancel,
     patiently,
 )
-from relay.test.campaigns.faults_messages import Follower
-from relay.test.campaigns.faults_scene import Scene
+from relay.test.campaigns.faults.scene import Scene
 
 MIGRATIONS: Final = 8
 MIGRATION_DELAY_S: Final = 0.03

@@ -25,7 +25,7 @@ from relay.client.aio import Client, connect
 from relay.client.events import History
 from relay.client.options import ClientOptions
 from relay.errors import RelayError
-from relay.test.campaigns.faults_network import Network
+from relay.test.support.faults.network import Network
 from relay.test.support.polling import holds_within
 from relay.test.support.servers.node_process import inherited, merged, twistd_command
 from relay.test.support.servers.server_process import ServerProcess

@@ -5,7 +5,7 @@
 3. A subscriber receives the history without gaps or duplicates.
 4. A settled message is not redelivered in a later round.
 5. A running node always replies, even if only with an error.
-6. Channels and queues are linearizable (see ``faults_order``).
+6. Channels and queues are linearizable (see ``order``).
 
 An in-memory history may be lost, but must then get a new epoch. Each epoch counts as a channel of its own, and a
 subscriber may skip offsets only if it is told so.
@@ -20,7 +20,7 @@ from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from relay.test.campaigns.faults_order import OrderChecker, Position
+from relay.test.campaigns.faults.order import OrderChecker, Position
 
 SHOWN_MAX: Final = 5
 """The maximum number of problems of each kind that are reported per round."""

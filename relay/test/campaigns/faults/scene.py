@@ -13,11 +13,11 @@ from typing import Final
 from relay.cli.raft_run import call_raft
 from relay.client.aio import connect
 from relay.errors import RelayError
-from relay.test.campaigns.faults_canaries import Canaries
-from relay.test.campaigns.faults_clients import Traffic
-from relay.test.campaigns.faults_cluster import GROUPS, LOOK_S, ONCE, WAIT_S, FaultCluster, FaultNode
-from relay.test.campaigns.faults_messages import Messages
-from relay.test.campaigns.faults_network import Network
+from relay.test.campaigns.faults.canaries import Canaries
+from relay.test.campaigns.faults.keys import Traffic
+from relay.test.campaigns.faults.messages import Messages
+from relay.test.campaigns.faults.raft_cluster import GROUPS, LOOK_S, ONCE, WAIT_S, FaultCluster, FaultNode
+from relay.test.support.faults.network import Network
 from relay.test.support.polling import holds_within
 
 BEFORE_S: Final = (0.2, 0.5)

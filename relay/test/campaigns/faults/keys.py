@@ -11,8 +11,8 @@ from typing import Any, Final
 from relay.cli.raft_run import Reply, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import Conflict, Gone, NotFound, RelayError
-from relay.test.campaigns.faults_cluster import CLIENT, WAIT_S, patiently
-from relay.test.campaigns.faults_record import Call, Event, Record
+from relay.test.campaigns.faults.key_record import Call, Event, Record
+from relay.test.campaigns.faults.raft_cluster import CLIENT, WAIT_S, patiently
 
 KEYS: Final = 8
 """The number of keys that all workers share in a round."""

@@ -15,10 +15,10 @@ from typing import Any, Final
 import attrs
 
 from relay.client.aio import connect
-from relay.test.campaigns.faults_cluster import CLIENT, DAY_S, FaultNode
-from relay.test.campaigns.faults_data import TARGETS, flipped_bit, lost_write, lost_writes, wrong_clock
-from relay.test.campaigns.faults_scene import Scene, Strace
-from relay.test.campaigns.faults_sessions import migrations, revocations
+from relay.test.campaigns.faults.data_faults import TARGETS, flipped_bit, lost_write, lost_writes, wrong_clock
+from relay.test.campaigns.faults.raft_cluster import CLIENT, DAY_S, FaultNode
+from relay.test.campaigns.faults.scene import Scene, Strace
+from relay.test.campaigns.faults.session_faults import migrations, revocations
 
 LOSS_PERCENT: Final = 20
 NARROW_BITS_PER_S: Final = 200_000

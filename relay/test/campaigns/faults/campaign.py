@@ -10,8 +10,8 @@
         list the faults
 
 After each round the fault is repaired, and the campaign checks that no acknowledged write is lost, that all nodes
-report the same history and state, that each key is linearizable, and that each term has one leader. ``faults_ledger``
-checks that acknowledged messages are stored once and in order, and reach subscribers without gaps, and ``faults_mqtt``
+report the same history and state, that each key is linearizable, and that each term has one leader. ``ledger``
+checks that acknowledged messages are stored once and in order, and reach subscribers without gaps, and ``mqtt``
 does the same for MQTT. Every node must become ready again. After the last round, the nodes' logs are compared entry by
 entry.
 
@@ -39,13 +39,13 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from relay.errors import RelayError
-from relay.test.campaigns.faults_clients import Traffic
-from relay.test.campaigns.faults_cluster import FaultCluster, cancel
-from relay.test.campaigns.faults_kinds import FAULTS, Fault
-from relay.test.campaigns.faults_logs import log_differences
-from relay.test.campaigns.faults_messages import Messages
-from relay.test.campaigns.faults_mqtt import MqttDevices
-from relay.test.campaigns.faults_scene import Scene
+from relay.test.campaigns.faults.catalog import FAULTS, Fault
+from relay.test.campaigns.faults.keys import Traffic
+from relay.test.campaigns.faults.messages import Messages
+from relay.test.campaigns.faults.mqtt import MqttDevices
+from relay.test.campaigns.faults.raft_cluster import FaultCluster, cancel
+from relay.test.campaigns.faults.raft_logs import log_differences
+from relay.test.campaigns.faults.scene import Scene
 from relay.test.support.requirements import missing
 from relay.test.support.servers.cluster_processes import keep_logs
 

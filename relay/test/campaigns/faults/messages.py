@@ -1,4 +1,4 @@
-"""Messaging clients for the fault campaign. ``faults_ledger`` checks their results.
+"""Messaging clients for the fault campaign. ``ledger`` checks their results.
 
 Each node has one client that publishes to durable and in-memory channels, and one that enqueues. Both send at a steady
 rate while few requests are pending. A third client reads the histories. A fourth subscribes and consumes, and fails
@@ -23,7 +23,9 @@ from relay.client.aio import Client, connect
 from relay.client.events import Event, Extras
 from relay.client.protocol.effects import Changed
 from relay.errors import DeadlineExceeded, RelayError
-from relay.test.campaigns.faults_cluster import (
+from relay.test.campaigns.faults.ledger import FENCE, Ledger, Stored
+from relay.test.campaigns.faults.order import Position
+from relay.test.campaigns.faults.raft_cluster import (
     CHANNELS,
     CLIENT,
     MEMORY_CHANNELS,
@@ -34,8 +36,6 @@ from relay.test.campaigns.faults_cluster import (
     patiently,
     read_history,
 )
-from relay.test.campaigns.faults_ledger import FENCE, Ledger, Stored
-from relay.test.campaigns.faults_order import Position
 from relay.test.support.polling import holds_within
 
 PACE_S: Final = 0.005

@@ -1,0 +1,1 @@
+"""The fault campaign. See ``command`` for its usage."""

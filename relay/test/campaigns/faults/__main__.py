@@ -1,0 +1,8 @@
+"""Runs the fault campaign."""
+
+import sys
+
+from relay.test.campaigns.faults.campaign import main
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
