@@ -4,7 +4,7 @@
     python -m relay.test.campaigns.redis_upgrade --python /opt/old/.venv/bin/python
     python -m relay.test.campaigns.redis_upgrade --revision d7422b0b --store redis
 
-The load is that of the ``redis_store`` campaign. Half of its channels have their history in Redis from the start, and a
+The producers retry with idempotency keys. Half of their channels have their history in Redis from the start, and a
 subscriber must receive all of their publications once and in order. The others have a copy on each node. Half of the
 queues have no consumer until after the move.
 
@@ -32,8 +32,8 @@ import jwt
 
 from relay.client.aio import connect
 from relay.errors import Unauthenticated
-from relay.test.campaigns.redis_cluster import stored_payloads
-from relay.test.campaigns.redis_store import CHANNELS, JOB_STREAMS, PAUSE_S, QUEUES, Load
+from relay.test.campaigns.faults.clients import stored_payloads
+from relay.test.campaigns.faults.producers import PAUSE_S, Load
 from relay.test.campaigns.upgrade import add_version_options, old_installation
 from relay.test.support.deployment import run_relay
 from relay.test.support.fixtures import mqtt
@@ -46,6 +46,8 @@ from relay.testing._process import responds_ok
 SECRET = secrets.token_hex(32)
 USERS = ("ann", "bob")
 """The users whose state is stored through the first and the second node."""
+CHANNELS = [f"kept.{number}" for number in range(60)]
+QUEUES = [f"jobs.{number}" for number in range(8)]
 SHARED_CHANNELS = CHANNELS[::2]
 CONSUMED_QUEUES = QUEUES[::2]
 MUST_BE_ZERO = ("publications lost", "channels out of order", "subscriptions that differ", "jobs lost")
@@ -133,7 +135,8 @@ async def upgrade_under_load(nodes, hold_s):
     """Return the load, and the number of channels whose subscriber did not receive exactly what was acknowledged."""
     token = create_token("load")
     async with contextlib.AsyncExitStack() as stack:
-        load = Load([await stack.enter_async_context(await connect(node.tcp, token=token)) for node in nodes])
+        clients = [await stack.enter_async_context(await connect(node.tcp, token=token)) for node in nodes]
+        load = Load(clients, CHANNELS, QUEUES)
         for client in load.clients:
             for queue in CONSUMED_QUEUES:
                 await client.consume(queue, load.job_received)
@@ -146,7 +149,7 @@ async def upgrade_under_load(nodes, hold_s):
         def count_differences():
             return sum(received[name] != list(range(load.acknowledged[name])) for name in SHARED_CHANNELS)
 
-        producers = [load.produce(name, total=0) for name in (*CHANNELS, *JOB_STREAMS)]
+        producers = [load.produce(name, total=0) for name in (*CHANNELS, *load.job_streams)]
         await asyncio.gather(upgrade_in_turn(nodes, load, hold_s), *producers)
         await holds_within(TIMEOUT_S, lambda: not count_differences(), interval_s=PAUSE_S)
         return load, count_differences()
@@ -185,7 +188,7 @@ async def count_losses(node, load):
             # Before the move, a node does not know the idempotency keys that the other one has seen.
             counts["publications stored twice"] += len(stored) - len(distinct)
 
-        counts["jobs"] = sum(load.acknowledged[name] for name in JOB_STREAMS)
+        counts["jobs"] = sum(load.acknowledged[name] for name in load.job_streams)
         counts["jobs waiting at the restart"] = load.count_missing_jobs()
         for queue in QUEUES:
             await client.consume(queue, load.job_received)

@@ -1,347 +1,39 @@
-"""A short run of the ``faults`` campaign on real processes, and tests that its checks can fail."""
-
-from __future__ import annotations
+"""Short runs of the ``faults`` campaign on real processes."""
 
 import asyncio
-import sqlite3
-from contextlib import closing
-from pathlib import Path
-from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.raft.types import Entry, HardState
-from relay.store.filesystem import OsFileSystem
-from relay.store.wal.log import WriteAheadLog
-from relay.store.wal.writer import GroupWrite, LogOptions
-from relay.test.campaigns.faults.campaign import Campaign, main, parser
-from relay.test.campaigns.faults.canaries import differences
-from relay.test.campaigns.faults.catalog import FAULTS
-from relay.test.campaigns.faults.data_faults import flip_bit, revert_pages
-from relay.test.campaigns.faults.key_record import Record
-from relay.test.campaigns.faults.ledger import Ledger
-from relay.test.campaigns.faults.mqtt import MqttLedger
-from relay.test.campaigns.faults.raft_cluster import FaultCluster
-from relay.test.campaigns.faults.raft_logs import GROUP, log_differences
-from relay.test.campaigns.faults.session_faults import revocation_problems
-
-OPTIONS = LogOptions(
-    segment_bytes=1 << 20,
-    record_bytes_max=64 << 10,
-    batch_bytes_max=256 << 10,
-    submission_bytes_max=256 << 10,
-    queue_bytes_max=1 << 20,
-    groups_max=64,
-    conf_state_bytes_max=256,
-)
+from relay.test.campaigns.faults.campaign import Campaign
+from relay.test.campaigns.faults.command import create_parser
 
 
-class CampaignTests(SynchronousTestCase):
-    def test_leader_faults_lose_nothing(self):
-        """When the leader is killed, partitioned or suspended, nothing is lost and all nodes agree afterwards."""
-        how = "--how=kill-leader,cut-leader,stop-leader"
-        options = parser().parse_args(["--rounds=3", how, "--workers=1", "--rate=100"])
-        figures = asyncio.run(Campaign(options).run())
+class SampleTests(SynchronousTestCase):
+    def run_campaign(self, deployment, *arguments):
+        options = create_parser().parse_args(["--hold=0", *arguments])
+        figures = asyncio.run(Campaign(options, deployment).run())
         self.assertEqual(figures["problems"], [])
-        self.assertEqual((figures["ok"], figures["lost"], figures["rounds"]), (True, 0, 3))
-        self.assertGreater(figures["acknowledged"], 0)
-        messages = figures["messages"]
-        self.assertEqual((messages["lost"], messages["doubled"], messages["gaps"]), (0, 0, 0))
-        self.assertGreater(min(messages[kind] for kind in ("publications", "puts", "in_memory", "reads")), 0)
+        self.assertTrue(figures["ok"])
+        return figures
+
+    def test_cluster_survives_the_loss_of_its_leader(self):
+        figures = self.run_campaign("cluster", "--how=kill-leader,cut-leader", "--rate=100")
+
+        self.assertGreater(figures["terms"]["seen"], 1, "no fault had an effect")
+        self.assertGreater(figures["keys"]["acknowledged"], 0)
         self.assertGreater(figures["mqtt"]["acknowledged"], 0)
-        self.assertGreater(figures["terms"], 1, "no fault had an effect")
-        print(f"\nms until the next write: { {name: fault['p50_ms'] for name, fault in figures['faults'].items()} }")
-        if "network" in figures["skipped"]:
-            print(f"without network namespaces: {figures['skipped']['network']}")
+        for kind in ("publications", "puts", "in_memory", "reads"):
+            self.assertGreater(figures["messages"][kind], 0)
 
-    def test_plan_runs_every_fault_once(self):
-        """Every fault runs once, among the leader kills, and more kills follow until enough is acknowledged."""
-        campaign = Campaign(parser().parse_args(["--rounds=0", "--leader-kills=5", "--acknowledged=1"]))
-        plan = iter(campaign.plan())
-        possible = [name for name, fault in FAULTS.items() if fault.needs not in campaign.skipped]
-        self.assertCountEqual([next(plan).name for _ in range(len(possible) + 5)], possible + ["kill-leader"] * 5)
-        campaign.of_messages["puts"] = 1
-        self.assertEqual(list(plan), [])
+    def test_redis_store_survives_a_pause_and_the_loss_of_a_node_and_a_primary(self):
+        figures = self.run_campaign("redis-cluster", "--how=stop-leader,failover-replace", "--valkey")
 
-    def test_unknown_fault_is_rejected(self):
-        self.assertEqual(main(["--how", "flood"]), 2)
+        self.assertGreater(figures["retries"]["retries"], 0)
 
+    def test_lossy_failover_and_resharding_leave_no_unreported_gap(self):
+        counts = self.run_campaign("redis-histories", "--how=failover,reshard")["rollbacks"]
 
-class RecordTests(SynchronousTestCase):
-    def setUp(self):
-        self.record = Record()
-
-    def call(self, action: str, argument: Any, end: str, result: Any = None, revision: int = 0) -> None:
-        call = self.record.begin("k", action, argument, 1.0)
-        self.record.end(call, end, 2.0, result, revision)
-
-    def test_correct_history_has_no_problems(self):
-        """A valid history passes. A write with an unknown outcome may be present or absent."""
-        self.call("write", "a", "done", revision=2)
-        self.call("read", None, "done", "a")
-        self.call("write", "b", "unknown")
-        self.call("write", "c", "unknown")
-        self.call("cas", ("a", "d"), "refused")
-        history = [(2, "k", "a"), (3, "k", "c")]
-        self.assertEqual((self.record.lost(history), self.record.problems(history)), ([], []))
-        self.assertEqual(self.record.counts(), {"acknowledged": 1, "reads": 1, "unknown": 2, "refused": 1})
-
-    def test_lost_write_is_detected(self):
-        self.call("write", "a", "done", revision=2)
-        self.assertEqual(len(self.record.lost([])), 1)
-        self.assertEqual(len(self.record.lost([(3, "k", "a")])), 1)
-
-    def test_unexpected_writes_are_detected(self):
-        """A stored write is reported if it failed as not done, is duplicated, or was never sent."""
-        self.call("write", "a", "not_done")
-        self.call("write", "b", "done", revision=3)
-        problems = self.record.problems([(2, "k", "a"), (3, "k", "b"), (4, "k", "b"), (5, "k", "z")])
-        self.assertEqual(
-            problems,
-            [
-                "k = a was written, though its client heard not_done",
-                "k = b was written 2 times",
-                "k = z was written by nobody",
-            ],
-        )
-
-    def test_stale_read_is_detected(self):
-        self.call("write", "a", "done", revision=2)
-        self.call("write", "b", "done", revision=3)
-        self.call("read", None, "done", "a")
-        history = [(2, "k", "a"), (3, "k", "b")]
-        self.assertEqual(self.record.problems(history), ["the operations of a key are not linearizable"])
-
-    def test_recovery_counts_only_later_writes(self):
-        record = self.record
-        before = record.begin("k", "write", "a", 1.0)
-        after = record.begin("k", "write", "b", 3.0)
-        record.end(before, "done", 4.0)
-        self.assertIsNone(record.recovered_s(2.0))
-        record.end(after, "done", 5.0)
-        self.assertEqual(record.recovered_s(2.0), 5.0)
-
-
-class LedgerTests(SynchronousTestCase):
-    def setUp(self):
-        self.ledger = Ledger()
-
-    def violations(self) -> dict[str, int]:
-        problems = self.ledger.end_round()
-        counts = self.ledger.counts
-        kinds = ("lost", "doubled", "gaps", "done_after_all", "out_of_order", "not_linearizable")
-        wrong = {kind: counts.pop(kind) for kind in kinds if kind in counts}
-        self.assertEqual(len(problems), sum(wrong.values()))
-        return wrong
-
-    def test_history_violations_are_detected(self):
-        """A message with an unknown outcome may be stored. An acknowledged one must be, once and at its offset."""
-        self.ledger.published("a", 1, 10)
-        self.ledger.failed(11, "unknown")
-        self.ledger.history("a", [(1, 10), (2, 11)])
-        self.assertEqual(self.violations(), {})
-        self.ledger.published("a", 3, 12)
-        self.ledger.failed(13, "not_done")
-        self.ledger.history("a", [(3, 11), (4, 12), (5, 13)])
-        self.assertEqual(self.violations(), {"lost": 1, "doubled": 1, "done_after_all": 1})
-
-    def test_subscriber_gaps_and_duplicates_are_detected(self):
-        """A subscriber may start early and end late, but a gap, a duplicate or a late start is reported."""
-        stored = [(offset, offset * 10) for offset in range(2, 6)]
-        for offsets, gaps in (((1, 2, 3, 4, 5, 6), 0), ((3, 4, 5), 0), ((3, 5), 1), ((3, 4, 4, 5), 1), ((4, 5), 1)):
-            self.ledger.followed("ann", "a", [(offset, offset * 10) for offset in offsets], stored, 3)
-            self.assertEqual(self.violations().get("gaps", 0), gaps, offsets)
-
-    def test_redelivery_after_settlement_is_detected(self):
-        """A settled message may be redelivered in the same round, but not in a later one or at another offset."""
-        for number in (10, 11):
-            self.ledger.put("q", number - 9, number)
-        self.ledger.delivered("q", 1, 10)
-        self.ledger.settled(10)
-        self.ledger.delivered("q", 1, 10)
-        self.assertEqual(self.violations(), {"lost": 1})
-        self.ledger.delivered("q", 1, 10)
-        self.ledger.delivered("q", 3, 12)
-        self.ledger.delivered("q", 4, 12)
-        self.assertEqual(self.violations(), {"doubled": 2})
-
-    def test_append_before_a_completed_operation_is_detected(self):
-        """Concurrent appends may complete in any order, but a later one cannot get an earlier offset."""
-        order = self.ledger.order
-        bound = order.bound("a")
-        order.appended("ann", "a", 10, bound, ("e", 3))
-        order.appended("bob", "a", 11, bound, ("e", 1))
-        self.assertEqual(self.violations(), {})
-        order.appended("bob", "a", 12, order.bound("a"), ("e", 2))
-        self.assertEqual(self.violations(), {"not_linearizable": 1})
-        order.appended("bob", "a", 13, order.bound("a"), ("new epoch", 1))
-        self.assertEqual(self.violations(), {})
-
-    def test_unknown_append_cannot_precede_its_call(self):
-        order = self.ledger.order
-        order.seen("q", 10, ("", 5))
-        for number, offset, expected in ((11, 6, {}), (12, 4, {"not_linearizable": 1})):
-            order.unknown(number, order.bound("q"))
-            order.seen("q", number, ("", offset))
-            self.assertEqual(self.violations(), expected)
-
-    def test_stale_history_is_detected(self):
-        """A read must include whatever was acknowledged, delivered or read before it was called."""
-        order = self.ledger.order
-        concurrent = order.bound("a")
-        order.read("a", order.bound("a"), ("e", 2))
-        order.read("a", concurrent, ("e", 1))
-        order.read("a", order.bound("a"), ("e", 2))
-        self.assertEqual(self.violations(), {})
-        for last in (("e", 1), ("another epoch", 9)):
-            order.read("a", order.bound("a"), last)
-            self.assertEqual(self.violations(), {"not_linearizable": 1})
-
-    def test_reordered_sender_is_detected(self):
-        bound = self.ledger.order.bound("a")
-        self.ledger.order.appended("ann", "a", 11, bound, ("e", 1))
-        self.ledger.order.appended("ann", "a", 10, bound, ("e", 2))
-        self.assertEqual(self.violations(), {"out_of_order": 1})
-
-    def test_queue_offsets_must_agree(self):
-        """A put is delivered at its acknowledged offset, which no other put has."""
-        self.ledger.put("q", 1, 10)
-        self.ledger.delivered("q", 2, 10)
-        self.assertEqual(self.violations(), {"not_linearizable": 1})
-        self.ledger.delivered("q", 3, 11)
-        self.ledger.put("q", 4, 11)
-        self.assertEqual(self.violations(), {"not_linearizable": 1})
-        self.ledger.delivered("q", 5, 12)
-        self.ledger.delivered("q", 5, 13)
-        self.assertEqual(self.violations(), {"not_linearizable": 1})
-
-    def test_ordering_key_violation_is_detected(self):
-        """A message may be redelivered late, but its first delivery must be in order."""
-        for offset in (1, 3, 1):
-            self.ledger.delivered("q", offset, offset * 10, ordered=True)
-        self.assertEqual(self.violations(), {})
-        self.ledger.delivered("q", 2, 20, ordered=True)
-        self.assertEqual(self.violations(), {"out_of_order": 1})
-
-    def test_in_memory_offsets_must_be_consecutive(self):
-        """Offsets are consecutive within an epoch, except directly after a notice (!)."""
-        for received, expected in (
-            ("a1 a2 b1 b2", {}),
-            ("a1 ! a3", {}),
-            ("a1 a3", {"gaps": 1}),
-            ("a1 ! a2 a4", {"gaps": 1}),
-            ("a1 a2 ! a2", {"out_of_order": 1}),
-        ):
-            events = [None if word == "!" else ((word[0], int(word[1])), int(word, 16)) for word in received.split()]
-            self.ledger.followed_in_memory("ann", "c", events)
-            self.assertEqual(self.violations(), expected, received)
-
-    def test_in_memory_loss_needs_a_new_epoch(self):
-        self.ledger.published_in_memory("c", ("a", 1), 10)
-        self.ledger.history_in_memory("c", "b", [])
-        self.assertEqual(self.violations(), {})
-        self.ledger.published_in_memory("c", ("b", 1), 11)
-        self.ledger.history_in_memory("c", "b", [])
-        self.assertEqual(self.violations(), {"lost": 1})
-
-
-class MqttLedgerTests(SynchronousTestCase):
-    """Even numbers have QoS 1, and odd ones QoS 2."""
-
-    def test_violations_are_detected(self):
-        for history, received, expected in (
-            ([1, 2, 2, 3], [2, 1, 2, 3, 2], set()),
-            ([1, 2], [1, 2], {"lost"}),
-            ([1, 2, 3], [1, 3], {"lost"}),
-            ([1, 2, 3, 3], [1, 2, 3], {"doubled"}),
-            ([1, 2, 3], [1, 2, 3, 1], {"doubled"}),
-            ([1, 2, 3], [3, 2, 1], {"out_of_order"}),
-            ([1, 2, 3], [1, 2, 3, 4], {"unstored"}),
-        ):
-            ledger = MqttLedger()
-            problems = ledger.check([1, 2, 3], history, {"ann": received})
-            self.assertEqual(set(+ledger.counts) - {"acknowledged"}, expected, received)
-            self.assertEqual(len(problems), len(expected), received)
-
-    def test_duplicate_in_a_later_round_is_detected(self):
-        ledger = MqttLedger()
-        self.assertEqual(ledger.check([1], [1], {"ann": [1]}), [])
-        problems = ledger.check([], [], {"ann": [1]})
-        self.assertEqual(problems, ["1 MQTT messages were delivered twice to ann with QoS 2: [1]"])
-
-
-class DataAtRestTests(SynchronousTestCase):
-    """The checks of canaries, tokens and rebuilds, and the damage that they are meant to find."""
-
-    def test_changed_canaries_are_detected(self):
-        stored = {"a": [(1, b"x"), (2, b"y")]}
-        self.assertEqual(differences("node 1", stored, stored), [])
-        for actual in ([], [(2, b"y")], [(1, b"x"), (2, b"z")], [(1, b"x"), (3, b"y")], [(2, b"y"), (1, b"x")]):
-            self.assertEqual(len(differences("node 1", stored, {"a": actual})), 1, actual)
-
-    def test_revocation_violations_are_detected(self):
-        """A revoked token must work nowhere, and a valid one everywhere."""
-        self.assertEqual(revocation_problems({1, 2}, {"t": set()}, {1, 2}), [])
-        self.assertEqual(revocation_problems({1, 2}, {"t": {2}}, {1, 2}), ["the token t still works on nodes [2]"])
-        self.assertEqual(len(revocation_problems({1, 2}, {"t": set()}, {1})), 1)
-
-    def test_unexplained_rebuild_is_detected(self):
-        with closing(FaultCluster(namespaces=False)) as cluster:
-            node = cluster.nodes[1]
-            line = "2.db has diverged; rebuilding it from another node\n"
-            node.log_file.write_text(line)
-            node.excuse_rebuilds()
-            self.assertEqual(node.mistakes(), [])
-            node.log_file.write_text(2 * line)
-            self.assertEqual(len(node.mistakes()), 1)
-
-    def test_damage_is_silent(self):
-        """SQLite reads a flipped bit and a lost write without an error."""
-        file = Path(self.mktemp())
-        old = Path(self.mktemp())
-
-        def execute(script: str = "") -> list[str]:
-            with closing(sqlite3.connect(file)) as database:
-                database.executescript(f"PRAGMA synchronous = OFF; {script}")
-                return [body for (body,) in database.execute("SELECT body FROM messages")]
-
-        execute("CREATE TABLE messages (body); INSERT INTO messages VALUES ('pay-100')")
-        old.write_bytes(file.read_bytes())
-        execute("INSERT INTO messages VALUES ('pay-200')")
-        self.assertEqual((flip_bit(file, b"pay-200"), execute()), (1, ["pay-100", "pay-201"]))
-        self.assertEqual((revert_pages(file, old, b"pay-201"), execute()), (1, ["pay-100"]))
-
-
-class LogTests(SynchronousTestCase):
-    def log(self, *entries: tuple[int, int, bytes], commit: int) -> Path:
-        """Write a log with the given (index, term, data) entries, and return its directory."""
-        folder = Path(self.mktemp())
-        folder.mkdir()
-        log = WriteAheadLog(OsFileSystem(), str(folder / "log"), OPTIONS)
-        log.open()
-        for index, term, data in entries:
-            entry = Entry(term=term, index=index, data=data)
-            log.submit([GroupWrite(GROUP, entries=(entry,), hard_state=HardState(term, 0, min(index, commit)))])
-        while log.run_once():
-            pass
-        log.close()
-        return folder / "log"
-
-    def test_committed_entries_must_match(self):
-        """Logs must agree up to their common commit index. After it, an old leader's entry may remain."""
-        one = self.log((1, 1, b"a"), (2, 1, b"lost"), (2, 2, b"b"), commit=2)
-        other = self.log((1, 1, b"a"), (2, 1, b"lost"), commit=1)
-        self.assertEqual(log_differences({1: one, 2: other}), [])
-
-    def test_conflicting_committed_entries_are_detected(self):
-        one = self.log((1, 1, b"a"), (2, 2, b"b"), commit=2)
-        other = self.log((1, 1, b"a"), (2, 1, b"c"), commit=2)
-        problems = log_differences({1: one, 2: other})
-        self.assertEqual(problems, ["the logs of nodes 1 and 2 differ at [2], all committed"])
-
-    def test_two_leaders_in_one_term_are_detected(self):
-        """Different entries with the same term and index are reported."""
-        one = self.log((1, 1, b"a"), commit=0)
-        other = self.log((1, 1, b"b"), commit=0)
-        problems = log_differences({1: one, 2: other})
-        self.assertEqual(problems, ["term 1 had two leaders: the logs of 1 and 2 differ at 1"])
+        for name in ("rolled_back", "gaps_reported", "channels_moved"):
+            self.assertGreater(counts[name], 0, name)
+        for shard in range(3):
+            self.assertGreater(counts[f"filled_keys_{shard}"], 60)

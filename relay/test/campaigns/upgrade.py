@@ -27,10 +27,13 @@ from typing import Final
 import relay
 from relay.cli.raft_run import call_raft
 from relay.client.aio import connect
-from relay.test.campaigns.faults.campaign import Campaign, add_load_options, run_and_report
+from relay.test.campaigns.faults.campaign import Campaign
 from relay.test.campaigns.faults.canaries import Canaries
 from relay.test.campaigns.faults.catalog import FAULTS, Fault
-from relay.test.campaigns.faults.raft_cluster import CLIENT, GROUPS, FaultCluster, FaultNode, patiently
+from relay.test.campaigns.faults.clients import CLIENT, patiently
+from relay.test.campaigns.faults.command import add_load_options, run_and_report
+from relay.test.campaigns.faults.node import FaultNode
+from relay.test.campaigns.faults.raft_cluster import GROUPS, RaftCluster
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.session_faults import Token, revocation_problems
 
@@ -47,16 +50,15 @@ class Upgrade(Campaign):
     """A campaign whose rounds are the steps of a rolling upgrade from the installation of ``python``."""
 
     def __init__(self, options: argparse.Namespace, python: str) -> None:
-        super().__init__(options)
-        self._python = python
+        super().__init__(options, "cluster")
+        options.nodes_python = python
         self._canaries = Canaries()
         self._revoked = Token()
 
-    def create_cluster(self) -> FaultCluster:
+    def create_deployment(self) -> RaftCluster:
         """Create a cluster of old nodes on loopback."""
-        cluster = FaultCluster(namespaces=False, profile=self.options.profile)
-        for node in cluster.nodes.values():
-            node.python = self._python
+        cluster = RaftCluster(self.options, namespaces=False)
+        cluster.workloads = ("keys", "messages", "mqtt", "terms")  # Every earlier version supports these.
         return cluster
 
     def plan(self) -> list[Fault]:
@@ -79,16 +81,16 @@ class Upgrade(Campaign):
         await self._lead(scene.leader.node, scene)
 
     async def _lead(self, number: int, scene: Scene, hold_s: float = 1.0) -> None:
-        node = scene.cluster.nodes[number]
+        node = scene.deployment.nodes[number]
         scene.strike(lambda: None)
-        await scene.lead(node)
+        await scene.deployment.lead(node)
         await self._canaries.store(node)
         await scene.hold(hold_s=hold_s)
         await self._check(scene)
 
     async def _restart(self, number: int, scene: Scene, *, upgrade: bool, snapshots: bool) -> None:
-        node = scene.cluster.nodes[number]
-        other = scene.cluster.others(number)[0]
+        node = scene.deployment.nodes[number]
+        other = scene.deployment.others(number)[0]
         scene.strike(partial(node.signal, signal.SIGTERM))
         await scene.hold()
         await scene.stopped(node)
@@ -99,7 +101,7 @@ class Upgrade(Campaign):
         if upgrade:
             node.python = sys.executable
         node.start()
-        await scene.cluster.healthy()
+        await scene.deployment.healthy()
         await self._check(scene)
         received = await node.metric("relay_cluster_snapshots_total", 'what="received"')
         scene.injected += int(received)
@@ -108,15 +110,15 @@ class Upgrade(Campaign):
 
     async def _finish(self, scene: Scene) -> None:
         await FAULTS["kill-all"].run(scene)
-        await scene.verify(self._canaries, scene.cluster.nodes[1])
+        await scene.verify(self._canaries, scene.deployment.nodes[1])
         await self._check(scene)
 
     async def _check(self, scene: Scene) -> None:
-        nodes = list(scene.cluster.nodes.values())
+        nodes = list(scene.deployment.nodes.values())
         for node in nodes:
             scene.problems += await self._canaries.check(node)
         revoked = {"revoked before the upgrade": await self._revoked.accepted_by(nodes)}
-        scene.problems += revocation_problems(set(scene.cluster.nodes), revoked, await Token().accepted_by(nodes))
+        scene.problems += revocation_problems(set(scene.deployment.nodes), revoked, await Token().accepted_by(nodes))
 
 
 async def _write_ballast(node: FaultNode) -> None:
@@ -168,6 +170,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_version_options(parser)
     add_load_options(parser)
+    parser.set_defaults(rate=600.0, workers=2)
     options = parser.parse_args(arguments)
     with old_installation(parser, options) as python:
         return run_and_report(Upgrade(options, python))

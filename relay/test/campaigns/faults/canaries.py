@@ -14,7 +14,8 @@ from typing import Any, Final
 from relay.cli.raft_run import call_raft
 from relay.client.aio import Client, connect
 from relay.errors import NotFound
-from relay.test.campaigns.faults.raft_cluster import CLIENT, WAIT_S, FaultNode, patiently, read_history
+from relay.test.campaigns.faults.clients import CLIENT, WAIT_S, patiently, read_history
+from relay.test.campaigns.faults.node import FaultNode
 from relay.test.support.polling import holds_within
 
 CHANNELS: Final = ("still.1", "still.2", "still.3")

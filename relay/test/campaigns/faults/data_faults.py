@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from relay.test.campaigns.faults.canaries import CHANNELS, MESSAGES, QUEUES, Canaries
-from relay.test.campaigns.faults.raft_cluster import FaultNode
+from relay.test.campaigns.faults.node import FaultNode
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.support.faults.settable_clock import SteppedClock
 
@@ -24,8 +24,8 @@ EXPIRY_S: Final = 2.5
 async def wrong_clock(scene: Scene, offsets_s: Sequence[float]) -> None:
     """Restart the leader with a clock that is off by the first offset, and step it to each of the others.
 
-    The node leads every group and accepts messages meanwhile. Nothing may expire, whether it was stored before or
-    through that node, and the node must report its clock.
+    The node accepts messages meanwhile, and leads every Raft group. Nothing may expire, whether it was stored before or
+    through that node, and the node must report its clock if it has another to compare it with.
     """
     node = scene.leader
     canaries = Canaries()
@@ -34,10 +34,11 @@ async def wrong_clock(scene: Scene, offsets_s: Sequence[float]) -> None:
     clock.set(offsets_s[0])
     await scene.restart(node, {"PYTHONPATH": str(node.folder)})
     for offset_s in offsets_s:
-        await scene.lead(node)
+        await scene.deployment.lead(node)
         scene.strike(partial(clock.set, offset_s))
         if offset_s:
-            await scene.reports(node, "clock")
+            if "peers" in scene.deployment.parts:
+                await scene.reports(node, "clock")
             await canaries.store(node)
             await scene.hold(hold_s=EXPIRY_S)
     await scene.restart(node, {})

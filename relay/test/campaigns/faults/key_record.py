@@ -14,7 +14,7 @@ Each value is written once per round, so the history that a watch reports identi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 import attrs
@@ -99,6 +99,19 @@ class Record:
             for call in self.calls
             if call.action != "read" and call.end == "done" and (call.revision, call.key, call.value) not in there
         ]
+
+    def reverted(self, revisions: Mapping[str, int]) -> list[str]:
+        """Describe each acknowledged write whose key has ended up at an earlier revision. This needs no history."""
+        return [
+            f"{call.key} was acknowledged at revision {call.revision}, and has gone back"
+            for call in self.calls
+            if call.revision > revisions.get(call.key, 0)
+        ]
+
+    def discard_unconfirmed_reads(self) -> None:
+        """Forget the reads of writes that were never acknowledged. A failover of Redis may undo such a write."""
+        unconfirmed = {call.value for call in self.calls if call.action != "read" and call.end == "unknown"}
+        self.calls = [call for call in self.calls if call.result not in unconfirmed]
 
     def problems(self, history: Iterable[Event]) -> list[str]:
         """Describe the violations other than lost writes."""

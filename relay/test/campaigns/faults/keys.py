@@ -11,8 +11,10 @@ from typing import Any, Final
 from relay.cli.raft_run import Reply, call_raft
 from relay.client.aio import Client, connect
 from relay.errors import Conflict, Gone, NotFound, RelayError
-from relay.test.campaigns.faults.key_record import Call, Event, Record
-from relay.test.campaigns.faults.raft_cluster import CLIENT, WAIT_S, patiently
+from relay.test.campaigns.faults.clients import CLIENT, WAIT_S, patiently
+from relay.test.campaigns.faults.deployment import Deployment
+from relay.test.campaigns.faults.key_record import SHOWN_MAX, Call, Event, Record
+from relay.test.campaigns.faults.workload import Workload
 
 KEYS: Final = 8
 """The number of keys that all workers share in a round."""
@@ -23,21 +25,23 @@ PROBE_S: Final = 0.005
 PROBES_MAX: Final = 400
 """The maximum number of probes per node and fault. After that, only the workers' writes detect the recovery."""
 WATCH_S: Final = 600.0
+SAME: Final = ("revision", "keys", "bytes", "leases", "sessions", "applied", "voters")
+"""The status fields that must be equal on all nodes once they have caught up."""
 PADDING: Final = "-"
 """Appended to values that must be long. It is stripped before they are recorded."""
 
 
-class Traffic:
-    """The key-value clients of all nodes. Call ``begin`` before each round and ``quiesce`` after it."""
+class Keys(Workload):
+    """The key-value clients of all nodes."""
 
-    def __init__(self, urls: dict[int, str], workers: int, seed: int) -> None:
+    def __init__(self, deployment: Deployment) -> None:
+        super().__init__(deployment)
         self.record = Record()
         self.prefix = ""
-        self.urls = dict(urls)
         self.watchers: dict[int, Watcher] = {}
         self._revision = 0  # the highest revision of an acknowledged write
-        self._random = random.Random(seed)
-        self._workers = workers
+        self._random = random.Random(self.options.seed)
+        self._workers = self.options.workers
         self._go = asyncio.Event()
         self._busy = 0
         self._still = asyncio.Event()
@@ -48,30 +52,90 @@ class Traffic:
 
     async def open(self) -> None:
         """Connect to all nodes."""
-        for node in self.urls:
+        for node in self.deployment.nodes:
             await self.join(node)
 
     async def join(self, node: int) -> None:
         """Start the workers and the watcher of ``node``."""
-        clients = self._clients[node] = [await connect(self.urls[node], options=CLIENT) for _ in range(self._workers)]
+        url = self.deployment.urls[node]
+        clients = self._clients[node] = [await connect(url, options=CLIENT) for _ in range(self._workers)]
         self._tasks[node] = [asyncio.create_task(self._work(client)) for client in clients]
         watcher = self.watchers[node] = Watcher(clients[0])
         self._tasks[node].append(asyncio.create_task(watcher.run()))
 
     async def leave(self, node: int) -> None:
         """Stop the clients of ``node``. The outcome of their requests in flight stays unknown."""
-        del self.urls[node], self.watchers[node]
+        del self.watchers[node]
         await self._end(self._tasks.pop(node))
         for client in self._clients.pop(node):
             await client.close()
 
-    def begin(self, prefix: str) -> None:
-        """Start a round with a new record, using keys under ``prefix``."""
+    async def begin(self, tag: str) -> None:
+        await self._wait_for_watchers()
+        for watcher in self.watchers.values():
+            watcher.events.clear()
+            watcher.is_complete = True
         self.record = Record()
-        self.prefix = prefix
+        self.prefix = f"{tag}."
         self._go.set()
 
-    async def quiesce(self) -> None:
+    def recovered_s(self, since_s: float) -> float | None:
+        return self.record.recovered_s(since_s)
+
+    async def end(self) -> list[str]:
+        await self._quiesce()
+        for client, *_ in self._clients.values():
+            for number in range(KEYS):
+                await self._do(client, f"{self.prefix}k{number}", "read", None)
+        await self._wait_for_watchers()
+        self.counts.update(self.record.counts())
+        problems = self._check_histories()
+
+        pairs, *others = [await self._pairs(node) for node in self._clients]
+        if any(other != pairs for other in others):
+            problems.append("nodes have different pairs")
+        problems += self.record.reverted({key: revision for key, _, revision in pairs})[:SHOWN_MAX]
+        problems += await self.converge(self._compare_states)
+        await self._call_any_node("delete", prefix=self.prefix)
+        return problems
+
+    async def _wait_for_watchers(self) -> None:
+        fence = await self._call_any_node("put", key="fence", value="fence")
+        for node, watcher in self.watchers.items():
+            if not await watcher.reached(fence["revision"]):
+                raise TimeoutError(f"node {node} does not report the changes up to revision {fence['revision']}")
+
+    def _check_histories(self) -> list[str]:
+        histories = [
+            [event for event in watcher.events if event[1].startswith(self.prefix)]
+            for watcher in self.watchers.values()
+            if watcher.is_complete
+        ]
+        self.counts["histories_with_a_gap"] += len(self.watchers) - len(histories)
+        if not histories and self.deployment.epochs_may_change:  # A new primary ends all watches.
+            self.record.discard_unconfirmed_reads()
+            return self.record.problems([])
+        if not histories:
+            return ["no node reported a whole history"]
+
+        reference, *others = histories
+        lost = self.record.lost(reference)
+        self.counts["lost"] += len(lost)
+        problems = lost[:SHOWN_MAX] + self.record.problems(reference)
+        if any(other != reference for other in others):
+            problems.append("nodes report different histories")
+        return problems
+
+    async def _compare_states(self) -> list[str]:
+        statuses = [await patiently(partial(call_raft, client, "status")) for client, *_ in self._clients.values()]
+        states = {str([status.get(name) for name in SAME]) for status in statuses}
+        return [f"nodes differ in {SAME}: {states}"] if len(states) > 1 else []
+
+    async def _call_any_node(self, name: str, **arguments: Any) -> Reply:
+        client = self._clients[min(self._clients)][0]
+        return await patiently(partial(call_raft, client, name, **arguments))
+
+    async def _quiesce(self) -> None:
         """Pause the workers, and wait until no request is in flight."""
         self._go.clear()
         await asyncio.gather(*self._probes)
@@ -92,24 +156,16 @@ class Traffic:
 
     async def probe(self, since_s: float) -> None:
         """Write a new key on each node every ``PROBE_S`` until a write sent after ``since_s`` is acknowledged."""
-        for number in range(PROBES_MAX):
+        for number in range(round(PROBES_MAX / self.slowdown)):
             for node in list(self._clients):
                 task = asyncio.create_task(self._probe(node, number))
                 self._probes.add(task)
                 task.add_done_callback(self._probes.discard)
-            await asyncio.sleep(PROBE_S)
+            await asyncio.sleep(PROBE_S * self.slowdown)
             if self.record.recovered_s(since_s) is not None:
                 return
 
-    async def final_reads(self, node: int) -> int:
-        """Read and record every shared key on ``node``, and return the current revision."""
-        client = self._clients[node][0]
-        for number in range(KEYS):
-            await self._do(client, f"{self.prefix}k{number}", "read", None)
-        answer = await patiently(partial(call_raft, client, "range", prefix=self.prefix))
-        return int(answer["revision"])
-
-    async def pairs(self, node: int) -> list[tuple[str, str, int]]:
+    async def _pairs(self, node: int) -> list[tuple[str, str, int]]:
         """Read the round's keys linearizably from ``node``, and return each with its value and revision."""
         client = self._clients[node][0]
         pairs = []
@@ -120,17 +176,6 @@ class Traffic:
             start = answer["next"]
             if not start:
                 return pairs
-
-    async def forget(self, node: int) -> None:
-        """Delete the round's keys."""
-        await patiently(partial(call_raft, self._clients[node][0], "delete", prefix=self.prefix))
-
-    async def status(self, node: int) -> Reply | None:
-        """Return the node's view of the first Raft group, or None if it does not respond."""
-        try:
-            return await call_raft(self._clients[node][0], "status") if node in self._clients else None
-        except RelayError:
-            return None
 
     def untold(self) -> int:
         """Return the number of acknowledged changes that no watcher has received yet."""
@@ -163,7 +208,7 @@ class Traffic:
             finally:
                 self._busy -= 1
                 self._still.set()
-            await asyncio.sleep(self._random.uniform(*PAUSE_S))
+            await asyncio.sleep(self._random.uniform(*PAUSE_S) * self.slowdown)
 
     async def _probe(self, node: int, number: int) -> None:
         client = self._clients[node][-1]
@@ -216,8 +261,8 @@ class Watcher:
         self.events: list[Event] = []
         self.revision = 1
         """All changes before this revision have been received."""
-        self.gone = 0
-        """The number of times that the node's history did not reach back far enough to resume."""
+        self.is_complete = False
+        """Whether ``events`` has every change since the start of the round."""
         self._client = client
         self._told = asyncio.Event()
 
@@ -231,7 +276,7 @@ class Watcher:
                         if answer.body:
                             self._take(answer.value)
             except Gone:
-                self.gone += 1
+                self.is_complete = False
                 self.revision = 0  # watch from the current revision
             except RelayError:
                 pass  # retry on the next connection

@@ -2,7 +2,7 @@
 
 1. An acknowledged publication is in the history at its reported offset, and an acknowledged put is delivered.
 2. Nothing is stored twice, and nothing that was reported as not done is stored.
-3. A subscriber receives the history without gaps or duplicates.
+3. A subscriber receives the history without duplicates, and without gaps unless Redis has started a new epoch.
 4. A settled message is not redelivered in a later round.
 5. A running node always replies, even if only with an error.
 6. Channels and queues are linearizable (see ``order``).
@@ -144,9 +144,13 @@ class Ledger:
                 self._wrong("lost", f"{number} was acknowledged at {offset} of {channel}, and is not there")
 
     def followed(
-        self, who: str, channel: str, received: Sequence[Stored], stored: Sequence[Stored], first: int
+        self, who: str, channel: str, received: Sequence[Stored | None], stored: Sequence[Stored], first: int
     ) -> None:
-        """Check that a subscriber ``received`` everything that is ``stored`` from offset ``first`` on."""
+        """Check that a subscriber ``received`` everything that is ``stored`` from offset ``first`` on.
+
+        None marks the notice of a new epoch.
+        """
+        received = _bridge_reported_gaps(received, stored)
         begin = min(first, received[0][0]) if received else first
         expected = [event for event in stored if event[0] >= begin]
         received = [event for event in received if stored[0][0] <= event[0] <= stored[-1][0]]
@@ -188,3 +192,20 @@ class Ledger:
         self._found[kind] += 1
         if self._found[kind] <= SHOWN_MAX:
             self.problems.append(text)
+
+
+def _bridge_reported_gaps(received: Sequence[Stored | None], stored: Sequence[Stored]) -> list[Stored]:
+    """At each notice, remove the events that were rolled back before it, and insert those that were skipped."""
+    bridged: list[Stored] = []
+    follows_notice = False
+    for event in received:
+        if event is None:
+            while bridged and bridged[-1] not in stored:
+                bridged.pop()
+        else:
+            if follows_notice:
+                last_offset = bridged[-1][0] if bridged else 0
+                bridged += [skipped for skipped in stored if last_offset < skipped[0] < event[0]]
+            bridged.append(event)
+        follows_notice = event is None
+    return bridged

@@ -23,19 +23,12 @@ from relay.client.aio import Client, connect
 from relay.client.events import Event, Extras
 from relay.client.protocol.effects import Changed
 from relay.errors import DeadlineExceeded, RelayError
+from relay.test.campaigns.faults.clients import CLIENT, WAIT_S, cancel, patiently, read_history
+from relay.test.campaigns.faults.deployment import Deployment
 from relay.test.campaigns.faults.ledger import FENCE, Ledger, Stored
 from relay.test.campaigns.faults.order import Position
-from relay.test.campaigns.faults.raft_cluster import (
-    CHANNELS,
-    CLIENT,
-    MEMORY_CHANNELS,
-    QUEUES,
-    WAIT_S,
-    FaultCluster,
-    cancel,
-    patiently,
-    read_history,
-)
+from relay.test.campaigns.faults.settings import CHANNELS, MEMORY_CHANNELS, QUEUES
+from relay.test.campaigns.faults.workload import Workload
 from relay.test.support.polling import holds_within
 
 PACE_S: Final = 0.005
@@ -72,16 +65,17 @@ class Follower:
         new_sessions: The number of reconnects that could not resume the session.
     """
 
-    def __init__(self, name: str, ledger: Ledger) -> None:
+    def __init__(self, name: str, ledger: Ledger, deployment: Deployment) -> None:
         self.name = name
         self.first: dict[str, int] = {}
         """The offset in each durable channel from which it must receive everything."""
         self.connections = 0
         self.got_in_memory: dict[str, list[tuple[Position, int] | None]] = {channel: [] for channel in MEMORY_CHANNELS}
-        self.got: dict[str, list[Stored]] = {channel: [] for channel in CHANNELS}
+        self.got: dict[str, list[Stored | None]] = {channel: [] for channel in CHANNELS}
         self.back_s: list[float] = []
         self.new_sessions = 0
         self._ledger = ledger
+        self._deployment = deployment
         self._client: Client | None = None
         self._missing: set[str] = set()
         self._since_s = 0.0
@@ -99,7 +93,7 @@ class Follower:
         self._client = client
         for channel in CHANNELS:
             await patiently(partial(client.subscribe, channel, self._event))
-        for channel in MEMORY_CHANNELS:
+        for channel in self._deployment.memory_channels:
             await patiently(partial(client.subscribe, channel, self._event_in_memory))
         for queue in QUEUES:
             await patiently(partial(client.consume, queue, partial(self._work, queue), credits=50, ack="explicit"))
@@ -111,8 +105,8 @@ class Follower:
             await self._client.close()
 
     def has(self, ends: Mapping[str, int]) -> bool:
-        """Return whether it has received each channel in ``ends`` up to the given offset."""
-        return all(self.got[channel] and self.got[channel][-1][0] >= end for channel, end in ends.items())
+        """Return whether it has received the fence at the given offset of each channel."""
+        return all((end, FENCE) in reversed(self.got[channel]) for channel, end in ends.items())
 
     def has_in_memory(self, channel: str, at: Position) -> bool:
         """Return whether it has received the publication at this position of an in-memory history."""
@@ -150,32 +144,26 @@ class Follower:
         if channel in MEMORY_CHANNELS:
             self.got_in_memory[channel] += [] if whole else [None]
             return
-        if not whole:
+        if not whole and self._deployment.epochs_may_change:
+            self.got[channel].append(None)
+        elif not whole:
             self._ledger.problems.append(f"{self.name} is told that it has missed something of {channel}")
         if self._missing == {channel}:
             self.back_s.append(time.monotonic() - self._since_s)
         self._missing.discard(channel)
 
 
-class Messages:
-    """Runs the messaging clients. Call ``begin`` and ``end`` for each round, and finally ``close``.
+class Messages(Workload):
+    """Runs the messaging clients, at ``--rate`` and ``--batched-rate``."""
 
-    Args:
-        urls: The nodes' addresses, which change when a node is replaced.
-        rate: Single messages per second, over all nodes.
-        batched_rate: Additional durable publications per second, which are sent in batches.
-    """
-
-    def __init__(
-        self, cluster: FaultCluster, urls: Mapping[int, str], rate: float, batched_rate: float, seed: int
-    ) -> None:
+    def __init__(self, deployment: Deployment) -> None:
+        super().__init__(deployment)
         self.ledger = Ledger()
+        self.counts = self.ledger.counts
         self.followers: list[Follower] = []
-        self._cluster = cluster
-        self._urls = urls
-        self._rate = rate
-        self._batched_rate = batched_rate
-        self._dice = random.Random(seed)
+        self._rate = self.options.rate
+        self._batched_rate = self.options.batched_rate
+        self._dice = random.Random(self.options.seed)
         self._clients: dict[int, Client] = {}
         self._putters: dict[int, Client] = {}
         self._readers: dict[int, Client] = {}
@@ -189,12 +177,16 @@ class Messages:
         self._times: dict[str, list[tuple[float, float]]] = {}
         """The send and acknowledgement times of each channel's acknowledged publications."""
 
-    async def begin(self) -> None:
+    async def begin(self, tag: str) -> None:
         """Connect the subscribers, and then start sending."""
         await self._connect()
-        self.followers = [Follower(f"the subscriber that began on node {node}", self.ledger) for node in self._urls]
+        self.followers = [
+            Follower(f"the subscriber that began on node {node}", self.ledger, self.deployment)
+            for node in self.deployment.urls
+        ]
         routes = [
-            [url, *(other_url for other_url in self._urls.values() if other_url != url)] for url in self._urls.values()
+            [url, *(other_url for other_url in self.deployment.urls.values() if other_url != url)]
+            for url in self.deployment.urls.values()
         ]
         await asyncio.gather(*(follower.open(urls) for follower, urls in zip(self.followers, routes, strict=True)))
         await self._start_following(self.followers)
@@ -205,7 +197,7 @@ class Messages:
 
     async def add_migrant(self, url: str) -> Follower:
         """Add a client that subscribes, consumes and publishes in one session, for the rest of the round."""
-        migrant = Follower("the migrating client", self.ledger)
+        migrant = Follower("the migrating client", self.ledger, self.deployment)
         self.followers.append(migrant)
         self._migrants.append(await migrant.open([url]))
         await self._start_following([migrant])
@@ -230,7 +222,8 @@ class Messages:
             WAIT_S, lambda: not ledger.undelivered and all(follower.has(ends) for follower in self.followers)
         )
         await asyncio.gather(
-            *(self._compare(*item) for item in ends.items()), *map(self._compare_in_memory, MEMORY_CHANNELS)
+            *(self._compare(*item) for item in ends.items()),
+            *map(self._compare_in_memory, self.deployment.memory_channels),
         )
         self._migrants.clear()
         self._in_flight.clear()
@@ -289,10 +282,10 @@ class Messages:
     async def _connect(self) -> None:
         """Connect clients to new nodes, and close those of nodes that were removed."""
         for clients in (self._clients, self._putters, self._readers):
-            for node in clients.keys() - self._urls.keys():
+            for node in clients.keys() - self.deployment.urls.keys():
                 await clients.pop(node).close()
-            for node in self._urls.keys() - clients.keys():
-                clients[node] = await connect(self._urls[node], options=SENDER, on_state=self._changed)
+            for node in self.deployment.urls.keys() - clients.keys():
+                clients[node] = await connect(self.deployment.urls[node], options=SENDER, on_state=self._changed)
 
     def _changed(self, changed: Changed) -> None:
         self._changed_s = time.monotonic()
@@ -307,7 +300,7 @@ class Messages:
         due_s = time.monotonic()
         while True:
             now_s = time.monotonic()
-            due_s = max(due_s, now_s - 10 * PACE_S)  # a machine that is too slow for the rate gets a lower one
+            due_s = max(due_s, now_s - 10 * PACE_S * self.slowdown)  # A slow machine gets a lower rate.
             while due_s <= now_s:
                 due_s += 1 / self._rate
                 put = self._dice.random() < PUTS
@@ -315,10 +308,14 @@ class Messages:
                     client = self._dice.choice(list(self._putters.values()))
                 else:
                     client = self._dice.choice([*self._clients.values(), *self._migrants])
-                names = QUEUES if put else MEMORY_CHANNELS if self._dice.random() < IN_MEMORY else CHANNELS
+                names = QUEUES if put else self._choose_channels()
                 if len(self._in_flight[client]) < UNDER_WAY_MAX:
                     self._spawn(client, self._one(client, self._dice.choice(names)))
-            await asyncio.sleep(PACE_S)
+            await asyncio.sleep(PACE_S * self.slowdown)
+
+    def _choose_channels(self) -> tuple[str, ...]:
+        in_memory = self.deployment.memory_channels
+        return in_memory if in_memory and self._dice.random() < IN_MEMORY else CHANNELS
 
     async def _send_batches(self) -> None:
         due_s = time.monotonic()
@@ -336,7 +333,11 @@ class Messages:
         while True:
             node, client = self._dice.choice(list(self._readers.items()))
             # Earlier versions do not mark a stale page.
-            if not self._in_flight[client] and node in self._cluster.nodes and not self._cluster.nodes[node].outdated:
+            if (
+                not self._in_flight[client]
+                and node in self.deployment.nodes
+                and not self.deployment.nodes[node].outdated
+            ):
                 self._spawn(client, self._read_once(client, self._dice.choice(CHANNELS)))
             await asyncio.sleep(1 / (READS * self._rate))
 
@@ -348,7 +349,8 @@ class Messages:
             self.ledger.counts["failed_reads"] += 1
             return
         self.ledger.counts["stale_reads" if page.stale else "reads"] += 1
-        if not page.stale:
+        is_comparable = page.epoch == bound[0] or not self.deployment.epochs_may_change
+        if is_comparable and not page.stale:
             self.ledger.order.read(channel, bound, (page.epoch, page.last))
 
     def _spawn(self, client: Client, coroutine: Coroutine[Any, Any, None]) -> None:

@@ -15,7 +15,9 @@ from functools import partial
 from typing import Final
 
 from relay.client.aio import connect
-from relay.test.campaigns.faults.raft_cluster import CLIENT, WAIT_S, FaultCluster, cancel, read_history
+from relay.test.campaigns.faults.clients import CLIENT, WAIT_S, cancel, read_history
+from relay.test.campaigns.faults.deployment import Deployment
+from relay.test.campaigns.faults.workload import Workload
 from relay.test.campaigns.mqtt_device import Device
 from relay.test.support.polling import holds_within
 
@@ -24,6 +26,7 @@ FILTERS: Final = (TOPIC, TOPIC, "devices/+")
 CHANNEL: Final = "devices.numbers"
 SHARE: Final = 0.03
 """Of the campaign's rate. Each message causes many replicated changes to the sessions."""
+RATE_MIN: Final = 3
 SHOWN_MAX: Final = 5
 
 
@@ -75,14 +78,15 @@ def _repeated(numbers: Iterable[int], counts: Counter[int]) -> set[int]:
     return {number for number in numbers if qos_of(number) == 2 and counts[number] > 1}
 
 
-class MqttDevices:
-    """Runs the MQTT clients. Call ``begin`` and ``end`` for each round, and finally ``close``."""
+class MqttDevices(Workload):
+    """Runs the MQTT clients."""
 
-    def __init__(self, cluster: FaultCluster, rate: float) -> None:
+    def __init__(self, deployment: Deployment) -> None:
+        super().__init__(deployment)
         self.ledger = MqttLedger()
-        self._cluster = cluster
-        self._rate = rate * SHARE
-        self._next_node: dict[str, int] = {}  # by device, an index into the cluster's nodes
+        self.counts = self.ledger.counts
+        self._rate = max(RATE_MIN, self.options.rate * SHARE)
+        self._next_node: dict[str, int] = {}  # by device, the site of its next connection
         self._publishers = [self._device(f"publisher-{index}") for index in range(3)]
         self._subscribers = [self._device(f"subscriber-{at}", topic_filter) for at, topic_filter in enumerate(FILTERS)]
         self._offline = self._device("offline-subscriber", TOPIC)
@@ -91,7 +95,7 @@ class MqttDevices:
         self._numbers = itertools.count(1)
         self._compared = 0
 
-    async def begin(self) -> None:
+    async def begin(self, tag: str) -> None:
         """Spread the clients over the nodes again, so that every fault affects some, and start publishing."""
         await cancel(self._connections.values())
         for devices in (self._publishers, [*self._subscribers, self._offline]):
@@ -111,7 +115,7 @@ class MqttDevices:
         self._connections[self._offline] = asyncio.create_task(self._offline.run())
         await holds_within(WAIT_S, lambda: not any(publisher.out for publisher in self._publishers))
         problems = [f"{publisher.name} gets no acknowledgement" for publisher in self._publishers if publisher.out]
-        async with await connect(next(iter(self._cluster.nodes.values())).url, options=CLIENT) as client:
+        async with await connect(next(iter(self.deployment.nodes.values())).url, options=CLIENT) as client:
             page = await read_history(client, CHANNEL, after=self._compared)
         self._compared = page.last
         history = [int(event.body) for event in page.events]
@@ -141,10 +145,9 @@ class MqttDevices:
         return Device(name, partial(self._dial, name), filter_)
 
     async def _dial(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        nodes = list(self._cluster.nodes.values())
         at = self._next_node[name]
         self._next_node[name] += 1
-        return await asyncio.open_unix_connection(nodes[at % len(nodes)].folder / "mqtt")
+        return await self.dial_mqtt(at)
 
     async def _send(self, device: Device) -> None:
         for number in self._numbers:

@@ -7,30 +7,37 @@ import contextlib
 import random
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Final
 
 from relay.cli.raft_run import call_raft
 from relay.client.aio import connect
 from relay.errors import RelayError
 from relay.test.campaigns.faults.canaries import Canaries
-from relay.test.campaigns.faults.keys import Traffic
+from relay.test.campaigns.faults.clients import LOOK_S, ONCE, WAIT_S, cancel
+from relay.test.campaigns.faults.deployment import Deployment
+from relay.test.campaigns.faults.keys import Keys
 from relay.test.campaigns.faults.messages import Messages
-from relay.test.campaigns.faults.raft_cluster import GROUPS, LOOK_S, ONCE, WAIT_S, FaultCluster, FaultNode
+from relay.test.campaigns.faults.node import FaultNode
+from relay.test.campaigns.faults.workload import SITES, Workload
 from relay.test.support.faults.network import Network
 from relay.test.support.polling import holds_within
+from relay.test.support.servers.server_process import ServerProcess
 
 BEFORE_S: Final = (0.2, 0.5)
 """The minimum and maximum duration of the traffic before the fault."""
 SILENCE_S: Final = 5.0
 """A fault that leaves no majority is repaired after this time, because nothing can be acknowledged while it lasts."""
+ACTING_S: Final = 3.0
+"""The longest time for which a fault is prolonged so that the workloads can make their changes."""
 SYNCS: Final = "fsync,fdatasync,sync_file_range"
 
 
 class Strace:
     """Injects errors or delays into the sync system calls of a running node. ``detach`` counts them in ``injected``."""
 
-    def __init__(self, node: FaultNode, what: str) -> None:
+    def __init__(self, node: ServerProcess, what: str) -> None:
         self.injected = 0
         self._node = node
         self._what = what
@@ -74,24 +81,19 @@ class Strace:
 
 
 class Scene:
-    """The cluster, clients and helpers that a fault uses. ``leader`` and ``follower`` are as of the round's start."""
+    """The servers, clients and helpers that a fault uses. ``leader`` and ``follower`` are as of the round's start."""
 
     def __init__(
-        self,
-        cluster: FaultCluster,
-        traffic: Traffic,
-        messages: Messages,
-        dice: random.Random,
-        leader: int,
-        hold_s: float,
+        self, deployment: Deployment, workloads: dict[str, Workload], dice: random.Random, leader: int
     ) -> None:
-        self.cluster = cluster
-        self.traffic = traffic
-        self.messages = messages
+        self.deployment = deployment
+        self.workloads = workloads
+        self.keys: Keys | None = workloads.get("keys")
+        self.messages: Messages | None = workloads.get("messages")
         self.dice = dice
-        self.hold_s = hold_s  # how long a fault lasts at most once writes are acknowledged again
-        self.leader = cluster.nodes[leader]
-        self.follower = dice.choice(cluster.others(leader))
+        self.leader = deployment.nodes[leader]
+        self.follower = dice.choice(deployment.others(leader) or [self.leader])
+        self.actions: list[asyncio.Task[None]] = []
         self.problems: list[str] = []
         self.began_s = 0.0
         self.struck_s = 0.0
@@ -102,11 +104,13 @@ class Scene:
     @property
     def network(self) -> Network:
         """The network between the nodes."""
-        assert self.cluster.network is not None, "this fault needs network namespaces"
-        return self.cluster.network
+        assert self.deployment.network is not None, "this fault needs network namespaces"
+        return self.deployment.network
 
     def victim(self, role: str) -> FaultNode:
-        """Return the node with ``role``, which is ``leader`` or ``follower``."""
+        """Return the server with ``role``, which is ``leader``, ``follower`` or ``redis``."""
+        if role == "redis":
+            return self.deployment.redis.primaries[self.deployment.choose_shard()]
         return self.leader if role == "leader" else self.follower
 
     async def before(self) -> None:
@@ -122,27 +126,48 @@ class Scene:
     async def hold(self, *, hold_s: float | None = None, lasting_s: float = SILENCE_S) -> None:
         """Keep the fault in place until writes and publications are acknowledged again, or for at most ``lasting_s``.
 
-        If writes have recovered, wait a further ``hold_s``, which is random by default.
+        Once the other nodes have taken over, the workloads make their changes. If writes have recovered, the fault
+        lasts a further ``hold_s``, which is random by default.
         """
-        probing = asyncio.create_task(self.traffic.probe(self.struck_s))
-        until = time.monotonic() + lasting_s
-        while time.monotonic() < until:
-            if self.recovered_s() is not None and self.published_s() is not None:
-                break
-            await asyncio.sleep(0.01)
-        probing.cancel()
-        if self.recovered_s() is not None:
-            await asyncio.sleep(self.dice.uniform(0.0, self.hold_s) if hold_s is None else hold_s)
+        probes = [asyncio.create_task(self.keys.probe(self.struck_s))] if self.keys else []
+        await holds_within(lasting_s, self.has_recovered, interval_s=LOOK_S)
+        await cancel(probes)
+        await asyncio.sleep(self.struck_s + self.deployment.takeover_s - time.monotonic())
+        await self.act()
+        if self.has_recovered():
+            await asyncio.sleep(self.dice.uniform(0.0, self.deployment.options.hold) if hold_s is None else hold_s)
 
-    def recovered_s(self) -> float | None:
-        """Return the seconds from the fault until a write sent after it was acknowledged, or None if none was."""
-        recovered_s = self.traffic.record.recovered_s(self.struck_s)
-        return None if recovered_s is None else recovered_s - self.began_s
+    async def act(self) -> None:
+        """Start the workloads' changes, once per round, and wait until at most one site is still busy with them."""
+        if not self.actions:
+            self.actions = [asyncio.create_task(self._act_at(site)) for site in SITES]
+            await holds_within(ACTING_S, lambda: sum(not action.done() for action in self.actions) <= 1)
 
-    def published_s(self) -> float | None:
-        """Return the seconds from the fault until the slowest Raft group acknowledged a new publication, or None."""
-        recovered_s = self.messages.recovered_s(self.struck_s)
-        return None if recovered_s is None else recovered_s - self.began_s
+    async def _act_at(self, site: int) -> None:
+        await asyncio.gather(*(workload.act(site) for workload in self.workloads.values()))
+
+    def has_recovered(self) -> bool:
+        """Return whether writes and publications that were sent after the fault have been acknowledged."""
+        return all(workload.recovered_s(self.struck_s) is not None for workload in self.workloads.values())
+
+    def recovery_times_s(self) -> dict[str, list[float]]:
+        """Return the times until a write, a publication to every channel, and each subscriber's recovery."""
+        if self.keys is None or self.messages is None or not self.has_recovered():
+            return {}
+        return {
+            "write": [self.keys.recovered_s(self.struck_s) - self.began_s],
+            "publish": [self.messages.recovered_s(self.struck_s) - self.began_s],
+            "back": [seconds for follower in self.messages.followers for seconds in follower.back_s],
+        }
+
+    @contextlib.contextmanager
+    def network_fault(self, fault: Callable[[], object]) -> Iterator[None]:
+        """Strike with ``fault``, and repair the network at the end of the ``with`` block."""
+        self.strike(fault)
+        try:
+            yield
+        finally:
+            self.deployment.mend()
 
     async def wait(self, condition: Callable[[], bool], problem: str, *, look_s: float = LOOK_S) -> bool:
         """Poll ``condition`` every ``look_s`` seconds. On a timeout, record ``problem`` and return False."""
@@ -174,16 +199,8 @@ class Scene:
         await self.stop(node)
         node.environment = environment
         node.start()
-        await self.cluster.leader()
-
-    async def lead(self, node: FaultNode) -> None:
-        """Make a node the leader of every group. The nodes spread the leadership out again after a while."""
-        until = time.monotonic() + WAIT_S
-        for group in GROUPS:
-            while not await self.cluster.transfer(group, node.node):
-                if time.monotonic() > until:
-                    raise TimeoutError(f"node {node.node} does not become the leader of group {group}")
-                await asyncio.sleep(LOOK_S)
+        await self.wait(partial(self.deployment.status, node.node), f"node {node.node} does not start")
+        await self.deployment.leader()
 
     async def reports(self, node: FaultNode, kind: str) -> None:
         """Wait until a node reports a problem of this kind."""
@@ -196,10 +213,10 @@ class Scene:
 
     async def verify(self, canaries: Canaries, node: FaultNode) -> None:
         """Check the canaries' histories and keys on every node, and their queues with ``node`` as the leader."""
-        await self.cluster.healthy()
-        for server in self.cluster.nodes.values():
+        await self.deployment.healthy()
+        for server in self.deployment.nodes.values():
             self.problems += await canaries.check(server)
-        await self.lead(node)
+        await self.deployment.lead(node)
         self.problems += await canaries.consume(node)
 
     async def refuses(self, node: FaultNode, *words: str) -> None:
@@ -216,13 +233,12 @@ class Scene:
 
     async def replace(self, node: FaultNode) -> None:
         """Replace a node that must not rejoin: add a learner with a new ID, promote it, and remove the old node."""
-        cluster = self.cluster
-        traffic = self.traffic
+        cluster = self.deployment
         others = [other.node for other in cluster.others(node.node)]
         cluster.nodes.pop(node.node)
         cluster.retired.append(node)
-        await traffic.leave(node.node)
-        new = cluster.add(max(node.node, *others) + 1)
+        await self.keys.leave(node.node)
+        new = await cluster.add(max(node.node, *others) + 1)
         new.start()
         await self.ask_leader(others, "member_add", new.node)
         await self.ask_leader(others, "member_promote", new.node)
@@ -235,8 +251,7 @@ class Scene:
                 self.problems.append(f"not all groups have node {new.node} in the place of node {node.node}")
                 break
             await asyncio.sleep(4 * LOOK_S)
-        traffic.urls[new.node] = new.url
-        await traffic.join(new.node)
+        await self.keys.join(new.node)
 
     async def ask_leader(self, nodes: list[int], name: str, node: int) -> None:
         """Send the request ``name`` about ``node`` to the leader of ``nodes``, retrying while it is rejected."""
@@ -244,10 +259,10 @@ class Scene:
         error = "no leader"
         while time.monotonic() < until:
             try:
-                leader = await self.cluster.leader(*nodes)
+                leader = await self.deployment.leader(*nodes)
                 if name == "transfer" and leader == node:
                     return  # the other nodes have already made it the leader while rebalancing
-                client = await connect(self.cluster.nodes[leader].url, options=ONCE)
+                client = await connect(self.deployment.nodes[leader].url, options=ONCE)
                 try:
                     await call_raft(client, name, node=node)
                     return

@@ -15,17 +15,12 @@ import jwt
 
 from relay.client.aio import Client, connect
 from relay.errors import RelayError, Unauthenticated
+from relay.test.campaigns.faults.clients import ONCE, WAIT_S, cancel, patiently
 from relay.test.campaigns.faults.messages import Follower
-from relay.test.campaigns.faults.raft_cluster import (
-    GROUPS,
-    JWT_SECRET,
-    ONCE,
-    WAIT_S,
-    FaultNode,
-    cancel,
-    patiently,
-)
+from relay.test.campaigns.faults.node import FaultNode
+from relay.test.campaigns.faults.raft_cluster import GROUPS
 from relay.test.campaigns.faults.scene import Scene
+from relay.test.campaigns.faults.settings import JWT_SECRET
 
 MIGRATIONS: Final = 8
 MIGRATION_DELAY_S: Final = 0.03
@@ -81,15 +76,15 @@ async def migrations(scene: Scene, *, kill: bool) -> None:
     With ``kill``, the leader dies during the first move, and the session alternates between the other nodes. Otherwise
     all groups are transferred during each move. Its node never fails, so the session must survive.
     """
-    nodes = scene.cluster.others(scene.leader.node) if kill else list(scene.cluster.nodes.values())
-    switch = Switch(scene.cluster.folder / "switch", nodes[0])
+    nodes = scene.deployment.others(scene.leader.node) if kill else list(scene.deployment.nodes.values())
+    switch = Switch(scene.deployment.folder / "switch", nodes[0])
     await switch.open()
     scene.cleanups.append(switch.close)
     migrant = await scene.messages.add_migrant(switch.url)
     scene.strike(scene.leader.kill if kill else lambda: None)
     for _ in range(MIGRATIONS):
         leader = scene.dice.choice(nodes)
-        transfers = [] if kill else [scene.cluster.transfer(group, leader.node) for group in GROUPS]
+        transfers = [] if kill else [scene.deployment.transfer(group, leader.node) for group in GROUPS]
         target = scene.dice.choice([node for node in nodes if node is not switch.node])
         await asyncio.gather(_migrate(scene, migrant, switch, target), *transfers)
     await scene.hold()
@@ -156,19 +151,13 @@ def revocation_problems(nodes: set[int], revoked: Mapping[str, set[int]], contro
 
 async def revocations(scene: Scene) -> None:
     """Revoke a token on each side of a partition. Once it heals, neither may work anywhere."""
-    nodes = list(scene.cluster.nodes.values())
-    network = scene.network
+    nodes = list(scene.deployment.nodes.values())
     isolated = scene.dice.choice(nodes)
-    majority = scene.cluster.others(isolated.node)
+    majority = scene.deployment.others(isolated.node)
     on_majority, on_minority, control = tokens = Token(), Token(), Token()
     for token in tokens:
         scene.cleanups.append(token.close)
         await token.log_in(nodes)
-
-    def cut() -> None:
-        for other in majority:
-            network.cut(isolated.node, other.node)
-            network.cut(other.node, isolated.node)
 
     async def revoke_on_minority() -> None:
         try:
@@ -179,18 +168,15 @@ async def revocations(scene: Scene) -> None:
         else:
             scene.problems.append(f"node {isolated.node} confirmed a revocation without a majority")
 
-    scene.strike(cut)
-    try:
+    with scene.network_fault(partial(scene.deployment.cut, isolated)):
         await asyncio.gather(patiently(partial(on_majority.revoke, majority[0])), revoke_on_minority(), scene.hold())
-    finally:
-        network.mend()
     scene.injected += 2
     revoked = {"revoked by the majority": on_majority, "revoked by the minority": on_minority}
     until_s = time.monotonic() + WAIT_S
     while True:
         works = {name: await token.served_by() or await token.accepted_by(nodes) for name, token in revoked.items()}
         valid = await control.served_by() & await control.accepted_by(nodes)
-        problems = revocation_problems(set(scene.cluster.nodes), works, valid)
+        problems = revocation_problems(set(scene.deployment.nodes), works, valid)
         if not problems or time.monotonic() > until_s:
             scene.problems += problems
             return

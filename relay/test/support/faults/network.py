@@ -13,10 +13,13 @@ one direction only.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import itertools
 import os
+import socket
 import subprocess
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 NETWORK: Final = "198.18.0"
@@ -97,13 +100,32 @@ class Network:
         """Return a command line that runs ``argv`` in the node's namespace without forking, so the PID is the same."""
         return ["nsenter", f"--net=/run/netns/{self._spaces[node]}", *argv]
 
+    def listen(self, node: int, port: int) -> socket.socket:
+        """Return a socket of this process that listens on the loopback interface of the node's namespace."""
+
+        def create() -> socket.socket:
+            with open(f"/run/netns/{self._spaces[node]}", "rb") as space:
+                if ctypes.CDLL(None, use_errno=True).setns(space.fileno(), 0):
+                    raise OSError(ctypes.get_errno(), f"cannot enter the namespace of node {node}")
+            listener = socket.create_server(("127.0.0.1", port))
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return listener
+
+        # Only the calling thread enters the namespace, and the socket stays there when the thread ends.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(create).result()
+
     def cut(self, at: int, source: int) -> None:
         """Drop all packets that node ``at`` receives from ``source``."""
         self._nft(at, f"add rule inet faults arriving ip saddr {self.address(source)} drop")
 
+    def cut_ports(self, at: int, end: str, ports: Sequence[int]) -> None:
+        """Drop the TCP packets in a node's namespace whose ``end``, ``sport`` or ``dport``, is one of ``ports``."""
+        self._nft(at, f"add rule inet faults arriving tcp {end} {{ {', '.join(map(str, ports))} }} drop")
+
     def lose(self, at: int, percent: int) -> None:
         """Randomly drop ``percent`` of the packets that node ``at`` receives."""
-        self._nft(at, f"add rule inet faults arriving iifname eth0 numgen random mod 100 < {percent} drop")
+        self._nft(at, f"add rule inet faults arriving numgen random mod 100 < {percent} drop")
 
     @contextlib.contextmanager
     def narrow(self, node: int, bits_per_s: int) -> Iterator[None]:
@@ -116,7 +138,7 @@ class Network:
             run(*change, "del", "dev", "eth0", "root")
 
     def mend(self) -> None:
-        """Undo every ``cut`` and ``lose``."""
+        """Undo every ``cut``, ``cut_ports`` and ``lose``."""
         for node in self._spaces:
             self._nft(node, "flush chain inet faults arriving")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 import subprocess
 from pathlib import Path
 
@@ -10,17 +9,13 @@ from hiredis import ReplyError
 
 from relay.redis.cluster import SLOTS
 from relay.test.support.polling import wait_until
+from relay.test.support.servers.redis_group import RedisGroup
 from relay.test.support.servers.redis_process import WAIT_S, RedisProcess
 from relay.util.ports import free_port
 
 
-class RedisClusterProcesses:
-    """A cluster whose slots are divided evenly among ``shards`` primaries.
-
-    Attributes:
-        primaries: The current primary of each shard.
-        replicas: The current replica of each shard, or nothing if the cluster has no replicas.
-    """
+class RedisClusterProcesses(RedisGroup):
+    """A cluster whose slots are divided evenly among ``shards`` primaries."""
 
     def __init__(self, *settings, shards=3, replicas=True, valkey=False, node_timeout_ms=2000):
         self._valkey = valkey
@@ -36,18 +31,14 @@ class RedisClusterProcesses:
             "0",
             *settings,
         )
-        self.primaries = [self._server() for _ in range(shards)]
-        self.replicas = [self._server() for _ in range(shards if replicas else 0)]
+        primaries = [self._server() for _ in range(shards)]
+        super().__init__(primaries, [self._server() for _ in range(shards if replicas else 0)])
 
     def _server(self):
         bus_port = free_port()
         server = RedisProcess(*self._settings, "--cluster-port", str(bus_port), valkey=self._valkey)
         self._bus_ports[server] = bus_port
         return server
-
-    @property
-    def servers(self):
-        return [*self.primaries, *self.replicas]
 
     def start(self):
         """Start the servers, and wait until they have formed a cluster."""
@@ -93,40 +84,11 @@ class RedisClusterProcesses:
         servers = self.servers
         wait_until(settled, "the cluster to settle")
 
-    def close(self):
-        for server in self.servers:
-            server.close()
-
     def shard_of(self, slot):
         """Return the number of the shard that serves ``slot``."""
         ranges = self.primaries[0].call("CLUSTER", "SLOTS")
         (port,) = [primary[1] for first, last, primary, *_ in ranges if first <= slot <= last]
         return [primary.port for primary in self.primaries].index(port)
-
-    def cut_off_replica(self, shard):
-        """Stop a shard's replication, so that a failover loses the writes from now on."""
-        self.replicas[shard].call("CONFIG", "SET", "masterauth", "wrong")
-        self.primaries[shard].call("CLIENT", "KILL", "TYPE", "replica")
-
-    def fail_over(self, shard, hang=False):
-        """Kill or suspend a shard's primary until its replica has taken over, and bring it back as the new replica."""
-        old = self.primaries[shard]
-        new = self.replicas[shard]
-        if hang:
-            old.send(signal.SIGSTOP)
-        else:
-            old.end(signal.SIGKILL)
-        wait_until(lambda: new.info()["role"] == "master", "the replica to take over")
-        new.call("CONFIG", "SET", "masterauth", "")
-        self.primaries[shard], self.replicas[shard] = new, old
-        if hang:
-            # Give the new primary time to accept writes, so that the old one wakes up to a diverged history.
-            offset = int(new.info()["master_repl_offset"])
-            wait_until(lambda: int(new.info()["master_repl_offset"]) > offset + 20_000, "writes to the new primary")
-            old.send(signal.SIGCONT)
-        else:
-            old.start()
-        self.settle()
 
     def reshard(self, source, target, slots):
         """Move the lowest ``slots`` slots of one shard to another with the server's own tool."""
