@@ -37,7 +37,7 @@ class EslintTests(SynchronousTestCase):
 
 class WorkflowTests(SynchronousTestCase):
     def test_actionlint_accepts_the_workflow(self):
-        result = run(conda_prefix(ACTIONLINT) / "bin" / "actionlint", WORKFLOW)
+        result = run(conda_prefix(ACTIONLINT) / "bin" / "actionlint", *WORKFLOW.parent.glob("*.yml"))
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
     def test_oldest_and_newest_python_are_tested(self):

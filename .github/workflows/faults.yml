@@ -1,0 +1,34 @@
+name: Fault campaign
+
+on:
+  schedule:
+    - cron: "17 2 * * 0"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  faults:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        deployment: [single, workers, cluster, redis, sentinel, redis-cluster, redis-histories]
+    # The faults need network namespaces, mounts and ptrace.
+    container:
+      image: python:3.11-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+      - run: apt-get update && apt-get install -y --no-install-recommends iproute2 nftables redis-server strace
+      - run: python -m venv .venv && .venv/bin/pip install -e '.[redis,test]'
+      - run: >-
+          .venv/bin/python -m relay.test.campaigns.faults --on ${{ matrix.deployment }}
+          --seed ${{ github.run_number }} --rate 300 --keep-going --verbose
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.deployment }}
+          path: /tmp/relay-faults-*-logs-*
