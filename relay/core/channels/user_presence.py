@@ -38,6 +38,8 @@ BATCH_S: Final = 1.0
 """The delay before a partial batch is written."""
 REMOTE_LOGIN_S: Final = 1.0
 """The shortest grace period for a user who may just have logged in on another node."""
+_STATUS_ATTEMPTS_MAX: Final = 3
+"""How often a status is looked up while changes keep overtaking the result."""
 
 Join = Callable[["Session", str, SubscribeOptions], object]
 """Subscribes a session to a channel."""
@@ -52,6 +54,8 @@ class UserPresenceTracker:
         self._grace_timers: dict[tuple[str, str], TimerCall] = {}
         self._unwritten_last_seen: dict[tuple[str, str], int] = {}
         self._write_timer: TimerCall | None = None
+        self._lookups: dict[tuple[str, str], dict[object, UserPresence | None]] = {}
+        """For each lookup of a user's status that is in progress, the latest change that watchers got meanwhile."""
 
     # --- requests -------------------------------------------------------------------------------------------------
 
@@ -61,15 +65,33 @@ class UserPresenceTracker:
 
     def send_status(self, session: Session, user: str, message: Message) -> None:
         """Reply with the user's status, session count and last-seen time. Later requests may be answered first."""
+        self._look_up_status(session, user, message, attempt=1)
+
+    def _look_up_status(self, session: Session, user: str, message: Message, attempt: int) -> None:
         realm = session.realm.name
         remote_nodes = self._hub.remote_nodes
+        lookup = object()
+        lookups = self._lookups.setdefault((realm, user), {})
+        lookups[lookup] = None
 
         def on_remote_presence(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
             def on_local_presence(local: UserPresence | errors.RelayError) -> None:
+                change = lookups.pop(lookup)
+                if not lookups:
+                    del self._lookups[realm, user]
                 if isinstance(local, errors.RelayError):
                     self._hub.send_error(session, message, local)
                     return
-                reply = write(kinds.REPLY, _merge([local, *others()]), message.seq)
+
+                status = _merge([local, *others()])
+                # Race with a login or logout: a watcher already has its event, which an older status would undo.
+                if change is not None and change.online != status.online:
+                    if attempt < _STATUS_ATTEMPTS_MAX:
+                        self._look_up_status(session, user, message, attempt + 1)
+                        return
+                    status = change
+
+                reply = write(kinds.REPLY, status, message.seq)
                 if unanswered:
                     reply.fields = {kinds.UNSURE: unanswered}
                 session.send(reply)
@@ -176,6 +198,10 @@ class UserPresenceTracker:
         hub = self._hub
         kind = kinds.OCCUPIED if online else kinds.VACATED
         at_ms = int(hub.unix_time() * 1000)
+        lookups = self._lookups.get((realm_name, user), {})
+        for lookup in lookups:
+            lookups[lookup] = UserPresence(online, int(online), 0 if online else at_ms)
+
         name = PREFIX + user
         realm = hub.realms.get(realm_name)
         channel = None if realm is None else realm.channels.get(name)

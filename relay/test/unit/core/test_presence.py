@@ -271,6 +271,12 @@ class UserTests(SynchronousTestCase):
         self.store.complete_reads()
         self.assertEqual(self.presence_in_reply(seq), UserPresence(False, 0, 0))
 
+    def test_reply_reflects_a_login_during_the_read(self):
+        seq = self.ann.send(kinds.SUBSCRIBE, "$user.bob", {"presence": True})
+        self.core.connect("bob")
+        self.store.complete_reads()
+        self.assertEqual(self.presence_in_reply(seq), UserPresence(True, 1))
+
     def test_unwritten_last_seen_is_served_from_memory(self):
         core = Core(config(0.0), seen=FakePresence())
         ann, bob = core.connect("ann"), core.connect("bob")
