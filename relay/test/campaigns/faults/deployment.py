@@ -21,8 +21,9 @@ from relay.errors import RelayError
 from relay.test.campaigns.faults.clients import ONCE, WAIT_S
 from relay.test.campaigns.faults.node import FaultNode
 from relay.test.campaigns.faults.settings import MEMORY_CHANNELS
-from relay.test.support.faults.network import Network
+from relay.test.support.faults.network import Network, run
 from relay.test.support.polling import until
+from relay.test.support.requirements import missing
 from relay.util.ports import free_port
 
 POLL_S: Final = 0.2
@@ -173,6 +174,12 @@ class SingleNode(Deployment):
 
     parts: ClassVar = {"node", "disk", "own clock"}
     size = 1
+
+    async def prepare(self) -> None:
+        """Give the node a disk that can be filled. Data that is moved there later would count as a restored backup."""
+        await super().prepare()
+        if not missing("mount"):
+            run("mount", "-t", "tmpfs", "tmpfs", str(self.nodes[1].data))
 
 
 class Workers(SingleNode):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shutil
 import subprocess
 from http import HTTPStatus
@@ -61,7 +62,18 @@ async def slow_syncs(scene: Scene, role: str) -> None:
 async def fill_disk(scene: Scene, role: str) -> None:
     """Fill a node's disk to the last byte until its log stops growing, and then free the space."""
     node = scene.victim(role)
-    await _to_small_disk(scene, node)
+    if os.path.ismount(node.data):
+        usage = shutil.disk_usage(node.data)
+        await _command("mount", "-o", f"remount,size={usage.used + ROOM_BYTES}", str(node.data))
+        await _fill_and_free(scene, node, role)
+        await _command("mount", "-o", f"remount,size={usage.total}", str(node.data))
+    else:
+        await _to_small_disk(scene, node)
+        await _fill_and_free(scene, node, role)
+        await _from_small_disk(scene, node)
+
+
+async def _fill_and_free(scene: Scene, node: FaultNode, role: str) -> None:
     await scene.deployment.leader()
     is_replicated = "raft" in scene.deployment.parts
     if is_replicated and role == "leader":  # it handed over its leadership when it was stopped for the move
@@ -84,6 +96,8 @@ async def fill_disk(scene: Scene, role: str) -> None:
     filling = asyncio.create_task(keep_full())
     if is_replicated and not await _bulk_until_full(scene, node):
         scene.problems.append(f"node {node.node} wrote on, though its disk is full")
+    if not is_replicated:
+        await scene.reports(node, "disk")
     scene.strike(lambda: None)  # time the recovery from the moment when the log has stopped growing
     await scene.hold()
     if node.running:
@@ -95,7 +109,6 @@ async def fill_disk(scene: Scene, role: str) -> None:
     if not node.running:
         node.start()
     await scene.deployment.leader()
-    await _from_small_disk(scene, node)
 
 
 async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:

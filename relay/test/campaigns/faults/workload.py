@@ -82,6 +82,7 @@ class Workload:
     async def connect(self, site: int, **arguments: Any) -> Client:
         """Connect a client for this round. If it loses its connection, it starts a new session on any node."""
         urls = [node.url for node in self._nodes_from(site)]
+        arguments["on_notice"] = lambda name, error: self.counts.update(notices=1)
         client = await patiently(partial(connect, *urls, prefer=True, options=PATIENT, **arguments))
         self._round_clients.append(client)
         return client
