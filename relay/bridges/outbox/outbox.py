@@ -12,7 +12,7 @@ in half repeatedly until the event that caused the rejection is alone. That even
 only the later events in its own partition, such as those of the same channel.
 
 An event survives a crash once ``store.put`` has called back. After a crash, an event is sent again unless its delivery
-had been recorded in the store.
+had been recorded in the store. An event that the store refuses is sent from memory.
 """
 
 from __future__ import annotations
@@ -223,10 +223,14 @@ class DurableOutbox:
         stored: Deferred[Sequence[QueuePut]] = Deferred()
         self._store.put([self._put_request(entry) for entry in entries], stored.callback)
         batch = await stored
-        self._stored(batch)
+        errors = []
         for put in batch:
-            if put.error is not None:
-                raise put.error
+            if put.error is not None:  # The caller still has this event, and will offer it again.
+                self._release_usage(put.context, "store")
+                errors.append(put.error)
+        self._stored([put for put in batch if put.error is None])
+        if errors:
+            raise errors[0]
 
     def _submit(self) -> None:
         """Submit the buffered events to the store."""
@@ -252,11 +256,9 @@ class DurableOutbox:
     def _stored(self, batch: Sequence[QueuePut]) -> None:
         for put in batch:
             entry: OutboxEntry = put.context
-            if put.error is not None:
-                self._release_usage(entry, "store")
-            else:
+            if put.error is None:
                 entry.number = put.number
-                self._partitions.append(entry)
+            self._partitions.append(entry)
         self._changed()
 
     def _load(self, after: int) -> None:
@@ -350,8 +352,10 @@ class DurableOutbox:
             return
 
         realm = self.config.realm
-        retries = [QueueSettlement(realm, self.queue, entry.number, RETRY, entry.attempts) for entry in batch.entries]
-        self._store.settle(retries, None)
+        stored = [entry for entry in batch.entries if entry.number]
+        retries = [QueueSettlement(realm, self.queue, entry.number, RETRY, entry.attempts) for entry in stored]
+        if retries:
+            self._store.settle(retries, None)
         batch.failures += 1
         if refused:
             self.rejected_batches.add(batch)
@@ -385,10 +389,10 @@ class DurableOutbox:
         """Delete ``entries`` from the store. ``reason`` says why they were dropped, or is "" if delivered."""
         for entry in entries:
             self._release_usage(entry, reason)
-        self._store.settle(
-            [QueueSettlement(self.config.realm, self.queue, entry.number, ACKED) for entry in entries],
-            self._entries_deleted,
-        )
+        realm = self.config.realm
+        deletions = [QueueSettlement(realm, self.queue, entry.number, ACKED) for entry in entries if entry.number]
+        if deletions:
+            self._store.settle(deletions, self._entries_deleted)
 
     def _entries_deleted(self, batch: Sequence[QueueSettlement]) -> None:
         errors = [

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bridges.outbox.outbox import LOAD_MAX, RELOAD_S, DurableOutbox
-from relay.bridges.outbox.partitions import OVERHEAD_BYTES, OutboxBatch
+from relay.bridges.outbox.partitions import OVERHEAD_BYTES, OutboxBatch, OutboxEntry
 from relay.config.store import Store
 from relay.core.metrics import DeliveryCounts
 from relay.errors import Full, RelayError, Unavailable
@@ -229,7 +229,7 @@ class LimitTests(SynchronousTestCase):
         harness.clock.advance(10.0)
         self.assertEqual(harness.stored_events(), [])
 
-    def test_events_are_dropped_when_store_is_full(self):
+    def create_harness_that_refuses_one_event(self):
         harness = OutboxHarness()
 
         def put(batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
@@ -237,10 +237,25 @@ class LimitTests(SynchronousTestCase):
             MemoryQueues.put(harness.store, batch[1:], lambda stored: done(batch))
 
         self.patch(harness.store, "put", put)
+        return harness
+
+    def test_event_that_the_store_refuses_is_sent_from_memory(self):
+        harness = self.create_harness_that_refuses_one_event()
         harness.add_events("a1", "a2")
-        self.assertEqual(
-            (events_of(harness.next()), harness.counts.dropped, harness.counts.waiting), (["a2"], {"store": 1}, 1)
-        )
+        harness.outbox.failed(harness.next(), refused=False)
+        batch = harness.next()
+        self.assertEqual(events_of(batch), ["a1", "a2"])
+
+        harness.outbox.delivered(batch)
+        self.assertEqual(harness.counts.waiting, 0)
+        self.assertEqual(harness.stored_events(), [])
+
+    def test_refused_durable_event_is_left_to_its_caller(self):
+        harness = self.create_harness_that_refuses_one_event()
+        entries = [OutboxEntry("a", event, harness.now_ms()) for event in (b"a1", b"a2")]
+        self.failureResultOf(harness.outbox.add_durably(entries), Full)
+        self.assertEqual(events_of(harness.next()), ["a2"])
+        self.assertEqual(harness.counts.waiting, 1)
 
 
 class RestartTests(SynchronousTestCase):
