@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
 import subprocess
 from http import HTTPStatus
@@ -62,7 +61,7 @@ async def slow_syncs(scene: Scene, role: str) -> None:
 async def fill_disk(scene: Scene, role: str) -> None:
     """Fill a node's disk to the last byte until its log stops growing, and then free the space."""
     node = scene.victim(role)
-    if os.path.ismount(node.data):
+    if node.data.is_mount():
         usage = shutil.disk_usage(node.data)
         await _command("mount", "-o", f"remount,size={usage.used + ROOM_BYTES}", str(node.data))
         await _fill_and_free(scene, node, role)
