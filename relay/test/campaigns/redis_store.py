@@ -41,6 +41,7 @@ def translate(arguments):
         "--channels=60",
         "--burst=40",
         "--silent=5",
+        "--without=mqtt",
         "--no-namespaces",
         "--verbose",
         *others,

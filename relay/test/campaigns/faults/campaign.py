@@ -125,7 +125,8 @@ class Campaign:
 
     async def _start(self, deployment: Deployment) -> None:
         await deployment.prepare()
-        self.workloads = {name: WORKLOADS[name](deployment) for name in deployment.workloads}
+        names = [name for name in deployment.workloads if name not in self.options.without]
+        self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()
         await deployment.healthy()

@@ -179,5 +179,6 @@ async def revocations(scene: Scene) -> None:
         problems = revocation_problems(set(scene.deployment.nodes), works, valid)
         if not problems or time.monotonic() > until_s:
             scene.problems += problems
+            await control.close()  # The presence workload expects no other user to be online.
             return
         await asyncio.sleep(RETRY_S)
