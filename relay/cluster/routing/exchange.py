@@ -11,7 +11,7 @@ from relay.cluster.routing.codec import PeerInfo, encode, message_record
 from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.fastpath import FastPathArrivals
 from relay.cluster.routing.inbound import InboundDispatcher
-from relay.cluster.routing.interest import KEYS_PER_STEP, OCCUPIED, Key, LocalInterest
+from relay.cluster.routing.interest import CHANNEL, KEYS_PER_STEP, OCCUPIED, Key, LocalInterest
 from relay.cluster.routing.interest_announcer import InterestAnnouncer
 from relay.cluster.routing.outbound import EMPTY_MESSAGE, RemoteNodes
 from relay.cluster.routing.peers import MessageOptions, PeerNode, PeerNodes
@@ -166,6 +166,15 @@ class MessageExchange:
                 self._clock.callLater(0, self._close_older_device_sessions, peer, devices)
                 return
 
+    def _resync_pattern_matches(self, peer: PeerNode, entries: Iterator[tuple[Key, int]]) -> None:
+        """Fetch the members of the peer's channels that match a watched pattern. Some may be new to this node."""
+        for index, ((kind, realm, name), flags) in enumerate(entries):
+            if kind == CHANNEL and flags & OCCUPIED and self.remote_presence.is_watched_by_pattern(realm, name):
+                self.remote_nodes.presence_resync.resync_channel(peer.interest.bit, realm, name)
+            if index >= KEYS_PER_STEP:
+                self._clock.callLater(0, self._resync_pattern_matches, peer, entries)
+                return
+
     # --- PeerObserver -------------------------------------------------------------------------------------------------
 
     def interest_acked(self) -> None:
@@ -183,8 +192,9 @@ class MessageExchange:
         self.local_node.linked(peer.interest.bit)
 
     def peer_caught_up(self, peer: PeerNode) -> None:
-        """Look for duplicates again, now that the peer's interest is current."""
+        """Resynchronize with a peer that has taken this node for lost, and so has sent it no events."""
         self._resolve_duplicates(peer)
+        self._resync_presence(peer)
 
     def _resolve_duplicates(self, peer: PeerNode) -> None:
         """Keep only one session of each device, and one provider of each ``single`` procedure."""
@@ -219,5 +229,10 @@ class MessageExchange:
         self._resolve_duplicates(peer)
         for on_ready in self._on_peer_ready:
             on_ready(peer.node)
+        self._resync_presence(peer)
+
+    def _resync_presence(self, peer: PeerNode) -> None:
         for realm, channel in list(self.remote_presence.channels_to_resync(peer.interest.bit)):
             self.remote_nodes.presence_resync.resync_channel(peer.interest.bit, realm, channel)
+        if self.remote_presence.has_watched_patterns:
+            self._resync_pattern_matches(peer, peer.interest.flags_by_key.copy().items())

@@ -378,6 +378,11 @@ class Presence:
 
     def notify_watchers(self, realm: Realm, event: Message, member: Session | None = None) -> None:
         """Deliver a ``joined``, ``left`` or ``updated`` event to the local watchers other than ``member``."""
+        # The events of a resynchronization come from member lists, so no sender has applied the rule to them.
+        rule = self._rule(event.name)
+        if not (rule.presence and rule.joined_left):
+            return
+
         channel = realm.channels.get(event.name)
         if event.kind == kinds.UPDATED:
             watchers = _watchers_of_updates(event.name, [channel, *realm.patterns.match(event.name)])

@@ -8,7 +8,7 @@ from zope.interface.verify import verifyObject
 
 from relay import errors
 from relay.cluster.routing.codec import EVENT, TARGETED
-from relay.config import Config
+from relay.config import ChannelRule, Config
 from relay.config.auth import Auth, Permit
 from relay.core.permissions import permissions_for
 from relay.interfaces import IDirectory, ILocalNode, INodeTransport, IRaftReceiver, IRemoteNodes
@@ -364,6 +364,44 @@ class LinkTests(MessageTestCase):
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "new", b"3").get(kinds.REACHED), 1)
         self.assertEqual(self.ask(ann, kinds.PUBLISH, "old", b"4").get(kinds.REACHED), 0)
         self.assert_directories_agree()
+
+    def test_pattern_watcher_learns_who_joined_a_new_channel_during_partition(self):
+        cluster = self.cluster(2)
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
+        self.ask(ann, kinds.SUBSCRIBE, "room.*", {"presence": True})
+
+        cluster.partition(1)
+        self.ask(bob, kinds.SUBSCRIBE, "room.new")
+        cluster.join(1)
+        cluster.settle()
+        self.assertEqual([event.name for event in ann.receive(kinds.JOINED)], ["room.new"])
+
+    def test_watcher_learns_who_joined_while_its_node_was_silent(self):
+        cluster = self.cluster(2)
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
+        for name in ("lobby", "room.*"):
+            self.ask(ann, kinds.SUBSCRIBE, name, {"presence": True})
+
+        cluster.transports[1].held.add(2)
+        cluster.settle(7)
+        for name in ("lobby", "room.new"):
+            self.ask(bob, kinds.SUBSCRIBE, name)
+        cluster.transports[1].held.clear()
+        cluster.settle(3)
+        self.assertCountEqual([event.name for event in ann.receive(kinds.JOINED)], ["lobby", "room.new"])
+
+    def test_resynchronization_reveals_no_hidden_members(self):
+        rules = (ChannelRule(pattern="stadium", joined_left=False), ChannelRule(pattern="secret", presence=False))
+        cluster = self.cluster(2, config=Config(channels=rules))
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
+        self.ask(ann, kinds.SUBSCRIBE, "**", {"presence": True})
+
+        cluster.partition(1)
+        for name in ("stadium", "secret", "$user.bob", "open"):
+            self.ask(bob, kinds.SUBSCRIBE, name)
+        cluster.join(1)
+        cluster.settle()
+        self.assertEqual([event.name for event in ann.receive(kinds.JOINED)], ["open"])
 
     def test_one_provider_remains_after_links_stalled_both_ways(self):
         cluster = self.cluster(2)
