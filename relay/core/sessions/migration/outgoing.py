@@ -265,7 +265,8 @@ class OutgoingMigration:
         # The migration may have been cancelled, or the session closed, while this node was catching up.
         if self._done or session.ended:
             return
-        if self._exact and not caught_up and not positions.are_all_known(migrations, session):
+        must_be_exact = self._exact or positions.has_durable_pattern(session)
+        if must_be_exact and not caught_up and not positions.are_all_known(migrations, session):
             self._refuse("its node lags behind the histories")
             return
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from relay.core.channels.continuity import continue_from, follows, position_of
 from relay.wire import kinds
+from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.core.realm import Position
@@ -36,6 +37,17 @@ def are_all_known(migrations: MigrationManager, session: Session) -> bool:
         if policy is not None and (not policy.is_tracked or position_of(subscription) is None):
             return False
     return True
+
+
+def has_durable_pattern(session: Session) -> bool:
+    """Return whether a stored session follows durable histories through a pattern.
+
+    Neither its next node nor its client could notice what a lagging node had not delivered to it.
+    """
+    stored = session.persistent
+    if stored is None or stored.positions is None:
+        return False
+    return any(is_pattern(name) for name, _ in stored.positions.start_times())
 
 
 class Continuation:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from relay.core.sessions import positions
+from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.persistence import PersistentSession
 from relay.dialects.mqtt import session_state
 from relay.interfaces.records import StoredSession
@@ -38,6 +39,22 @@ class GapFillTests(Qos2Case):
         self.send(b"5")
         self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
+
+    def test_wildcard_session_stays_on_a_lagging_node_until_that_has_caught_up(self):
+        self.listen("disk/#")
+        self.ann.lose()
+        self.all.run(0.2)
+        for other in (2, 3):
+            self.all.slots.groups.cut(1, other)
+        self.all.run(1)
+        self.send(b"1")
+
+        self.all.cores[3].hub.migrations.fetch(TakeoverRequest(device=("default", "", "ann")), lambda *result: None)
+        self.all.run(8)
+        self.all.join(1)
+        self.all.run(3)
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"1"])
 
     def test_denied_topic_is_not_replayed(self):
         self.deny("disk.secret")
