@@ -27,6 +27,7 @@ from relay.test.support.requirements import missing
 from relay.test.support.servers.cluster_processes import keep_logs
 
 ROUND_S_MAX: Final = 10 * WAIT_S
+SLOW_CHECK_S: Final = 10
 OUTSIDE_ROUNDS: Final = "start and end"
 
 
@@ -180,10 +181,14 @@ class Campaign:
             await cancel(task for task in tasks if not task.done())
 
     async def _check(self, find_problems: Callable[[Workload], Awaitable[list[str]]]) -> None:
+        begun_s = time.monotonic()
         names = {workload: name for name, workload in self.workloads.items()}
 
         async def check(workload: Workload) -> None:
             self._report([f"{names[workload]}: {problem}" for problem in await find_problems(workload)])
+            took_s = time.monotonic() - begun_s
+            if took_s > SLOW_CHECK_S:
+                self._log(f"{names[workload]} took {took_s:.0f} s")
 
         await self._for_all(check)
 

@@ -142,7 +142,8 @@ async def _run_side_by_side(arguments: list[str], names: list[str], parallel: in
     async def run(name: str) -> dict[str, Any]:
         async with turns:
             command = (sys.executable, "-m", __package__, *arguments, "--on", name, "--json")
-            process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+            # In its own session, it gets no Ctrl-C from the terminal, so no second signal interrupts its clean-up.
+            process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, start_new_session=True)
             try:
                 output, _ = await process.communicate()
             except asyncio.CancelledError:
