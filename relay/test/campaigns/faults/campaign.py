@@ -80,7 +80,7 @@ class Campaign:
                     if is_late or (self.problems and not self.options.keep_going):
                         break
                 self._stage = OUTSIDE_ROUNDS
-                await self._check(lambda workload: workload.finish())
+                await self._run_checks(lambda workload: workload.finish())
             except (TimeoutError, AssertionError, RelayError, asyncio.CancelledError) as error:
                 # A signal also ends with a report.
                 frames = traceback.extract_tb(error.__traceback__)
@@ -148,7 +148,7 @@ class Campaign:
             await deployment.healthy()
             await asyncio.gather(*scene.actions)
             mended_s = time.monotonic()
-            await self._check(lambda workload: workload.end())
+            await self._run_checks(lambda workload: workload.end())
         finally:
             self._report(scene.problems)
             await cancel(scene.actions)
@@ -180,7 +180,7 @@ class Campaign:
         finally:
             await cancel(task for task in tasks if not task.done())
 
-    async def _check(self, find_problems: Callable[[Workload], Awaitable[list[str]]]) -> None:
+    async def _run_checks(self, find_problems: Callable[[Workload], Awaitable[list[str]]]) -> None:
         begun_s = time.monotonic()
         names = {workload: name for name, workload in self.workloads.items()}
 
