@@ -1,6 +1,7 @@
 """Short runs of the ``faults`` campaign on real processes."""
 
 import asyncio
+from collections import Counter
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -29,7 +30,9 @@ class SampleTests(SynchronousTestCase):
         """A failover can repeat a QoS 2 message on a durable channel, so the MQTT ledger is left out."""
         figures = self.run_campaign("redis-cluster", "--how=stop-leader,failover-replace", "--valkey", "--without=mqtt")
 
-        self.assertGreater(figures["retries"]["retries"], 0)
+        outcomes = Counter(figures["messages"]) + Counter(figures["keys"])
+        self.assertGreater(outcomes["unknown"] + outcomes["not_done"], 0, "no fault had an effect")
+        self.assertGreater(figures["retries"]["jobs"], 0)
 
     def test_lossy_failover_and_resharding_leave_no_unreported_gap(self):
         counts = self.run_campaign("redis-histories", "--how=failover,reshard")["rollbacks"]

@@ -114,7 +114,11 @@ class MqttDevices(Workload):
         await cancel(self._sending)
         self._connections[self._offline] = asyncio.create_task(self._offline.run())
         await holds_within(WAIT_S, lambda: not any(publisher.out for publisher in self._publishers))
-        problems = [f"{publisher.name} gets no acknowledgement" for publisher in self._publishers if publisher.out]
+        problems = [
+            f"{publisher.name} gets no acknowledgement for {list(publisher.out.values())[:SHOWN_MAX]}"
+            for publisher in self._publishers
+            if publisher.out
+        ]
         async with await connect(next(iter(self.deployment.nodes.values())).url, options=CLIENT) as client:
             page = await read_history(client, CHANNEL, after=self._compared)
         self._compared = page.last
