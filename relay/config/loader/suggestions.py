@@ -89,9 +89,11 @@ def corrected_name(path: Path, beside: Any) -> str:
 
     sections = _sections_by_setting().get(name, ())
     parent = schema.section(schema.at(path[:-1]) or schema.root())
-    if len(sections) > 1 and len(path) > 1 and parent is not None:
+    names = [] if parent is None else [setting.encode_name for setting in parent.fields]
+    if len(path) > 1 and (f"{name}s" in names or name.removesuffix("s") in names):
+        return ""  # The section's own singular or plural is more likely than another section's setting.
+    if len(sections) > 1 and len(path) > 1 and names:
         # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
-        names = [setting.encode_name for setting in parent.fields]
         if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN):
             return ""
         return f"the settings of {schema.dotted(path[:-1])} are {', '.join(names)}"

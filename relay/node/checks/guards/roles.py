@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Iterator
 
 from relay.config import Config
 from relay.config.auth import EVERYTHING, Anonymous, CallOut, Jwt, ListenerAnonymous, Procedures
 from relay.config.loader.schema import dotted
+from relay.config.loader.suggestions import TYPO_SIMILARITY_MIN
 from relay.core.auth.chain import anonymous_settings_for, credential_settings, external_credential_setting
 from relay.node.checks.guards.sections import walk_sections
 
@@ -30,15 +32,30 @@ def _authorizer_warnings(config: Config, procedures: Procedures) -> Iterator[str
 
     known_roles = _configured_roles(config, procedures)
     exception = ", unless a plugin assigns it" if config.handlers.plugins else ""
+    unchecked_roles = known_roles.union(role.name for role in procedures.roles).difference(procedures.authorized_roles)
     for role in procedures.authorized_roles:
+        if role in known_roles:
+            continue
         # The default, `anonymous`, is reported even so: an application does not give that role to its users.
         may_be_assigned = role != "anonymous" and _application_assigns_roles(config, procedures)
-        if role not in known_roles and not may_be_assigned:
+        if not may_be_assigned:
             yield (
                 f"{setting}: nobody has the role {role!r}{exception}, so the authorizer is never asked about it. "
                 f"Set `authrole: {role}` on the credentials that it must check, or list the roles that they have "
                 f"({', '.join(sorted(known_roles)) or 'none is configured'})"
             )
+        elif similar := _find_similar_role(role, unchecked_roles):
+            yield (
+                f"{setting}: no configured credential has the role {role!r}, and the authorizer is not asked about "
+                f"{similar!r}; did you mean that role?"
+            )
+
+
+def _find_similar_role(role: str, candidates: set[str]) -> str:
+    """Return the candidate of which ``role`` may be a misspelling, or "" if there is none."""
+    by_lower_case = {candidate.lower(): candidate for candidate in sorted(candidates)}
+    matches = difflib.get_close_matches(role.lower(), by_lower_case, 1, TYPO_SIMILARITY_MIN)
+    return by_lower_case[matches[0]] if matches else ""
 
 
 def _application_assigns_roles(config: Config, procedures: Procedures) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
 from itertools import chain, takewhile
@@ -10,6 +11,7 @@ from typing import Final, NamedTuple
 from relay.config import ChannelRule, Config, PushRule, QueueRule
 from relay.config.auth import Permit
 from relay.config.loader.schema import dotted
+from relay.config.loader.suggestions import TYPO_SIMILARITY_MIN
 from relay.core.auth.grant import pattern_lists
 from relay.core.hub import PRIVATE
 from relay.core.permissions import OWN_NAME, OWN_ROOM, intersect
@@ -102,19 +104,46 @@ def _literal_segments(pattern: str) -> tuple[str, ...]:
 
 
 def _deny_warnings(permit: Permit, setting: str) -> Iterator[str]:
-    """Warn about exceptions that overlap nothing that the permit allows, which suggests a misspelling."""
+    """Warn about exceptions that overlap nothing that the permit allows, or that narrowly miss their own list."""
     lists = dict(pattern_lists(permit))
     denied = {name: lists[name] for name in ("deny.publish", "deny.subscribe")}
     allowed = [_widen_placeholders(pattern) for name in CHANNEL_GRANTS for pattern in lists.get(name, ())]
     for name, patterns in denied.items():
+        own_list = [_widen_placeholders(pattern) for pattern in lists.get(name.removeprefix("deny."), ())]
         for pattern in patterns:
             if f"{pattern}.**" in patterns:
                 continue  # The two are the translation of MQTT's `a/#`, which also matches `a`.
-            if allowed and not any(intersect(_widen_placeholders(pattern), other) for other in allowed):
+            if allowed and not _overlaps_any(pattern, allowed):
                 yield (
                     f"{setting}.{name}: `{pattern}` matches none of the channels that these permissions allow, so it "
                     "excludes nothing; correct or remove it"
                 )
+            elif corrected := _correct_exception(pattern, own_list, allowed):
+                yield (
+                    f"{setting}.{name}: `{pattern}` matches none of the channels in `{name.removeprefix('deny.')}`; "
+                    f"did you mean `{corrected}`?"
+                )
+
+
+def _correct_exception(pattern: str, own_list: list[str], allowed: list[str]) -> str:
+    """Respell one segment of an exception so that it overlaps ``own_list``. Return "" if it appears to be right."""
+    # An exception may be meant for another list, but a pattern such as `**` there is no evidence of that.
+    specific = [other for other in allowed if _literal_segments(other)]
+    if _overlaps_any(pattern, own_list + specific):
+        return ""
+
+    segments = pattern.split(".")
+    for other in own_list:
+        for index, (written, expected) in enumerate(zip(segments, other.split("."), strict=False)):
+            corrected = ".".join([*segments[:index], expected, *segments[index + 1 :]])
+            similarity = difflib.SequenceMatcher(a=written.lower(), b=expected.lower()).ratio()
+            if similarity >= TYPO_SIMILARITY_MIN and _overlaps_any(corrected, [other]):
+                return corrected
+    return ""
+
+
+def _overlaps_any(pattern: str, others: list[str]) -> bool:
+    return any(intersect(_widen_placeholders(pattern), other) for other in others)
 
 
 def _widen_placeholders(pattern: str) -> str:

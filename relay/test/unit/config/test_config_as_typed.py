@@ -83,6 +83,9 @@ class CoercionTests(ConfigCase):
     def test_misspelling_is_corrected_even_if_other_sections_have_that_name(self):
         self.assertIn("did you mean keys?", self.load_error("api: {key: x}"))
 
+    def test_singular_is_corrected_even_if_one_other_section_has_that_name(self):
+        self.assertIn("did you mean cookies?", self.load_error("auth: {http: [{url: 'http://a', cookie: [x]}]}"))
+
     def test_misplaced_listener_setting_has_one_home(self):
         error = self.load_error("listeners: [{address: 'tcp:1', native: false}]")
         self.assertTrue(error.endswith("it belongs to listeners[].websocket"), error)

@@ -147,6 +147,15 @@ class RoleTests(GuardCase):
     def test_authorizer_without_roles(self):
         self.assert_warns("is empty", auth={"procedures": authorizing()})
 
+    def test_misspelled_role_beside_a_webhook(self):
+        procedures = authorizing("frnot", authenticator="app.login", roles=[{"name": "front"}])
+        auth = {"order": ["procedure", "http"], "http": [WEBHOOK], "procedures": procedures}
+        self.assertIn("'front'; did you mean", " ".join(guard_warnings(msgspec.convert({"auth": auth}, Config))))
+
+    def test_similar_role_that_is_checked_too(self):
+        procedures = authorizing("front", "front2", roles=[{"name": "front"}])
+        self.assert_silent(auth={"http": [WEBHOOK], "procedures": procedures})
+
     def test_roles_without_an_authorizer(self):
         self.assert_warns("without an authorizer", auth={"procedures": {"authorized_roles": ["user"]}})
 
@@ -258,6 +267,16 @@ class RuleTests(GuardCase):
 
     def test_misspelled_exception(self):
         self.assert_warns("excludes nothing", auth=permitting(publish=["room.*"], deny={"publish": ["rooms.staff"]}))
+
+    def test_misspelled_exception_beside_a_list_of_everything(self):
+        auth = permitting(subscribe=["room.**"], presence=["**"], deny={"subscribe": ["rooms.staff"]})
+        self.assert_warns("did you mean `room.staff`", auth=auth)
+
+    def test_exception_from_a_list_of_everything(self):
+        self.assert_silent(auth=permitting(subscribe=["room.**"], presence=["**"], deny={"subscribe": ["ops.staff"]}))
+
+    def test_similar_exception_that_another_list_names(self):
+        self.assert_silent(auth=permitting(subscribe=["room.*"], history=["rooms.*"], deny={"subscribe": ["rooms.a"]}))
 
     def test_exception_imported_from_mqtt(self):
         self.assert_silent(auth=permitting(publish=["a.*"], deny={"publish": ["a", "a.**"]}))
