@@ -14,6 +14,7 @@ from relay import errors
 from relay.core.channels.histories import event_of
 from relay.core.channels.history_requests import next_cursor
 from relay.core.rpc.pending_calls import NodeCall
+from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
 from relay.interfaces import INode
 from relay.interfaces.records import HistoryQuery, HistoryResult
@@ -164,12 +165,12 @@ class NodeApi:
         reached = self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
         stored = self._hub.stored_subscriptions
         if stored.counts and stored.matches(realm, message.name):
-            return Deferred.fromCoroutine(self._wait_for_sessions(reached))
+            return Deferred.fromCoroutine(self._wait_for_sessions(message, reached))
         return reached
 
-    async def _wait_for_sessions(self, reached: int | Deferred[int]) -> int:
+    async def _wait_for_sessions(self, message: Message, reached: int | Deferred[int]) -> int:
         count = await reached if isinstance(reached, Deferred) else reached
-        error = await self._hub.stored_subscriptions.wait_for_store()
+        error = find_encoding_error(message) or await self._hub.stored_subscriptions.wait_for_store()
         if error is not None:
             raise error
         return count

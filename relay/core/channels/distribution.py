@@ -12,6 +12,7 @@ import msgspec
 
 from relay.core.channels.event_filters import deliver_locally, subscribers_of
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
+from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.wire import kinds
 from relay.wire.internode import DeliveryTally, Done
 from relay.wire.message import Fields, Message
@@ -94,7 +95,7 @@ class Distributor:
             if journal_entry:
                 reply = partial(_reply_without_error, reply)
             if awaits_sessions:
-                reply = self._after_sessions_stored(publisher, request, reply)
+                reply = self._after_sessions_stored(publisher, request, event, reply)
             if awaits_last_value:
                 reply = self._last_values.when_stored(publisher, request, reply)
 
@@ -104,8 +105,11 @@ class Distributor:
             reply(EMPTY_TALLY)
         return reached
 
-    def _after_sessions_stored(self, publisher: Session, request: Message, reply: Done) -> Done:
+    def _after_sessions_stored(self, publisher: Session, request: Message, event: Message, reply: Done) -> Done:
         """Wrap ``reply`` so that the publisher receives it only once the stored sessions are on disk."""
+        encoding_error = find_encoding_error(event)
+        if encoding_error is not None:
+            return lambda tally: self._hub.send_error(publisher, request, encoding_error)
         if self._stored.writes.disconnect_unless_stored(publisher, is_exactly_once=request.get(kinds.LEVEL) == 2):
             return reply
 

@@ -691,7 +691,7 @@ class SessionPersistence:
         """Encode ``message`` for storage.
 
         Returns b"" if it cannot be encoded, for example because its MQTT properties are too long for relay's fields.
-        The message then exists only in memory.
+        The message then exists only in memory, and its publisher gets the result of ``find_encoding_error``.
         """
         try:
             return encode_frame(message)

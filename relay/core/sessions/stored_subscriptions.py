@@ -10,10 +10,13 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
+from msgspec import structs
 from twisted.internet.defer import Deferred
 
 from relay.errors import Full, RelayError
-from relay.wire import names
+from relay.wire import kinds, names
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
@@ -105,10 +108,7 @@ class StoredSubscriptions:
 
         def on_stored(error: RelayError | None) -> None:
             self._waiting_count -= 1
-            if error is not None:
-                text = f"the publication was delivered, but not stored for persistent sessions: {error}"
-                error = type(error)(text, outcome="unknown")
-            result.callback(error)
+            result.callback(None if error is None else _error_for_publisher(error))
 
         self._waiting_count += 1
         if self._waiting_count > WAITING_MAX:
@@ -116,3 +116,22 @@ class StoredSubscriptions:
         else:
             self.writes.when_stored(on_stored)
         return result
+
+
+def find_encoding_error(publication: Message) -> RelayError | None:
+    """Return the publisher's error if a publication's fields are too large for a stored session, or else None.
+
+    The session is written without such a message, so the success of that write says nothing about it.
+    """
+    if publication.fields is None or publication.flags & kinds.UNRELIABLE:
+        return None
+    try:
+        encode_frame(structs.replace(publication, body=b""))
+    except RelayError as error:
+        return _error_for_publisher(error)
+    return None
+
+
+def _error_for_publisher(error: RelayError) -> RelayError:
+    text = f"the publication was delivered, but not stored for persistent sessions: {error}"
+    return type(error)(text, outcome="unknown")

@@ -1,5 +1,6 @@
 """Tests that a publication for a stored session is acknowledged only once that session is on disk."""
 
+from msgspec import structs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -10,7 +11,7 @@ from relay.core.sessions import stored_subscriptions
 from relay.core.sessions.internal_session import SEQ, InternalSession
 from relay.core.sessions.local_writes import RETRY_S
 from relay.dialects.mqtt.packets import PUBACK, PUBREC, V5
-from relay.errors import Full
+from relay.errors import BadBody, Full
 from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.fastpath import FastPathCase
@@ -20,6 +21,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 DISK_FULL = Full("the disk is full")
+HUGE_METADATA = {"much": "x" * 70_000}
 
 
 def leave_subscribed(node, *filters, client="device"):
@@ -146,6 +148,26 @@ class SingleProcessTests(PublisherTests, SynchronousTestCase):
         self.start()
         _, *packets = self.node.client("device", clean=False).receive()
         return [packet.payload for packet in packets]
+
+    def prepare_for_huge_metadata(self):
+        hub = self.core.hub
+        hub.config = structs.replace(hub.config, limits=structs.replace(hub.config.limits, metadata_bytes_max=100_000))
+        # Delivery to a disconnected session would itself reject the message.
+        self.node.client("device", clean=False)
+        self.sync()
+
+    def test_unstorable_publication_fails_alone(self):
+        self.prepare_for_huge_metadata()
+        self.ann.send(kinds.PUBLISH, "cmd", b"one", metadata=HUGE_METADATA)
+        self.ann.send(kinds.PUBLISH, "cmd", b"two")
+        self.sync()
+        self.assertEqual(self.replies(), [kinds.ERROR, kinds.REPLY])
+
+    def test_unstorable_publication_fails_in_the_node_api(self):
+        self.prepare_for_huge_metadata()
+        published = self.core.node.publish("cmd", "x", metadata=HUGE_METADATA)
+        self.sync()
+        self.failureResultOf(published, BadBody)
 
     def test_restored_session(self):
         self.start()
