@@ -147,6 +147,8 @@ class HistoryResult(msgspec.Struct, frozen=True):
         forgotten: A counter that changes whenever the channel is evicted from the store, so that an eviction can be
             detected by comparing two results.
         stale: Whether the page is from a replica that could not confirm that it is up to date.
+        trimmed_ms: The time of the latest publication since the query's ``since_ms`` that the channel's limits have
+            removed. It is 0 if there is none, or if the store does not record it.
     """
 
     epoch: str
@@ -157,6 +159,7 @@ class HistoryResult(msgspec.Struct, frozen=True):
     error: RelayError | None = None
     forgotten: int = 0
     stale: bool = False
+    trimmed_ms: int = 0
 
 
 class LastValue(msgspec.Struct, frozen=True, gc=False):

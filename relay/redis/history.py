@@ -287,7 +287,7 @@ class RedisHistory:
         # Redis also expires channels without counting them, but never within one such period.
         period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
         prefix = self._prefix(self.partition(query.realm, query.channel))
-        epoch, first, last, rows, retained, evicted, stopped_at = await self._evaluate(
+        epoch, first, last, rows, retained, evicted, stopped_at, trimmed_ms = await self._evaluate(
             scripts.READ,
             prefix,
             f"{prefix}:h:{query.realm}\0{query.channel}",
@@ -306,6 +306,8 @@ class RedisHistory:
         publications = tuple(Publication(*row) for row in rows)
         last_value = Publication(*retained) if retained else None
         page = HistoryResult(epoch.decode(), first, last, publications, last_value, forgotten=period + evicted)
+        if 0 < query.since_ms <= trimmed_ms:
+            page = replace(page, trimmed_ms=trimmed_ms)
         return page, stopped_at
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:

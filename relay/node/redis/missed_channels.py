@@ -92,13 +92,19 @@ class MissedChannels:
             session.report_loss(Gone(MISSED), name)
 
     def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
-        """Report a loss if the missed publications alone fill the history, so that they may have displaced others."""
+        """Report a loss if the channel's limits have removed publications that were missed, or may have."""
         _, name = key
         history = self._hub.channel_rule(name).history
-        if history is None or not page.publications or page.publications[0].offset != page.first:
+        subscribed_ms = self.subscribed_since_ms(key)
+        if history is None or subscribed_ms is None:
             return
-        # A history of one publication is always full, and its subscribers need only the latest.
-        if 1 < history.messages_max <= page.last - page.first + 1:
+        if history.messages_max == 1 and page.publications:
+            return  # A history of one publication is always full, and its subscribers need only the latest.
+
+        # Nodes of version 0.4 do not record what they trim, so it also counts if missed publications fill the history.
+        has_only_missed = bool(page.publications) and page.publications[0].offset == page.first
+        is_full = 0 < history.messages_max <= page.last - page.first + 1
+        if page.trimmed_ms >= subscribed_ms or (has_only_missed and is_full):
             self._report_to_pattern_subscribers(
                 session for session in self._sessions_of(key) if name not in session.subscriptions
             )

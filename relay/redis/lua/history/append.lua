@@ -18,7 +18,7 @@ local function open(name, now, slot)
   if not state then
     -- A stream without its hash was left by an eviction: its offsets mean nothing any more.
     delete_keys(name)
-    state = {e = new_epoch, l = 0, b = 0, tm = 0, td = 0, count = 0, name = name, stream = name .. '\0s'}
+    state = {e = new_epoch, l = 0, b = 0, tm = 0, td = 0, tt = 0, count = 0, name = name, stream = name .. '\0s'}
   end
   state.needs_expiry = state.count == 0 or math.floor(now / expiry_step) ~= math.floor(state.u / expiry_step)
   states[name] = state
@@ -36,7 +36,7 @@ local function save(state)
   trim(state, state.u)
   expire_last_value(state, state.u)
   redis.call('HSET', state.name, 'l', text(state.l), 'b', text(state.b), 'u', text(state.u),
-    'tm', text(state.tm), 'td', text(state.td), 'tl', text(state.l))
+    'tm', text(state.tm), 'td', text(state.td), 'tl', text(state.l), 'tt', text(state.tt))
   schedule_sweep(state, idle)
   if state.written then redis.call('HINCRBY', state.name, 'w', text(state.written)) end
   if state.am > 0 and state.needs_expiry then

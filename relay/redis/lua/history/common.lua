@@ -58,6 +58,10 @@ local function expiry_of(state, values)
 end
 -- Work is measured in small entries. Redis serves no other client while a script runs.
 local function cost_of(frame) return 1 + #frame / 4096 end
+-- Record that the channel's limits have removed an entry. One that has outlived its own lifetime is no loss.
+local function record_trimmed(state, values, now)
+  if values[6] == '0' or number(values[6]) > now then state.tt = math.max(state.tt, number(values[4])) end
+end
 local trim_budget = 250
 -- Delete the publications that have expired or exceed the channel's limits, oldest first, while the budget lasts.
 -- Set `state.trim_at` to the time at which there is more to delete.
@@ -72,6 +76,7 @@ local function trim(state, now)
         state.trim_at = expiry_of(state, values)
         break
       end
+      record_trimmed(state, values, now)
       state.b = math.max(0, state.b - #values[2])
       state.count = state.count - 1
       trim_budget = trim_budget - cost_of(values[2])
@@ -95,12 +100,12 @@ end
 -- Return the channel's state as it is stored, or nil if it does not exist.
 local function load(name)
   local ASSUMED_DISORDER_MS = 10000
-  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'd', 'tm', 'td', 'tl')
+  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'd', 'tm', 'td', 'tl', 'tt')
   if not rows[1] then return nil end
   local stream = name .. '\0s'
   local state = {e = rows[1], l = number(rows[2]), b = number(rows[3]), u = number(rows[4]),
     cm = number(rows[5]), bm = number(rows[6]), am = number(rows[7]), rx = tonumber(rows[8]),
-    d = tonumber(rows[9]), tm = number(rows[10]), td = number(rows[11]),
+    d = tonumber(rows[9]), tm = number(rows[10]), td = number(rows[11]), tt = number(rows[13]),
     name = name, stream = stream, count = redis.call('XLEN', stream)}
   if state.count == 0 then
     -- The stored size is wrong if Redis has evicted the stream.
@@ -134,7 +139,7 @@ local function find(name, now, idle, slot)
   if not state then return nil end
   local bytes_before = state.b
   trim(state, now)
-  if state.b ~= bytes_before then redis.call('HSET', name, 'b', text(state.b)) end
+  if state.b ~= bytes_before then redis.call('HSET', name, 'b', text(state.b), 'tt', text(state.tt)) end
   expire_last_value(state, now)
   if state.count == 0 and not state.rx and now - state.u > idle then
     delete_channel(name, slot)

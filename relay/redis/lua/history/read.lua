@@ -11,7 +11,7 @@ if base_run ~= run then
   redis.pcall('HSET', deletions, 'base', run .. ' ' .. base)
 end
 local forgotten = number(base) + number(redis.call('HGET', deletions, slot))
-if not state then return {'', 1, 0, {}, {}, forgotten, 0} end
+if not state then return {'', 1, 0, {}, {}, forgotten, 0, 0} end
 
 -- Binary-search for the first offset, from `low` on, that was stored at `time` or later.
 local function first_since(low, time)
@@ -28,6 +28,8 @@ if state.trim_at <= now then
   -- Hide what is left for the sweeper.
   if state.cm > 0 then first = math.max(first, state.l - state.cm + 1) end
   if state.am > 0 then first = first_since(first, now - state.am) end
+  local hidden = redis.call('XREVRANGE', state.stream, text(first - 1), '-', 'COUNT', 1)[1]
+  if hidden then record_trimmed(state, hidden[2], now) end
 end
 local low, high = math.max(first, after + 1), before > 0 and math.min(before - 1, state.l) or state.l
 -- Times come from many nodes, and are out of order by up to `td`.
@@ -56,4 +58,4 @@ end
 local retained = redis.call('HMGET', name, 'ro', 'rt', 'rx', 'rf')
 if retained[1] then retained = {number(retained[1]), number(retained[2]), number(retained[3]), retained[4]}
 else retained = {} end
-return {state.e .. '.' .. run, first, state.l, rows, retained, forgotten, wants_more() and offset or 0}
+return {state.e .. '.' .. run, first, state.l, rows, retained, forgotten, wants_more() and offset or 0, state.tt}

@@ -21,7 +21,11 @@ SETTINGS = {
     "store": {"kind": "redis"},
     "redis": {"password": "PASSWORD", "silent_s": 3, "unready_after_s": 2},
     "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
-    "channels": [{"pattern": "*.kept.*", "history": {"kind": "redis", "messages_max": 3}}],
+    "channels": [
+        {"pattern": "*.kept.*", "history": {"kind": "redis", "messages_max": 3}},
+        {"pattern": "*.small.*", "history": {"kind": "redis", "bytes_max": 2000}},
+        {"pattern": "*.brief.*", "history": {"kind": "redis", "age_s_max": 1}},
+    ],
     "api": {"this_machine": "admin"},
 }
 
@@ -87,6 +91,14 @@ class RejoinTests(SynchronousTestCase):
         )
         self.run_checks([self.start_server()], checks, {}, {})
 
+    def test_limits_of_a_new_channel(self):
+        checks = (
+            self.check_loss_to_the_size_limit_is_reported,
+            self.check_loss_to_the_age_limit_is_reported,
+            self.check_trimming_of_earlier_publications_is_no_loss,
+        )
+        self.run_checks([self.start_server()], checks, {}, {})
+
     def test_cluster_and_workers(self):
         self.cluster = RedisClusterProcesses(replicas=False, node_timeout_ms=60_000)
         self.addCleanup(self.cluster.close)
@@ -126,13 +138,34 @@ class RejoinTests(SynchronousTestCase):
         await healthy.publish("a.kept.new", 3)
         await assert_receives(values, [1, 2, 3])
 
-    async def check_pattern_subscriber_is_told_of_a_loss(self, victim, healthy):
+    @contextlib.asynccontextmanager
+    async def assert_cut_ends_session(self, victim, pattern):
         client = await when_available(victim.client)
-        await client.subscribe("b.kept.*", lambda event: None)
+        await client.subscribe(pattern, lambda event: None)
         session = client.welcome.session
         with self.cut_off():
-            await healthy.publish("b.kept.new", 1, 2, 3, 4)
+            yield
         await until(lambda: client.welcome.session != session)
+
+    async def check_pattern_subscriber_is_told_of_a_loss(self, victim, healthy):
+        async with self.assert_cut_ends_session(victim, "b.kept.*"):
+            await healthy.publish("b.kept.new", 1, 2, 3, 4)
+
+    async def check_loss_to_the_size_limit_is_reported(self, victim, healthy):
+        async with self.assert_cut_ends_session(victim, "a.small.*"):
+            await healthy.publish("a.small.new", "a" * 1200, "b" * 1200)
+
+    async def check_loss_to_the_age_limit_is_reported(self, victim, healthy):
+        async with self.assert_cut_ends_session(victim, "a.brief.*"):
+            await healthy.publish("a.brief.new", 1)
+            await asyncio.sleep(1.1)
+
+    async def check_trimming_of_earlier_publications_is_no_loss(self, victim, healthy):
+        await healthy.publish("b.small.old", "a" * 1200)
+        values = await victim.subscribe("b.small.*")
+        with self.cut_off():
+            await healthy.publish("b.small.old", "b" * 1200)
+        await assert_receives(values, ["b" * 1200])
 
     async def check_stored_session_is_told_of_a_loss(self, victim, healthy):
         with await victim.mqtt_client("meter", clean=False) as device:
