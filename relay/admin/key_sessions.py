@@ -87,7 +87,9 @@ class ApiKeySessions:
 
         realm = self._callers[identity.source].realm
         if realm and hello.realm not in ("", realm):
-            raise Unauthenticated("the API key is not valid for this realm (api.keys)")
+            raise Unauthenticated(
+                f"the API key is for realm {realm!r} (api.keys), but the client asked for {hello.realm!r}"
+            )
         return attrs.evolve(identity, realm=hello.realm or identity.realm)
 
     def review(self, identity: Identity) -> Identity:

@@ -29,9 +29,11 @@ class LoggedOut(int):
 
     Attributes:
         missing: A description of each node that may not have the logout yet, and so may still serve the user.
+        realm: The realm in which the user was logged out, or "*" for all. It is empty if the server is older than 0.5.
     """
 
     missing: tuple[str, ...] = ()
+    realm: str = ""
 
 
 class Published(msgspec.Struct, frozen=True):
@@ -246,6 +248,7 @@ class Backend:
         fields = {"realm": realm} if realm else {}  # Earlier versions of the server reject the field.
         reply = self.request("token.revoke", user=user, issuer_time_us=time.time_ns() // 1000, **fields)
         result = LoggedOut(reply["sessions"])
+        result.realm = reply.get("realm", "")
         result.missing = tuple(f"node {entry['node']}: {entry['why']}" for entry in reply.get("missing", ()))
         if result.missing:
             _log.warning("the logout of %r has not reached every node yet: %s", user, "; ".join(result.missing))

@@ -80,6 +80,8 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
             print(json.dumps(reply, ensure_ascii=False))
         else:
             await add_node_names(client, operation.name, reply)
+            if operation.name == "token.revoke":
+                _print_revoked_realm(reply.pop("realm", ""))
             _print_reply(reply)
         return 0
 
@@ -139,6 +141,14 @@ def summary(row: Row) -> str:
     """Format a reply that contains no lists as one line."""
     texts = {name: _format_value(name, value) for name, value in row.items()}
     return "  ".join(f"{_heading(name)} {text}" for name, text in texts.items() if text)
+
+
+def _print_revoked_realm(realm: str) -> None:
+    """Say where a revocation applies, if the node has reported it. Scripts expect only the count on stdout."""
+    if realm == "*":
+        print("relay: revoked in all realms", file=sys.stderr)
+    elif realm:
+        print(f"relay: revoked only in realm {_format_value('realm', realm)}", file=sys.stderr)
 
 
 def _print_reply(reply: Row) -> None:

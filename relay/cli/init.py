@@ -57,11 +57,12 @@ auth:                               # every client needs a token: relay token cr
 
 api:
   keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
+    # Both keys act only in the realm "default". To log out other tenants' users, add realm: NAME, or realm: "" for all.
     - name: backend                 # may only publish, push, enqueue, call and log users out
       role: publish
       hash: {backend_hash}
       may_log_out: true
-    - name: operator                # may do everything, also in the console
+    - name: operator                # may do everything in its realm, also in the console
       role: admin
       hash: {operator_hash}
       session_listeners: [stream]   # where the relay command may use it as --token

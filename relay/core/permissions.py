@@ -296,7 +296,8 @@ class _RuleWithExceptions(Rule):
     def __str__(self) -> str:
         exceptions = list(self._denied[:SHOWN_MAX])
         if self._user_channels:
-            exceptions.append("other users' channels")
+            user_channels = " or ".join(self._user_channels[:SHOWN_MAX])
+            exceptions.append(f"other users' channels and any wildcard that overlaps {user_channels} (user_channels)")
         return f"{super().__str__()}, except {', '.join(exceptions)}"
 
 

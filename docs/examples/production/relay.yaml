@@ -36,7 +36,7 @@ api:
       role: publish
       hash: BACKEND_KEY_HASH
       session_listeners: [local]        # where the relay command may use it as --token
-    - name: operator                    # may do everything, in the console and with the relay command
+    - name: operator                    # may do everything in the realm "default", also in the console
       role: admin
       hash: OPERATOR_KEY_HASH
       session_listeners: [local]

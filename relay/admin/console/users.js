@@ -106,7 +106,8 @@ class UserDetail extends Detail {
     await this.change(async () => {
       const ended = await ask("token.revoke", { user: this.id });
       const warning = ended.missing.map(({ node, why }) => ` Node ${node} may not know yet: ${why}.`).join("");
-      notify(`The tokens of ${this.id} are revoked; ${several(ended.sessions, "session")} ended.${warning}`);
+      const scope = ended.realm === "*" ? "in all realms" : `in realm ${ended.realm}`;
+      notify(`The tokens of ${this.id} are revoked${ended.realm ? ` ${scope}` : ""}; ${several(ended.sessions, "session")} ended.${warning}`);
     });
   }
 }

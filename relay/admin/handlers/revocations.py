@@ -77,7 +77,8 @@ class RevocationOperations:
             await change_sessions(self._hub, sessions, close)
 
         missing = () if caller.forwarded else await self._confirm(revocation)
-        return SessionsChanged(sessions=len(sessions), missing=missing)
+        realm = "*" if key.realm == ALL_REALMS else key.realm
+        return SessionsChanged(sessions=len(sessions), realm=realm, missing=missing)
 
     async def _confirm(self, revocation: Revocation) -> tuple[Missing, ...]:
         """Return the nodes that may not have the revocation."""

@@ -45,6 +45,13 @@ LOG_PERIOD_S: Final = 10.0
 RESERVED_NAME_TEXT: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
 HOOK_HINT: Final = "Your application decides about this request. Check the endpoint that `http_hooks` names for it."
+_REVOKED: Final = re.compile(r"token was revoked|tokens were revoked|user has logged out")
+REVOKED_HINT: Final = (
+    "The token was revoked, or its user was logged out, so the client needs a new token or login. A revocation applies "
+    "only in the realm of the API key that made it, unless that key is for all realms."
+)
+WRONG_REALM_TEXT: Final = "but the client asked for"
+WRONG_REALM_HINT: Final = "Correct the realm that the client asks for, or give it credentials for that realm."
 HINTS: Final = {
     "denied": "Grant the user this permission, in the token or in `permissions` of the authenticator in `auth`.",
     "unauthorized": "Send a valid token or password, of a kind that `auth.order` includes. To admit clients that send "
@@ -269,6 +276,11 @@ def suggest_fix(what: str, label: str, text: str) -> str:
     """Suggest how to fix a rejection, or return "" if there is no general advice."""
     if RESERVED_NAME_TEXT in text:
         return "Choose another name."
+    if label in ("unauthorized", "unauthenticated", "unavailable"):
+        if WRONG_REALM_TEXT in text:
+            return WRONG_REALM_HINT
+        if _REVOKED.search(text):
+            return REVOKED_HINT
     setting = _SETTING.search(text)
     if setting is not None and label in ("limit", "full", "rate") and what != "page":
         return f"If this is normal use, raise `{setting[0]}`. Otherwise check what the client is doing."

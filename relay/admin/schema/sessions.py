@@ -163,6 +163,7 @@ class SessionsChanged(FromNodes, frozen=True, kw_only=True):
     """The number of sessions affected."""
 
     sessions: Annotated[int, field(1, "number of sessions", "sum")]
+    realm: Annotated[str, field(2, "only for `token.revoke`: the realm that it acted on, or `*` for all realms")] = ""
 
 
 def session_counter(session: str) -> tuple[int, str]:

@@ -367,7 +367,9 @@ class AuthenticatorChain:
         """
         granted_realm = identity.realm or attempt.realm
         if attempt.hello.realm not in ("", granted_realm):
-            raise Unauthenticated("the credentials are not valid for this realm")
+            raise Unauthenticated(
+                f"the credentials are for realm {granted_realm!r}, but the client asked for {attempt.hello.realm!r}"
+            )
 
         completed = attrs.evolve(
             identity,

@@ -282,6 +282,8 @@ def _check_user(identity: Revocable, entry: Revocation | None, now: float) -> No
         is_same_second = issued_at == entry.issued_before
         is_recent = now < (entry.revoked_at or 0) + SAME_SECOND_RETRY_S
         text = "the user's tokens were revoked; a new one is needed"
+        if is_same_second:
+            text = "the user's tokens were revoked in the second of this one's iat; renew it, or give iat a fraction"
         raise Unauthenticated(text, temporary=is_same_second and is_recent)
 
     if identity.authenticated_at is not None and identity.authenticated_at < (entry.revoked_at or 0):

@@ -130,6 +130,11 @@ class MakeTests(SynchronousTestCase):
 
 
 class ThiefTests(NodeCase):
+    def test_revocation_names_its_realm(self):
+        login = ["--url", self.node.tcp, "--user", "ops", "--password", "secret"]
+        result = CliRunner().invoke(cli, ["token", "revoke", "t1", "--of-realm", "default", *login])
+        self.assertIn("revoked only in realm default", result.stderr)
+
     def test_stolen_token_stays_revoked_after_restart(self):
         stolen, own = (jwt.encode({"sub": "ann", "jti": name}, SECRET, "HS256") for name in ("t1", "t2"))
         thief = self.start_subscriber(stolen)

@@ -190,6 +190,9 @@ class LogoutTests(SynchronousTestCase):
         asyncio.run(run())
         self.assertGreater(issued[-1], issued[0])
 
+    def test_result_names_the_realm(self):
+        self.assertEqual(self.backend.log_out("ann").realm, "default")
+
     def test_key_is_limited_to_its_realm(self):
         self.assertRaises(errors.Denied, self.backend.log_out, "ann", realm="acme")
 

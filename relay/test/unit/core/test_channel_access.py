@@ -42,6 +42,11 @@ class ReadTests(ChannelAccessCase):
         eve = self.connect("eve", READER | USER_CHANNELS)
         self.assertEqual(self.result(eve, kinds.SUBSCRIBE, "dm.*"), "denied")
 
+    def test_refusal_of_a_pattern_names_user_channels(self):
+        eve = self.connect("eve", {"subscribe": ["dm.*"], "user_channels": ["dm.*"]})
+        refusal = eve.reply_to(eve.send(kinds.SUBSCRIBE, "dm.*"))
+        self.assertIn("any wildcard that overlaps dm.* (user_channels)", repr(refusal))
+
     def test_pattern_that_lists_the_user_is_no_user_channel(self):
         self.start(http_hooks=[])
         eve = self.connect("eve", {"user_channels": ["dm.*"]})

@@ -5,11 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 from twisted.internet.defer import Deferred, execute, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.fanout.merge import merge_replies
 from relay.admin.handlers.revocations import RevocationOperations
+from relay.admin.monitoring.rejection_log import REVOKED_HINT, WRONG_REALM_HINT, suggest_fix
 from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
 from relay.config.auth import Permit
 from relay.core.auth import revocation_entries, revocation_file, revocations
@@ -25,6 +28,7 @@ from relay.interfaces.problems import Problem
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import Credentials, issuer, token
 from relay.wire import kinds
+from relay.wire.handshake import Hello
 
 DAY_S = 86_400
 
@@ -129,6 +133,35 @@ class IssueTimeTests(LogoutCase):
         self.assertEqual(self.refusal_of("ann", iat=second), kinds.UNAUTHORIZED)
 
 
+class ExplanationTests(LogoutCase):
+    def refusal_text(self, asked_realm="", **claims):
+        hello = Hello(token=token("ann", **claims), realm=asked_realm)
+        peer = FakeClient(self.core).peer
+        return str(self.assertRaises(Unauthenticated, self.credentials.chain.identify, hello, peer))
+
+    def hint_for(self, **login):
+        return suggest_fix("connection", "unauthorized", self.refusal_text(**login))
+
+    def test_whole_second_is_named_as_the_cause(self):
+        self.core.pass_time(0.5)
+        self.log_out("ann")
+        self.assertIn("give iat a fraction", self.refusal_text(iat=int(self.now())))
+
+    def test_hint_for_a_revoked_token(self):
+        self.credentials.revoke(token="t")
+        self.assertEqual(self.hint_for(jti="t"), REVOKED_HINT)
+
+    def test_hint_after_a_logout(self):
+        self.log_out("ann")
+        self.assertEqual(self.hint_for(iat=self.now() - 9), REVOKED_HINT)
+
+    def test_both_realms_are_named(self):
+        self.assertRegex(self.refusal_text(realm="acme", asked_realm="other"), "'acme'.*'other'")
+
+    def test_hint_for_the_wrong_realm(self):
+        self.assertEqual(self.hint_for(realm="acme", asked_realm="other"), WRONG_REALM_HINT)
+
+
 class RealmTests(LogoutCase):
     def revoke_as(self, caller_realm, **fields):
         caller = Caller(name="key", realm=caller_realm)
@@ -157,6 +190,17 @@ class RealmTests(LogoutCase):
     def test_key_for_one_realm_acts_only_there(self):
         self.successResultOf(self.revoke_as("default", user="ann"))
         self.assertEqual(self.refusing_realms(), ["default"])
+
+    def test_reply_names_the_realm_of_the_key(self):
+        self.assertEqual(self.successResultOf(self.revoke_as("default", user="ann")).realm, "default")
+
+    def test_reply_says_that_all_realms_are_affected(self):
+        self.assertEqual(self.successResultOf(self.revoke_as("", user="ann")).realm, "*")
+
+    def test_reply_merges_with_that_of_an_older_node(self):
+        older = msgspec.convert({"sessions": 2}, REVOKE_TOKEN.reply)
+        merged = merge_replies([older, self.successResultOf(self.revoke_as("", user="ann", realm="acme"))])
+        self.assertEqual((merged.sessions, merged.realm), (2, "acme"))
 
     def test_key_cannot_name_another_realm(self):
         self.failureResultOf(self.revoke_as("default", user="ann", realm="acme"), Denied)
