@@ -16,6 +16,9 @@ reconnects, it takes a new inbox, so a link never continues after a gap. Message
 **Redis fails over.** It may lose its latest writes, and would then reuse their offsets. The scripts notice the new
 replication ID, and give each history a new epoch.
 
+**History wrappers.** With ``store.kind: redis``, the core reaches ``history`` through ``state.retaining_history``,
+which copies last values, and then ``state.subscribed_history``, which waits for earlier subscriptions.
+
 Modules:
     connection            one reconnecting connection
     sentinel              finds the primary through Sentinel

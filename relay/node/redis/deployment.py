@@ -79,6 +79,11 @@ class RedisStoreDeployment(RedisDeployment):
         return self.process.worker_services(RedisWorkerLinkService, RedisWorkerStateService)
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
+        """Return the stores of histories, queues and last-seen times.
+
+        Sessions and last values are not among them. Their stores need the core, so ``RedisStateService`` creates and
+        attaches them afterwards.
+        """
         history = HistoryStore(
             lambda: node[RedisStateService].history, backs_sessions=True, tracks_positions=True, accepts_forwarded=False
         )

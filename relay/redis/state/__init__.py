@@ -21,15 +21,17 @@ are assigned to other processes. It gets work again only in a new generation (``
 - Last values have no owner, and no process keeps a copy.
 
 Modules:
-    keyspace          runs scripts on a group of keys that share a hash slot
-    poller            repeats a coroutine in the background
-    roster            the live processes, and the division of work among them
-    queues            queues and inboxes, with ``queue_partition`` and ``queue_scripts``
-    command_log       the log of the key-value store, which also holds revocations and memberships
-    name_table        the processes that have each user and channel
-    last_values       last values (retained messages), with ``retaining_history``
-    sessions          persistent sessions and wills, with ``session_partition`` and ``session_scripts``
-    journal_feed      the entries of the session journal that this process needs
-    outboxes          undelivered events of webhooks and broker sinks
-    realm_quota       measures the realms for ``store.realm_bytes_max``
+    keyspace            runs scripts on a group of keys that share a hash slot
+    poller              repeats a coroutine in the background
+    damage              keeps one damaged record from failing a whole page
+    roster              the live processes, and the division of work among them
+    queues              queues and inboxes, with ``queue_partition`` and ``queue_scripts``
+    command_log         the log of the key-value store, which also holds revocations and memberships
+    name_table          the processes that have each user and channel
+    subscribed_history  makes a history's reads and writes wait for earlier subscriptions
+    last_values         last values (retained messages), with ``retaining_history``
+    sessions            persistent sessions and wills, with ``session_partition`` and ``session_scripts``
+    journal_feed        the entries of the session journal that this process needs
+    outboxes            undelivered events of webhooks and broker sinks
+    realm_quota         measures the realms for ``store.realm_bytes_max``
 """

@@ -6,8 +6,8 @@
     rounds      batches reads and writes of the table, and keeps outgoing records in order meanwhile
     hosts       translates the table's entries into peers
     announcer   lists this process's names in the table
-    outbound    sends messages and queries to the processes that a lookup finds
-    calls       does the same for calls to a user or session
+    outbound    sends messages and queries to the processes that a lookup finds, and announces logins to them
+    calls       routes calls to a user or session
     occupancy   reports first and last members
     watched     remembers what local watchers were told
     reconciler  repairs the changes of occupancy that were lost
