@@ -103,6 +103,10 @@ class MqttSessionState:
         reliable = (subscription for subscription in self.subscriptions if subscription.request.qos)
         return {name for subscription in reliable for name in subscription.filter.core_names}
 
+    def pending_requests(self) -> list[int]:
+        """Return the sequence numbers of the QoS 2 publications that the core has not answered."""
+        return [seq for seq in self.inbound_qos2.values() if seq]
+
     def expect(self, frames: int) -> None:
         """Allow a backlog of ``frames`` frames to be queued."""
         self.window.expect(frames)

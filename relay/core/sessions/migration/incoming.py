@@ -360,6 +360,7 @@ class IncomingMigration:
             self._migrations.sessions.persistence.take_over(
                 session, self._dialect, final_state.window_s, final_state.memory
             )
+            self._origin.restore_requests()
         clients = self._migrations.router.queues.proxy
         if clients is not None:
             import_consumers(clients, session, final_state.consumed)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from relay import errors
 from relay.core.rpc.pending_calls import PendingCall, RoutedCall
@@ -26,6 +26,14 @@ can then take several seconds.
 """
 
 Send = Callable[[Message], object]
+
+
+@runtime_checkable
+class AwaitsReplies(Protocol):
+    """A protocol's session state that waits for replies without a timeout, even across connections."""
+
+    def pending_requests(self) -> Iterable[int]:
+        """Return the sequence numbers of the requests that have no reply yet."""
 
 
 class MigratedOutboundCall(PendingCall):
@@ -87,6 +95,7 @@ class PreviousNode:
         self._move = move
         self._stop = stop
         self._answered: set[int] = set()
+        self._pending_requests: set[int] = set()
 
     def deliver_late(self, reply: Message) -> None:
         """Deliver messages that reached the old node after the session had left."""
@@ -121,6 +130,27 @@ class PreviousNode:
         if self.lost:
             self.fail_forwarded_calls()
 
+    def restore_requests(self) -> None:
+        """Record which replies the session's protocol state still needs from the old node."""
+        session = self.session
+        assert session is not None
+        if not isinstance(session.protocol_state, AwaitsReplies):
+            return
+        replies = (message for message in session.unacked or () if message.kind in (kinds.REPLY, kinds.ERROR))
+        self._pending_requests = set(session.protocol_state.pending_requests()) - {reply.seq for reply in replies}
+        if self.lost:
+            self._fail_requests()
+
+    def _fail_requests(self) -> None:
+        unanswered = sorted(self._pending_requests - self._answered)
+        self._pending_requests.clear()
+        session = self.session
+        if session is None or session.ended:
+            return
+        for seq in unanswered:
+            error = errors.Unavailable("the session's previous node did not reply; try again", outcome="unknown")
+            session.hub.send_error(session, Message(kinds.PUBLISH, seq=seq), error)
+
     def _forward(self, message: Message) -> None:
         """Forward the client's reply or cancellation to the old node."""
         if self.session is not None and not self.lost:
@@ -134,6 +164,7 @@ class PreviousNode:
 
     def fail_forwarded_calls(self) -> None:
         """Fail or discard the forwarded calls, because the old node is gone."""
+        self._fail_requests()
         for call in self._forwarded_calls():
             if isinstance(call, MigratedOutboundCall):
                 call.refuse(errors.ProviderLost())
@@ -156,3 +187,4 @@ class PreviousNode:
         if not self.lost:
             self.lost = True
             self._stop()
+        self._fail_requests()

@@ -56,6 +56,21 @@ class GapFillTests(Qos2Case):
         self.reconnect()
         self.assertEqual(self.delivered, [b"1"])
 
+    def test_publication_is_acknowledged_although_its_reply_was_lost_with_the_previous_node(self):
+        publisher = self.connected(1, "eve", clean=False)
+        self.all.run(0.3)
+        for other in (2, 3):
+            self.all.slots.groups.cut(1, other)
+        publisher.send_raw(publish("disk/a", b"1", 2, 7))
+        publisher.lose()
+        self.connected(2, "eve", clean=False).lose()
+        self.all.kill(1)
+        self.all.run(3)
+
+        publisher = self.connected(2, "eve", clean=False)
+        publisher.send_raw(publish("disk/a", b"1", 2, 7, again=True))
+        self.assertEqual(self.all.until(publisher.receive, 5), [(PUBREC, 7, 0)])
+
     def test_denied_topic_is_not_replayed(self):
         self.deny("disk.secret")
         self.listen("disk/#")
