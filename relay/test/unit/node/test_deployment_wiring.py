@@ -8,7 +8,9 @@ from relay.config import Config
 from relay.node.assembly import service_classes
 from relay.node.core import CoreService
 from relay.node.deployment import choose_deployment
+from relay.node.redis.deployment import LOCAL_USERS_MAX
 from relay.node.service import NodeServices
+from relay.node.storage import StorageService
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.sockets import SharedSockets
 
@@ -75,3 +77,11 @@ class DeploymentTests(SynchronousTestCase):
     def test_mesh_with_users_in_redis_is_shown_as_a_mesh(self):
         node = self.build({"mesh": {"secret": SECRET}, "redis": {"users": {}}})
         self.assertEqual(node.deployment.cluster_backend(node).describe_cluster().by, "mesh")
+
+    def test_redis_store_keeps_only_recent_last_seen_times_in_the_process(self):
+        presence = self.build(REDIS_STORE)[StorageService].presence
+        presence.seen([("r", f"u{number}", 7) for number in range(LOCAL_USERS_MAX + 1)])
+        times_ms = []
+        presence.last_seen("r", "u0", times_ms.append)
+        presence.last_seen("r", "u1", times_ms.append)
+        self.assertEqual(times_ms, [0, 7])
