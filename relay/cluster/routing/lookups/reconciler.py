@@ -37,6 +37,7 @@ class OccupancyReconciler:
         self._clock = clock
         self._needs_check = False
         self._needs_search = False
+        self._needs_final_search = False
         self._undecided: set[Key] = set()
         self._differing: set[Key] = set()
         self._differed_before: set[Key] = set()
@@ -46,6 +47,7 @@ class OccupancyReconciler:
         """Have all watched names checked. With ``search``, also look for new channels under the watched patterns."""
         self._needs_check = True
         self._needs_search |= search
+        self._needs_final_search |= search
         self._settled_at_s = self._clock.seconds() + SETTLE_S
 
     async def poll(self) -> None:
@@ -64,8 +66,16 @@ class OccupancyReconciler:
             self._needs_check = False
             keys |= self._occupancy.watched.names()
         await self._check(keys)
+        # Race with a returning peer, whose new channels may reach the table only after the first search.
+        if self._needs_final_search and self._have_peers_settled():
+            self._needs_final_search = False
+            self._needs_search = True
         if self._needs_search:
             await self._search(checked=keys)
+
+    def _have_peers_settled(self) -> bool:
+        unlisted_mask = self._exchange.directory.unlisted_mask & self._exchange.peers.usable_mask
+        return not unlisted_mask and self._clock.seconds() >= self._settled_at_s
 
     async def _search(self, checked: set[Key]) -> None:
         self._needs_search = False

@@ -2,6 +2,7 @@
 
 from twisted.internet.defer import Deferred
 
+from relay.cluster.routing.interest import PROCESS_KEY, UNLISTED
 from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.core.internode.lookups import process_id_of
@@ -101,6 +102,23 @@ class ReconciliationTests(LookupTestCase):
         self.cluster.partition(1)
         await self.enter(2, "ann", "room.1")
         await self.repair()
+        self.assertEqual([event.name for event in self.watcher.receive(kinds.JOINED)], ["room.1"])
+
+    async def test_search_is_repeated_once_a_returning_peer_has_listed_its_names(self):
+        announcer = self.cluster.messages[2].announcer
+        self.cluster.partition(1)
+        await self.enter(2, "ann", "room.1")
+        announcer.set(PROCESS_KEY, UNLISTED, True)
+
+        async def find_nothing(kind):
+            yield []
+
+        patch = self.patch(self.cluster.tables[0], "scan", find_nothing)
+        await self.repair()
+        patch.restore()
+        announcer.set(PROCESS_KEY, UNLISTED, False)
+        await self.reconcile()
+        await self.reconcile()
         self.assertEqual([event.name for event in self.watcher.receive(kinds.JOINED)], ["room.1"])
 
     async def test_missed_departure_is_delivered(self):
