@@ -31,6 +31,45 @@ RECORD_BYTES: Final = 200
 """The assumed size of a small publication from another node."""
 FLUSH_WAIT_S_MAX: Final = 0.5
 """The longest wait for the outboxes, which other publishers may keep filling."""
+RESERVATION_S_MAX: Final = 0.5
+"""The longest time for which a reserved turn holds up the work behind it."""
+
+
+class ReservedTurn:
+    """A place in a ``FanOutQueue`` for work that is not ready yet. Later work waits for as long as it is open."""
+
+    def __init__(self, clock: IReactorTime, on_closed: Callable[[], None]) -> None:
+        self._on_closed = on_closed
+        self._functions: list[Callable[[], object]] = []
+        self._has_passed = False
+        self._timeout = clock.callLater(RESERVATION_S_MAX, on_closed)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the queue has to wait for this turn."""
+        return self._timeout.active()
+
+    def run(self, function: Callable[[], object]) -> None:
+        """Call ``function`` in this turn, or now if the queue has moved on."""
+        if self._has_passed:
+            with log.failuresHandled("delivering postponed messages failed"):
+                function()
+        else:
+            self._functions.append(function)
+
+    def close(self) -> None:
+        """Let the queue move on."""
+        if self.is_open:
+            self._timeout.cancel()
+            self._on_closed()
+
+    def __call__(self) -> None:
+        """Take the turn. The queue does so even while it is open, if it is full or has to finish."""
+        self.close()
+        self._has_passed = True
+        for function in self._functions:
+            self.run(function)
+        self._functions.clear()
 
 
 class FanOutQueue:
@@ -68,6 +107,16 @@ class FanOutQueue:
         self._schedule_slice()
         return None
 
+    def reserve(self) -> ReservedTurn:
+        """Reserve the next turn. The caller must close it."""
+        turn = ReservedTurn(self._clock, self._schedule_slice)
+        self._waiting.append((turn, 0))
+        self._waiting_bytes += ENTRY_BYTES
+        if self._is_stopped:
+            self.finish()
+        self._schedule_slice()
+        return turn
+
     def finish(self) -> None:
         """Run all waiting functions now, unless this is called from one of them."""
         while self._waiting and not self._is_calling:
@@ -92,8 +141,15 @@ class FanOutQueue:
         while self._flushes.is_filling_up and self._clock.seconds() < deadline:
             yield True
 
+    def _has_ready_work(self) -> bool:
+        if not self._waiting:
+            return False
+        oldest, _ = self._waiting[0]
+        is_reserved = isinstance(oldest, ReservedTurn) and oldest.is_open
+        return not is_reserved or self._is_overfull()
+
     def _schedule_slice(self) -> None:
-        if self._waiting and self._next_slice is None:
+        if self._next_slice is None and self._has_ready_work():
             self._next_slice = self._clock.callLater(0, self._run_slice, self.flush_waits(self._latest_deliveries))
 
     def _run_slice(self, flush_waits: Iterator[bool]) -> None:
@@ -103,7 +159,7 @@ class FanOutQueue:
 
         self._next_slice = None
         self._slice_deliveries = 0
-        while self._waiting and (self._slice_deliveries < DELIVERIES_PER_SLICE or self._is_overfull()):
+        while self._has_ready_work() and (self._slice_deliveries < DELIVERIES_PER_SLICE or self._is_overfull()):
             self._call_oldest()
         self._schedule_slice()
 

@@ -10,6 +10,9 @@ from collections.abc import Callable
 import attrs
 
 from relay.interfaces import IHistory, ILastValues, IPresence, IQueueStore, ISessionStore
+from relay.interfaces.records import HistoryResult
+
+ConfirmPage = Callable[[tuple[str, str], Callable[[HistoryResult], None], HistoryResult], None]
 
 
 @attrs.frozen
@@ -24,6 +27,8 @@ class HistoryStore:
         backs_sessions: Whether a restored persistent session reads what it has missed from this store.
         tracks_positions: Whether the store itself finds and fetches the publications that this process has missed.
         accepts_forwarded: Whether to store the publications that nodes with separate stores forward to this one.
+        confirm_page: Takes a realm and channel, a callback, and a page that was read for a persistent session. It
+            passes the page to the callback once that is durable, or else a page with an error.
     """
 
     open: Callable[[], IHistory | None] = lambda: None
@@ -33,6 +38,7 @@ class HistoryStore:
     backs_sessions: bool = False
     tracks_positions: bool = False
     accepts_forwarded: bool = True
+    confirm_page: ConfirmPage = lambda key, done, page: done(page)
 
 
 @attrs.define(kw_only=True)

@@ -31,6 +31,7 @@ Modules:
     lua/, lua_files       the Lua code, and its loader
     history, scripts      channel history
     history_catalog       lists the channels that have a history
+    history_confirmer     keeps unconfirmed publications from stored sessions
     history_expiry        finds the histories that the sweeper must visit
     history_feed          subscribes to publications, with ``shard_subscriber``
     history_subscriber    delivers publications once each, and fetches missed ones

@@ -150,6 +150,14 @@ class RedisHistory:
         )
         return reply.addErrback(_raise_relay_error)
 
+    async def confirm(self, realm: str, channel: str) -> str:
+        """Wait until all writes to a channel's partition are durable, and return its epoch. Raises ``RelayError``.
+
+        If the channel does not exist, the part of the epoch before the dot is empty.
+        """
+        epoch: bytes = await self.run_script(scripts.CONFIRM, realm, channel, durable=True)
+        return epoch.decode()
+
     def _prefix(self, partition: int) -> str:
         return self._names if self._client.cluster is None else f"{self._names}:{{{partition}}}"
 

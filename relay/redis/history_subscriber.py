@@ -16,12 +16,15 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from twisted.internet.interfaces import IReactorTime
 
 from relay.interfaces import IHistory
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication
+
+if TYPE_CHECKING:
+    from relay.redis.history_confirmer import HistoryConfirmer
 
 Deliver = Callable[[str, str, str, Publication], object]
 ChannelKey = tuple[str, str]
@@ -113,7 +116,7 @@ class ChannelCatchUp:
     meantime.
     """
 
-    __slots__ = ("after", "buffered", "epoch", "key", "needs_another_read", "partition", "since_ms")
+    __slots__ = ("after", "buffered", "epoch", "is_failing", "key", "needs_another_read", "partition", "since_ms")
 
     def __init__(self, key: ChannelKey, partition: int, epoch: str, after: int, since_ms: int) -> None:
         self.key = key
@@ -123,6 +126,7 @@ class ChannelCatchUp:
         self.since_ms = since_ms
         self.buffered: list[tuple[str, Publication]] = []
         self.needs_another_read = False
+        self.is_failing = False
 
 
 class RedisHistorySubscriber:
@@ -136,6 +140,7 @@ class RedisHistorySubscriber:
         silent_s: The longest time that it can take to notice a dead pub/sub subscription. An outage is assumed to have
             started this long before it was reported.
         subscribers: If None, only the channels from ``followed`` are caught up.
+        confirmer: If None, publications are delivered without waiting until they are durable.
     """
 
     def __init__(
@@ -148,7 +153,9 @@ class RedisHistorySubscriber:
         partition: Callable[[str, str], int] = lambda realm, name: 0,
         silent_s: float = 0.0,
         subscribers: Subscribers | None = None,
+        confirmer: HistoryConfirmer | None = None,
     ) -> None:
+        self._confirmer = confirmer
         self._history = history
         self._on_publication = on_publication
         self._followed = followed
@@ -191,6 +198,15 @@ class RedisHistorySubscriber:
         key = realm, channel
         if self.open_gaps and publication.offset > 1:
             self.catch_up_unseen(key)
+        if self._confirmer is None or not self._confirmer.applies_to(key):
+            self.accept(key, epoch, publication)
+        elif key in self._catching_up and self._catching_up[key].is_failing:
+            self._catching_up[key].needs_another_read = True  # Holding it would only delay other messages.
+        else:
+            self._confirmer.hold(key, epoch, publication)
+
+    def accept(self, key: ChannelKey, epoch: str, publication: Publication) -> None:
+        """Deliver a live publication that needs no further confirmation, now or after its channel's catch-up."""
         catch_up = self._catching_up.get(key) if self._catching_up else None
         if catch_up is None:
             last = self._positions.get(key)
@@ -221,7 +237,8 @@ class RedisHistorySubscriber:
         if publication.at_ms > last.latest_ms:
             last.latest_ms = publication.at_ms
         realm, channel = key
-        self._on_publication(realm, channel, epoch, publication)
+        if self._confirmer is None or not self._confirmer.deliver_in_turn(key, epoch, publication):
+            self._on_publication(realm, channel, epoch, publication)
 
     def _evict(self) -> None:
         """Make room for another position.
@@ -287,6 +304,8 @@ class RedisHistorySubscriber:
             for partition in changed:
                 self._lost_at_ms.setdefault(partition, self._now_ms() - self._silent_ms)
             self._subscribed -= changed
+            if self._confirmer is not None:
+                self._confirmer.drop_partitions(changed)
             return
 
         # Before the first connection, the time came from the system clock, which may be ahead of Redis's.
@@ -335,6 +354,24 @@ class RedisHistorySubscriber:
             self._catch_up(key, since_ms)
             self._start_reads()
 
+    def catch_up_from(self, key: ChannelKey, epoch: str, publication: Publication) -> None:
+        """Fetch a channel's publications, because ``publication`` and the later live ones were dropped."""
+        if key in self._catching_up:
+            self._catching_up[key].needs_another_read = True
+            return
+        if self.backlog >= CHANNELS_MAX and self._subscribers is not None:
+            self._subscribers.report_trimmed(key)
+            return
+
+        last = self._positions.get(key)
+        if last is None or last.stale:
+            self._evict()
+            last = self._positions[key] = _Position(epoch)
+            last.offset = publication.offset - 1
+            last.latest_ms = publication.at_ms
+        self._catch_up(key, 0)
+        self._start_reads()
+
     def close_gaps(self, gaps: dict[int, int]) -> None:
         """Close the gaps in an earlier copy of ``open_gaps``, except for those that have opened again since."""
         for partition, restored_ms in gaps.items() & self.open_gaps.items():
@@ -368,7 +405,10 @@ class RedisHistorySubscriber:
 
     def _read(self, catch_up: ChannelCatchUp) -> None:
         query = HistoryQuery(*catch_up.key, after=catch_up.after, since_ms=catch_up.since_ms, limit=PAGE)
-        self._history.read(query, partial(self._page_received, catch_up))
+        done = partial(self._page_received, catch_up)
+        if self._confirmer is not None:
+            done = partial(self._confirmer.confirm_page, catch_up.key, done)
+        self._history.read(query, done)
 
     def _retry(self, catch_up: ChannelCatchUp) -> None:
         if catch_up.partition in self._subscribed:
@@ -379,7 +419,8 @@ class RedisHistorySubscriber:
             self._start_reads()
 
     def _page_received(self, catch_up: ChannelCatchUp, page: HistoryResult) -> None:
-        if page.error is not None:
+        catch_up.is_failing = page.error is not None
+        if catch_up.is_failing:
             self._retry(catch_up)
             return
         if catch_up.after and page.epoch and page.epoch != catch_up.epoch:

@@ -95,3 +95,6 @@ Its arguments are the channels' keys with their fields in ``forgotten`` (in Mess
 
 PURGE: Final = COMMON + read_lua("history/purge")
 """The script that deletes a channel's history. Its arguments are the channel's key and its field in ``forgotten``."""
+
+CONFIRM: Final = COMMON + read_lua("history/confirm")
+"""The script that makes a write for WAIT to cover. Its arguments are a channel's key and the server's run ID."""

@@ -154,7 +154,9 @@ class GapFill:
         except errors.RelayError as error:
             self._retry_or_give_up(gap, error)
         else:
-            store.read(query, partial(self._queue_page, gap))
+            confirm_page = self._hub.stores.history(policy.options.kind).confirm_page
+            queue_page = partial(self._queue_page, gap)
+            store.read(query, partial(confirm_page, (query.realm, query.channel), queue_page))
 
     def _queue_page(self, gap: _Gap, page: HistoryResult) -> None:
         """Handle a page after the live events that the store has reported before it."""

@@ -85,7 +85,11 @@ class RedisStoreDeployment(RedisDeployment):
         attaches them afterwards.
         """
         history = HistoryStore(
-            lambda: node[RedisStateService].history, backs_sessions=True, tracks_positions=True, accepts_forwarded=False
+            lambda: node[RedisStateService].history,
+            backs_sessions=True,
+            tracks_positions=True,
+            accepts_forwarded=False,
+            confirm_page=lambda key, done, page: node[RedisService].confirm_page(key, done, page),
         )
         return Stores(
             histories=dict.fromkeys(("memory", "durable", "redis"), history),

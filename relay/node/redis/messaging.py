@@ -20,6 +20,7 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.internode.lookups import process_id_of
 from relay.interfaces import INodeTransport
 from relay.interfaces.problems import Problem
+from relay.interfaces.records import HistoryResult
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
@@ -28,6 +29,7 @@ from relay.node.redis.missed_channels import MissedChannels
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.redis.worker_transport import RedisWorkerTransport
 from relay.node.service import NodeService, NodeServices
+from relay.redis.history_confirmer import HistoryConfirmer
 from relay.redis.history_feed import HistoryFeed
 from relay.redis.history_subscriber import ChannelKey, RedisHistorySubscriber
 from relay.redis.state.name_table import RedisNameTable
@@ -71,6 +73,7 @@ class RedisService(LeaderlessStatus, NodeService):
 
         history = self._stores.history
         self._missed_channels = MissedChannels(self._core.hub, self._stores.catalog, lambda: self.history_subscriber)
+        self._confirmer = self._create_confirmer() if history.confirms_writes else None
         self.history_subscriber: RedisHistorySubscriber = RedisHistorySubscriber(
             history,
             self._core.router.histories.queue_shared,
@@ -80,8 +83,31 @@ class RedisService(LeaderlessStatus, NodeService):
             history.partition,
             self._config.silent_s,
             self._missed_channels,
+            self._confirmer,
         )
         self.feed = HistoryFeed(self._stores.client, history, self.history_subscriber, node.reactor)
+
+    def _create_confirmer(self) -> HistoryConfirmer:
+        return HistoryConfirmer(
+            self._stores.history,
+            lambda: self.history_subscriber,
+            self._core.hub.fan_out,
+            self._core.router.histories.deliver_shared,
+            self._has_stored_sessions,
+            self._reactor,
+        )
+
+    def _has_stored_sessions(self, key: ChannelKey) -> bool:
+        realm_name, channel = key
+        realm = self._core.hub.realms.get(realm_name)
+        return realm is not None and any(session.persistent is not None for session in subscribers_of(realm, channel))
+
+    def confirm_page(self, key: ChannelKey, done: Callable[[HistoryResult], None], page: HistoryResult) -> None:
+        """Implement ``HistoryStore.confirm_page``."""
+        if self._confirmer is None:
+            done(page)
+        else:
+            self._confirmer.confirm_page(key, done, page)
 
     def _create_links(self, number: int, **options: Any) -> RedisTransport:
         """Create the transport to the other nodes. ``options`` are passed on to it."""
@@ -250,6 +276,9 @@ class RedisLookupService(RedisService):
     def _catch_up(self, done: Callable[[bool], object]) -> None:
         """Call ``done(True)`` once everything stored so far has been delivered here, or ``done(False)`` if in doubt."""
         replies = self.feed.shards.drain()
+        confirmer = self._confirmer
+        if confirmer is not None:
+            replies.addCallback(lambda _: confirmer.drain())
         replies.addTimeout(CATCH_UP_S, self._reactor)
         replies.addCallbacks(lambda _: done(self.history_subscriber.is_live), lambda failure: done(False))
 

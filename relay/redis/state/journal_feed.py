@@ -31,8 +31,6 @@ PAGE_BYTES: Final = 262_144
 
 _FIND_END: Final = scripts.COMMON + scripts.JOURNAL_FUNCTIONS + read_lua("journal_feed/find_end")
 
-_CONFIRM: Final = scripts.COMMON + read_lua("journal_feed/confirm")
-
 _SEARCH: Final = scripts.COMMON + scripts.JOURNAL_FUNCTIONS + read_lua("journal_feed/search")
 
 
@@ -100,8 +98,8 @@ class RedisJournalFeed:
 
     async def confirm(self, epoch: str) -> None:
         """Wait until the replicas or the append-only file have the entries so far, whichever process wrote them."""
-        current_epoch = await self._history.run_script(_CONFIRM, *self._journal, durable=True)
-        if current_epoch.decode() != epoch:
+        current_epoch = await self._history.confirm(*self._journal)
+        if current_epoch != epoch:
             raise Unavailable("Redis got a new primary before the journal's entries were confirmed")
 
     async def search(self, names: Collection[str], after: int, last_offset: int) -> MatchingEntries | None:

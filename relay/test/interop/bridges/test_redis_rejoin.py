@@ -118,7 +118,8 @@ class RejoinTests(SynchronousTestCase):
         primary = self.start_server()
         self.replica = self.start_server()
         self.replica.follow(primary)
-        self.run_checks([primary], [self.check_unconfirmed_entry_is_not_delivered], {"redis": {"wait_replicas": 1}})
+        checks = self.check_unconfirmed_entry_is_not_delivered, self.check_unconfirmed_publication_is_not_delivered
+        self.run_checks([primary], checks, {"redis": {"wait_replicas": 1}})
 
     async def check_pattern_gets_a_new_channel(self, victim, healthy):
         await healthy.publish("a.kept.old", "before the subscription")
@@ -227,15 +228,19 @@ class RejoinTests(SynchronousTestCase):
         with self.cut_off(servers=others):
             await self.use_many_queues(healthy)
 
-    async def check_unconfirmed_entry_is_not_delivered(self, node):
+    async def check_unconfirmed_publication_is_not_delivered(self, node):
+        await self.check_unconfirmed_entry_is_not_delivered(node, "a.kept.orders")
+
+    async def check_unconfirmed_entry_is_not_delivered(self, node, channel="orders"):
         (primary,) = self.servers
+        user = new_user()
         client = await node.client()
-        with await node.mqtt_client("meter", clean=False) as device:
-            device.request(mqtt.subscribe(1, "orders", options=2))
+        with await node.mqtt_client(user, clean=False) as device:
+            device.request(mqtt.subscribe(1, channel.replace(".", "/"), options=2))
             device.disconnect()
 
         def publish(value):
-            return client.publish("orders", value, level=2, idempotency_key=value)
+            return client.publish(channel, value, level=2, idempotency_key=value)
 
         await publish("1")
         self.replica.call("REPLICAOF", "NO", "ONE")
@@ -249,5 +254,5 @@ class RejoinTests(SynchronousTestCase):
         await when_available(lambda: publish("2"), may_repeat=True)
         await when_available(lambda: publish("3"), may_repeat=True)
         await until(lambda: is_ready(node))
-        device = await node.mqtt_client("meter", clean=False)
+        device = await node.mqtt_client(user, clean=False)
         self.assertEqual([device.receive().payload for _ in range(3)], [b"1", b"2", b"3"])

@@ -158,3 +158,29 @@ class FlushWaitTests(SynchronousTestCase):
         self.assertTrue(self.must_wait())
         self.core.clock.spend(fan_out.FLUSH_WAIT_S_MAX)
         self.assertFalse(self.must_wait())
+
+
+class ReservedTurnTests(BurstCase):
+    def setUp(self):
+        super().setUp()
+        self.calls = []
+        self.turn = self.core.hub.fan_out.reserve()
+        self.core.hub.fan_out.run(lambda: self.calls.append("later"))
+        self.clock.iterate()
+
+    def test_later_work_waits_for_the_turn(self):
+        self.turn.run(lambda: self.calls.append("reserved"))
+        self.turn.close()
+        self.clock.iterate()
+        self.assertEqual(self.calls, ["reserved", "later"])
+
+    def test_work_for_an_expired_turn_runs_late(self):
+        self.clock.advance(fan_out.RESERVATION_S_MAX)
+        self.clock.iterate()
+        self.turn.run(lambda: self.calls.append("reserved"))
+        self.assertEqual(self.calls, ["later", "reserved"])
+
+    def test_full_queue_does_not_wait(self):
+        self.core.hub.fan_out.run(lambda: self.calls.append("large"), fan_out.WAITING_BYTES_MAX)
+        self.clock.iterate()
+        self.assertEqual(self.calls, ["later", "large"])
