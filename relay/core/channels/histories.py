@@ -528,7 +528,9 @@ class HistoryManager:
         """
         for realm_name, realm in self._hub.realms.items():
             for channel in realm.channels.values():
-                history = None if channel.is_pattern else self._hub.channel_rule(channel.name).history
+                if channel.is_pattern or channel.name.startswith("$"):  # Such names have no rule.
+                    continue
+                history = self._hub.channel_rule(channel.name).history
                 if history is not None and history.kind == kind and is_affected(realm_name, channel.name):
                     self._skipped[realm_name, channel.name] = None
         if self._skipped:

@@ -215,7 +215,7 @@ class SecondaryStateService(SharedStateService):
                 channels = [
                     channel
                     for channel in realm.channels.values()
-                    if not channel.is_pattern and histories.policy_for(channel.name)
+                    if not (channel.is_pattern or channel.name.startswith("$")) and histories.policy_for(channel.name)
                 ]
                 for session in dict.fromkeys(session for channel in channels for session in channel.members):
                     session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")

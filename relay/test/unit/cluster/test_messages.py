@@ -322,6 +322,17 @@ class DeviceTests(MessageTestCase):
 class HistoryTests(MessageTestCase):
     """Channels with history: each node has its own."""
 
+    def test_missed_publications_are_reported_although_a_user_is_watched(self):
+        cluster = self.cluster(1, config=HISTORY_CONFIG)
+        ann = cluster.connect(1, "ann")
+        for name in ("mem.a", "$user.bob"):
+            self.ask(ann, kinds.SUBSCRIBE, name)
+        (session,) = cluster.cores[1].hub.sessions.values()
+
+        cluster.cores[1].histories.on_publications_missed(lambda realm, name: True, "memory")
+        cluster.settle()
+        self.assertTrue(session.ended)
+
     def test_publication_is_stored_on_every_node(self):
         for name in ("mem.a", "disk.a"):
             cluster = self.cluster(config=HISTORY_CONFIG)
