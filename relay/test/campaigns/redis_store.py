@@ -41,7 +41,6 @@ def translate(arguments):
         "--channels=60",
         "--burst=40",
         "--silent=5",
-        "--without=mqtt",
         "--no-namespaces",
         "--verbose",
         *others,

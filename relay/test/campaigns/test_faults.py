@@ -27,8 +27,7 @@ class SampleTests(SynchronousTestCase):
             self.assertGreater(figures["messages"][kind], 0)
 
     def test_redis_store_survives_a_pause_and_the_loss_of_a_node_and_a_primary(self):
-        """A failover can repeat a QoS 2 message on a durable channel, so the MQTT ledger is left out."""
-        figures = self.run_campaign("redis-cluster", "--how=stop-leader,failover-replace", "--valkey", "--without=mqtt")
+        figures = self.run_campaign("redis-cluster", "--how=stop-leader,failover-replace", "--valkey")
 
         outcomes = Counter(figures["messages"]) + Counter(figures["keys"])
         self.assertGreater(outcomes["unknown"] + outcomes["not_done"], 0, "no fault had an effect")

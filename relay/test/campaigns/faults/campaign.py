@@ -75,7 +75,8 @@ class Campaign:
                 await self._start(deployment)
                 for number, fault in enumerate(plan):
                     self._stage = fault.name
-                    await asyncio.wait_for(self._run_round(f"r{number}", fault, deployment), ROUND_S_MAX)
+                    async with asyncio.timeout(ROUND_S_MAX):
+                        await self._run_round(f"r{number}", fault, deployment)
                     is_late = 0 < self.options.seconds < time.monotonic() - begun_s
                     if is_late or (self.problems and not self.options.keep_going):
                         break
@@ -126,8 +127,7 @@ class Campaign:
 
     async def _start(self, deployment: Deployment) -> None:
         await deployment.prepare()
-        names = [name for name in deployment.workloads if name not in self.options.without]
-        self.workloads = {name: WORKLOADS[name](deployment) for name in names}
+        self.workloads = {name: WORKLOADS[name](deployment) for name in deployment.workloads}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()
         await deployment.healthy()

@@ -28,7 +28,7 @@ from functools import partial
 from typing import Any
 
 from relay.test.campaigns.faults.campaign import Campaign
-from relay.test.campaigns.faults.catalog import COMMON_FAULTS, DEPLOYMENTS, FAULTS, WORKLOADS
+from relay.test.campaigns.faults.catalog import COMMON_FAULTS, DEPLOYMENTS, FAULTS
 from relay.test.campaigns.faults.clients import WAIT_S
 from relay.test.campaigns.faults.report import format_table, print_details
 
@@ -76,7 +76,6 @@ def add_load_options(parser: argparse.ArgumentParser) -> None:
     add("--rate", type=float, default=20.0, help="single publications and puts a second, in all")
     add("--batched-rate", type=float, default=0.0, help="further publications a second, in batches")
     add("--profile", choices=("lan", "wan"), default="lan", help="the timing of a Raft cluster")
-    add("--without", type=_parse_optional_workloads, default=[], help="workloads to leave out, with commas")
     add("--keep-going", action="store_true", help="continue after a round that has problems")
     add("--json", action="store_true")
     add("--verbose", action="store_true", help="print each round and problem at once, to standard error")
@@ -92,11 +91,6 @@ def _parse_names(known: Collection[str], text: str) -> list[str]:
 
 def _parse_faults(text: str) -> list[str]:
     return list(COMMON_FAULTS) if text == "common" else _parse_names(FAULTS, text)
-
-
-def _parse_optional_workloads(text: str) -> list[str]:
-    used_by_faults = ("keys", "messages", "rollbacks")
-    return _parse_names([name for name in WORKLOADS if name not in used_by_faults], text)
 
 
 def _parse_count(text: str) -> int:
