@@ -40,6 +40,7 @@ from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey, OnRe
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode, kinds
+from relay.wire.handshake import UserPresence
 from relay.wire.internode import DeliveryTally, Done, NodeInfo, Target
 from relay.wire.kinds import MORE, PUSH
 from relay.wire.message import Fields, Message
@@ -395,10 +396,27 @@ class RemoteNodes(ReleasedNames):
         node_mask = self._peers.usable_mask
         if question.what == internode.MEMBERS:
             node_mask &= self._directory.nodes_with_members(question.realm, question.name)
+        elif question.watch:
+            done = partial(self._add_announced_status, question, done)
         self._ask_nodes(node_mask, question, done)
 
+    def _add_announced_status(
+        self, question: internode.PresenceQuery, done: OnPresence, answers: Callable[[], Sequence[Any]], unanswered: int
+    ) -> None:
+        """Make a watcher's initial status agree with the directory, from which its later events are derived.
+
+        A lost node does not answer, but its users stay in the directory until it is forgotten.
+        """
+
+        def all_answers() -> Sequence[Any]:
+            node_mask = self._directory.nodes_with_members(question.realm, USER_CHANNEL_PREFIX + question.name)
+            return [*answers(), UserPresence(bool(node_mask), 0)]
+
+        done(all_answers, unanswered)
+
     def _ask_nodes(self, node_mask: NodeMask, question: internode.PresenceQuery, done: OnPresence) -> None:
-        cached = self._presence.cached_members(question.realm, question.name, node_mask) if question.watch else {}
+        watches_members = question.watch and question.what == internode.MEMBERS
+        cached = self._presence.cached_members(question.realm, question.name, node_mask) if watches_members else {}
         if not node_mask:
             if cached:
                 # Read the members only when the list is built, because their node may be removed before then.

@@ -101,7 +101,8 @@ class UserPresenceTracker:
         if remote_nodes is None:
             on_remote_presence(tuple, 0)
         else:
-            remote_nodes.query_presence(PresenceQuery(PRESENCE, realm, user), on_remote_presence)
+            question = PresenceQuery(PRESENCE, realm, user, watch=message.kind == kinds.SUBSCRIBE)
+            remote_nodes.query_presence(question, on_remote_presence)
 
     def is_online(self, realm: str, user: str) -> bool:
         """Return whether the user is online on this node, or in their grace period."""

@@ -16,6 +16,7 @@ from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
+from relay.wire.handshake import UserPresence, read
 from relay.wire.internode import USER, Target
 from relay.wire.message import Message
 
@@ -400,6 +401,18 @@ class LinkTests(MessageTestCase):
         cluster.transports[1].held.clear()
         cluster.settle(3)
         self.assertCountEqual([event.name for event in ann.receive(kinds.JOINED)], ["lobby", "room.new"])
+
+    def test_new_watcher_sees_the_user_of_a_lost_node_online_until_told_otherwise(self):
+        """A login elsewhere would cause no event, so a watcher that was told "offline" would stay wrong."""
+        cluster = self.cluster(2)
+        ann = cluster.connect(1, "ann")
+        cluster.connect(2, "bob")
+        cluster.kill(2)
+
+        reply = self.ask(ann, kinds.SUBSCRIBE, "$user.bob", {"presence": True})
+        self.assertTrue(read(reply, UserPresence).online)
+        cluster.settle(12)
+        self.assertEqual([event.name for event in ann.receive(kinds.VACATED)], ["$user.bob"])
 
     def test_resynchronization_reveals_no_hidden_members(self):
         rules = (ChannelRule(pattern="stadium", joined_left=False), ChannelRule(pattern="secret", presence=False))
