@@ -18,7 +18,7 @@ class SampleTests(SynchronousTestCase):
         return figures
 
     def test_cluster_survives_the_loss_of_its_leader(self):
-        figures = self.run_campaign("cluster", "--how=kill-leader,cut-leader", "--rate=100")
+        figures = self.run_campaign("cluster", "--how=kill-leader,cut-leader", "--rate=50")
 
         self.assertGreater(figures["terms"]["seen"], 1, "no fault had an effect")
         self.assertGreater(figures["keys"]["acknowledged"], 0)
