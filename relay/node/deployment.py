@@ -49,7 +49,8 @@ class Deployment:
     message_settings = ClusterMessages()
 
     def __init__(self, config: Config, process: SingleProcess) -> None:
-        self._config = config
+        # A reload replaces the configuration, so keep only what needs a restart.
+        self._uses_redis = config.redis is not None
         self.process = process
         self.store_time: Callable[[], float] = time.time
         self.local_store_kind = config.store.kind if process.owns_data else "memory"
@@ -58,7 +59,7 @@ class Deployment:
 
     def core_services(self) -> ServiceClasses:
         """Return the services that all others depend on: storage, the core and authentication."""
-        if self._config.redis is None:
+        if not self._uses_redis:
             return StorageService, CoreService, AuthService
 
         # A cluster or mesh can use Redis as a directory of users.
@@ -73,7 +74,7 @@ class Deployment:
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
         """Build the core's stores. ``run_id`` changes whenever the node restarts."""
-        disk_id = run_id if self._config.store.kind == "memory" else node_id
+        disk_id = run_id if node.config.store.kind == "memory" else node_id
         return self.process.create_stores(node, run_id, disk_id)
 
     def outbox_store(self, node: NodeServices) -> OutboxStore:

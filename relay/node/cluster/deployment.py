@@ -40,7 +40,7 @@ class _ClusterDeployment(Deployment):
         return services if self._section.alone else (*services, WebhookHandoverService)
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
-        if is_replicated(self._config):
+        if is_replicated(node.config):
             return self._create_replicated_stores(node)
         return super().create_stores(node, run_id, node_id)
 

@@ -113,9 +113,8 @@ IGNORED_STATE = (
     "QuicPort.local_address",
     "StunPort.local_address",
     "UdpPort.local_address",
-    # These follow the configuration at the next message and the next review of the sessions.
+    # This follows the configuration at the next message.
     "FastPath.",
-    "SessionRights._rules",
     # These are read only for settings that need a restart.
     "ProxyRuntime._initial_config",
     "CableContext.config",
