@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from relay.errors import RelayError
+from relay.util.timer_wheel import TimerCall
 
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
@@ -36,21 +37,24 @@ class ExpirySweep:
         self._registry = registry
         self._remaining: list[Queue] = []
         self._read_count = 0
+        self._timer = TimerCall(self._step)
         self._is_running = False
 
     def start(self) -> None:
-        """Sweep for as long as there are queues."""
+        """Start sweeping, unless the sweep is already running."""
         if not self._is_running:
             self._is_running = True
-            self._registry.wheel.call_later(PASS_S, self._step)
+            self._registry.wheel.add(self._timer, PASS_S)
+
+    def stop(self) -> None:
+        """Stop sweeping, because no queue is left."""
+        self._is_running = False
+        self._timer.cancel()
+        self._remaining = []
 
     def _step(self) -> None:
         registry = self._registry
         remaining = self._remaining = self._remaining or list(registry.queues.values())
-        if not remaining:
-            self._is_running = False
-            return
-
         now_ms = registry.now_ms()
         reads_left = READS_MAX - self._read_count
         for _ in range(min(QUEUES_PER_STEP, len(remaining))):
@@ -60,7 +64,8 @@ class ExpirySweep:
             if UNKNOWN_MS <= queue.occupied_until_ms <= now_ms and self._is_idle(queue):
                 reads_left -= 1
                 self._read(queue)
-        registry.wheel.call_later(STEP_S if remaining else PASS_S, self._step)
+        if self._is_running:  # A store that answers at once may have emptied the last queue.
+            registry.wheel.add(self._timer, STEP_S if remaining else PASS_S)
 
     def _is_idle(self, queue: Queue) -> bool:
         if queue.window is not None or queue.putting or queue.settling or queue.is_awaiting_claims:

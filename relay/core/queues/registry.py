@@ -172,6 +172,8 @@ class QueueRegistry:
         """Unregister a queue that has neither messages nor consumers."""
         if self.queues.get((queue.realm, queue.name)) is queue:
             del self.queues[queue.realm, queue.name]
+            if not self.queues:
+                self._expiry.stop()
 
     # --- store writes -------------------------------------------------------------------------------------------------
 
