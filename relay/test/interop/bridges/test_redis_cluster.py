@@ -28,6 +28,10 @@ from relay.util.ports import free_port
 
 
 class Memberships(set):
+    def __init__(self):
+        super().__init__()
+        self.unread_users = set()
+
     def join(self, realm, user, channel, role):
         self.add((user, channel))
 

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.client.api import Client
-from relay.test.campaigns import faults_network
+from relay.test.support.faults.network import Network, run
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.servers.redis_process import linked
@@ -86,12 +86,12 @@ class MeshTests(SynchronousTestCase):
 
     def test_nodes_find_each_other_by_multicast(self) -> None:
         require("namespaces")
-        network = faults_network.Network()
+        network = Network()
         self.addCleanup(network.close)
         nodes = []
         for number in (1, 2):
             network.add(number)
-            faults_network.run("ip", "-n", network.space(number), "route", "add", "default", "dev", "eth0")
+            run("ip", "-n", network.space(number), "route", "add", "default", "dev", "eth0")
             node = self.create_node({}, log={"level": "debug"})
             node.inside = partial(network.inside, number)
             node.socket = str(node.folder / "relay.sock")

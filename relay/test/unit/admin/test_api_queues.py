@@ -175,6 +175,7 @@ class OverdueTests(QueueApiCase):
 
     def test_expired_job_no_longer_counts(self):
         self.enqueue(ttl_ms=8000)
+        self.enqueue(delay_s=3600)  # An empty queue would not be listed.
         self.wait(20)
         self.assert_overdue_s(0)
 
