@@ -33,15 +33,19 @@ def config() -> None:
 @config.command()
 @click.argument("file", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help='Print {"valid": …, "problems": […]}, and "notes" if any.')
-def check(file: str, as_json: bool) -> int:
+@click.option("--connect", is_flag=True, help="Also try the servers that FILE names. This changes none of their data.")
+def check(file: str, as_json: bool, connect: bool) -> int:
     """Report every error in the configuration FILE, and exit with 2 if there are any.
 
     This also reads certificates, imports plugins, and tests directories and ports. Some problems, such as a port that
     is in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
+
+    With --connect, it logs in to Redis, PostgreSQL and brokers, and checks the versions and permissions that the
+    configuration needs of the first two.
     """
     from relay.cli.config_check import examine
 
-    problems, notes = examine(file, os.environ)
+    problems, notes = examine(file, os.environ, connect)
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}
         if notes:

@@ -6,6 +6,7 @@ It validates the file, looks for conflicting settings, and checks the resources 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -21,10 +22,11 @@ from relay.node.checks.warnings import notes
 from relay.node.plugins import add_config_directory_to_path, load_plugins
 
 
-def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]]:
+def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tuple[list[str], list[str]]:
     """Return the configuration's errors and notes.
 
-    Notes are warnings. They are collected only if there are no errors.
+    Notes are warnings. They are collected only if the file itself has no errors, and only then does ``connect`` try
+    the servers that it names.
     """
     try:
         config, errors, bad_paths, _ = review(file, environ)
@@ -44,7 +46,15 @@ def examine(file: str, environ: Mapping[str, str]) -> tuple[list[str], list[str]
 
     warnings = list(file_notes(file))
     warnings += [message for message, _ in notes(config)]
-    return [], [*warnings, *directory_warnings, *check_ports(config)]
+    warnings += [*directory_warnings, *check_ports(config)]
+    if not connect:
+        return [], warnings
+
+    from relay.node.checks.connections import check_connections
+    from relay.util.blocking import run_with_reactor
+
+    findings = run_with_reactor(partial(check_connections, config))
+    return [f"{file}: {message}" for message in findings.errors], warnings + findings.warnings
 
 
 def find_conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:

@@ -63,10 +63,11 @@ class Deployment:
             return StorageService, CoreService, AuthService
 
         # A cluster or mesh can use Redis as a directory of users.
+        from relay.node.redis.checks import RedisCheckService
         from relay.node.redis.storage import RedisClientService
         from relay.node.redis.users import RedisUserService
 
-        return StorageService, RedisClientService, CoreService, RedisUserService, AuthService
+        return StorageService, RedisClientService, RedisCheckService, CoreService, RedisUserService, AuthService
 
     def link_services(self) -> ServiceClasses:
         """Return the services that connect this process to the others."""

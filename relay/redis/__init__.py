@@ -25,6 +25,7 @@ Modules:
     cluster               the slot map and redirections of a Redis Cluster
     client                sends commands to a single server or a cluster, whichever it finds
     clock, server_clock   the time of Redis, which decides every expiry
+    requirements          tries the commands that relay needs
     sweeper               deletes expired data in bounded steps
     durability            waits for replicas and the append-only file
     tls                   verifies servers that a cluster announces by IP address

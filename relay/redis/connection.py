@@ -29,6 +29,7 @@ from txredisapi import (
     RedisError,
     RedisFactory,
     RedisProtocol,
+    ResponseError,
     SubscriberFactory,
     SubscriberProtocol,
 )
@@ -47,6 +48,8 @@ LOGIN_ID_BYTES: Final = 6
 REASONS_MAX: Final = 4
 """The maximum number of different error messages to log during one outage."""
 REPLICA: Final = "the server is a replica; use the address of the primary"
+CROSS_SLOT: Final = "CROSSSLOT"
+"""The error of a command whose keys may be on different shards."""
 
 Word = str | bytes | int
 """One argument of a command."""
@@ -66,6 +69,7 @@ class RedisCredentials:
             subscribers repeat the check periodically. The setting is ignored in a Redis Cluster, where the slot map
             identifies the primaries.
         durability: What ``RedisConnection.confirm_write`` waits for.
+        untagged_keys: Keys without a hash tag that one script declares; see ``RedisConnection.requires_hash_tags``.
     """
 
     username: str = ""
@@ -75,6 +79,7 @@ class RedisCredentials:
     inspect: bool = False
     primary: bool = False
     durability: Durability = attrs.Factory(Durability)
+    untagged_keys: tuple[str, ...] = ()
 
 
 class OutageLog:
@@ -118,6 +123,8 @@ class RedisConnection:
         error: Why the connection is not working. It is "" while connected, and during the first attempt.
         info: The server's reply to INFO at login. It is empty if INFO was not sent or is not permitted.
         login_id: A random ID that changes with every login.
+        requires_hash_tags: Whether the server refused ``login.untagged_keys`` at login, although it does not claim to
+            be a cluster. Managed services do that if they have several shards behind one address.
         server_clock: The server's clock. It is read at login if the connection carries commands to a primary.
     """
 
@@ -137,6 +144,7 @@ class RedisConnection:
         self.error = ""
         self.info: dict[str, str] = {}
         self.login_id = ""
+        self.requires_hash_tags = False
         self.server_clock = ServerClock()
         self._confirmer: WriteConfirmer | None = None
         self._stopped = False
@@ -218,6 +226,8 @@ class RedisConnection:
             steps.append(protocol.execute_command("INFO").addErrback(_tolerate_missing_info).addCallback(self._inspect))
         if login.primary and self.message is None:
             steps.append(Deferred.fromCoroutine(self.server_clock.read(protocol.execute_command)))
+        if login.untagged_keys and self.message is None:
+            steps.append(Deferred.fromCoroutine(self._try_untagged_keys(protocol)))
 
         logging_in = gatherResults(steps, consumeErrors=True)
         logging_in.addTimeout(login.timeout_s, self._clock)
@@ -237,6 +247,21 @@ class RedisConnection:
         obstacle = self._login.durability.describe_obstacle(self.info)
         if obstacle:
             raise NotConnected(obstacle)
+
+    async def _try_untagged_keys(self, protocol: Any) -> None:
+        keys = self._login.untagged_keys
+        try:
+            await protocol.execute_command("EVAL", "return", len(keys), *keys)
+        except ResponseError as error:
+            # Replies arrive in order, so ``info`` has been read.
+            if self.cluster or is_forbidden(error):
+                self.requires_hash_tags = False
+            elif CROSS_SLOT in str(error):
+                self.requires_hash_tags = True
+            else:
+                raise
+        else:
+            self.requires_hash_tags = False
 
     def _logged_in(self, protocol: Any) -> None:
         protocol.begin()

@@ -130,7 +130,7 @@ class RedisHistory:
 
     def topic(self, partition: int) -> str:
         """Return the pub/sub channel on which Redis sends all publications of a partition."""
-        return f"{self._prefix(partition)}:history"
+        return self.broadcast_channel if self._client.cluster is None else f"{self._prefix(partition)}:history"
 
     def channel_topic(self, realm: str, channel: str) -> bytes:
         """Return the pub/sub channel on which Redis sends the publications of one channel."""
@@ -159,7 +159,9 @@ class RedisHistory:
         return epoch.decode()
 
     def _prefix(self, partition: int) -> str:
-        return self._names if self._client.cluster is None else f"{self._names}:{{{partition}}}"
+        if self._client.cluster is None and not self._client.entry.requires_hash_tags:
+            return self._names
+        return f"{self._names}:{{{partition}}}"
 
     def _run_id(self) -> str:
         """Return what identifies this run of the server to the Lua function ``lineage``."""
@@ -170,8 +172,8 @@ class RedisHistory:
         return self._client.entry.info.get("run_id", "0")[:ID_LETTERS]
 
     def _evaluate(self, script: str, prefix: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
-        key = f"{prefix}:lineage"
-        words = ("EVAL", script, 2, key, f"{prefix}:forgotten", *arguments, self._client.replication_id(key))
+        key, counters_key = declared_keys(prefix)
+        words = ("EVAL", script, 2, key, counters_key, *arguments, self._client.replication_id(key))
         return self._client.execute(key, *words, durable=durable)
 
     # --- IHistory ---------------------------------------------------------------------------------------------------
@@ -375,6 +377,11 @@ class RedisHistory:
             for error in set(errors):
                 log.error("cannot delete the expired publications of a channel: {error}", error=error.decode())
         return has_more
+
+
+def declared_keys(prefix: str) -> tuple[str, str]:
+    """Return the keys that every script declares for the histories whose keys start with ``prefix``."""
+    return f"{prefix}:lineage", f"{prefix}:forgotten"
 
 
 def _split_batch(appends: list[HistoryAppend]) -> Iterator[list[HistoryAppend]]:

@@ -16,7 +16,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay.errors import Denied, RelayError
 from relay.redis.client import RedisClient
-from relay.redis.connection import RedisConnection, log
+from relay.redis.connection import RedisConnection
 from relay.redis.history import PARTITIONS, RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.sweeper import Sweeper
@@ -53,7 +53,6 @@ class HistoryExpiry:
         self._cursors: dict[RedisConnection, bytes] = {}
         """The servers that the current scan has not finished."""
         self._next_scan_s = 0.0
-        self._has_logged_denial = False
 
     async def sweep_due_channels(self) -> None:
         """Check the indexes of the next group of partitions. A shard that is down does not stop the others."""
@@ -85,11 +84,8 @@ class HistoryExpiry:
         try:
             for primary in list(self._cursors):
                 await self._scan_server(primary)
-        except Denied as error:
-            self._cursors.clear()
-            if not self._has_logged_denial:
-                self._has_logged_denial = True
-                log.warn("{error}, so that it can delete what earlier versions left to expire", error=str(error))
+        except Denied:
+            self._cursors.clear()  # ``RedisCheckService`` warns about the missing permission.
         if not self._cursors:
             self._next_scan_s = self._clock.seconds() + SCAN_PAUSE_S
 

@@ -25,7 +25,9 @@ The scripts use these keys, in which NUL stands for a zero byte:
   server gets a new replication ID whenever it restarts or is promoted to primary, so a mismatch reveals either event.
 
 In a Redis Cluster, channels are divided into partitions, and ``PREFIX:DATABASE:{PARTITION}`` takes the place of
-``PREFIX:DATABASE``. The braces are a hash tag, which puts all keys of a partition in one slot.
+``PREFIX:DATABASE``. The braces are a hash tag, which puts all keys of a partition in one slot. A sharded database
+behind one address is treated as a single server, but its keys are those of partition 0. It refuses the keys without a
+tag, so it cannot hold any histories under them.
 
 No script may run while its partition is partly migrated between two servers. While a slot is migrating, Redis rejects
 any command whose keys are not all present on one server. To trigger this check, every script declares both the

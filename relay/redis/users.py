@@ -33,6 +33,7 @@ from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, RelayError, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
 from relay.redis.client import RedisClient
+from relay.redis.connection import CROSS_SLOT
 from relay.redis.lua_files import read_lua
 from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
@@ -79,6 +80,8 @@ class RedisUserDirectory:
         self._cache: dict[str, CachedUser] = {}
         self._unpolled: list[str] = []
         """The users that have not been polled yet in the current pass over all users."""
+        self._has_hidden_shards = False
+        """Whether the server has turned out to be a sharded database behind one address."""
         self._poll_loop = LoopingCall(self._poll)
         self._poll_loop.clock = clock
 
@@ -194,13 +197,19 @@ class RedisUserDirectory:
                 self._update_memberships(user, {})
                 del self._cache[user]
 
-        # In a cluster, a command cannot read keys of several slots.
-        step = STEP if self._client.cluster is None else 1
+        # With several shards, a command cannot read keys of several slots.
+        step = STEP if self._client.cluster is None and not self._has_hidden_shards else 1
         for start in range(0, len(batch), step):
             users = batch[start : start + step]
             fetching = self._fetch(users)
             fetching.addCallback(partial(self._apply_replies, users))
-            fetching.addErrback(self._log_unavailable)
+            fetching.addErrback(self._poll_failed, users)
+
+    def _poll_failed(self, failure: Failure, users: list[str]) -> None:
+        if len(users) > 1 and CROSS_SLOT in failure.getErrorMessage():
+            self._has_hidden_shards = True
+        else:
+            self._log_unavailable(failure)
 
     def _apply_replies(self, users: Sequence[str], replies: Sequence[Any]) -> None:
         for user, reply in zip(users, replies, strict=True):

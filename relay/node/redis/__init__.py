@@ -16,6 +16,7 @@ one shard of a Redis Cluster can fail over without ending a generation.
 Modules:
     deployment: Chooses the services and builds the stores.
     storage: The connections, histories and last-seen times.
+    checks: Tries what the configuration needs of Redis.
     messaging: The links to other processes, and the feed of publications.
     missed_channels: Finds the channels that pattern subscribers have missed.
     workers, worker_transport: Combine those links with the ones between workers.

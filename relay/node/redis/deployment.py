@@ -12,6 +12,7 @@ from relay.node.auth import AuthService
 from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.core import CoreService
 from relay.node.deployment import Deployment
+from relay.node.redis.checks import RedisCheckService
 from relay.node.redis.expiry import RedisExpiryService, RedisStoreExpiryService
 from relay.node.redis.messaging import RedisBroadcastService, RedisLookupService, RedisService
 from relay.node.redis.state import RedisStateService
@@ -41,7 +42,7 @@ class RedisDeployment(Deployment):
         return self.redis_clock.is_trusted()
 
     def core_services(self) -> ServiceClasses:
-        storage = StorageService, RedisStorageService
+        storage = StorageService, RedisStorageService, RedisCheckService
         return *storage, CoreService, RedisBroadcastService, RedisUserService, AuthService, RedisExpiryService
 
     def link_services(self) -> ServiceClasses:
@@ -71,7 +72,7 @@ class RedisStoreDeployment(RedisDeployment):
         self.key_services = ()
 
     def core_services(self) -> ServiceClasses:
-        storage = StorageService, RedisOnlyStorageService
+        storage = StorageService, RedisOnlyStorageService, RedisCheckService
         state = RedisStateService, RedisStoreExpiryService
         return *storage, CoreService, RedisLookupService, RedisUserService, AuthService, *state
 

@@ -11,18 +11,13 @@ from relay.cluster.clock import SKEW_S_MAX
 from relay.interfaces.problems import Problem
 from relay.node.core import CoreService
 from relay.node.redis.state import RedisStateService
-from relay.node.redis.storage import RedisStorageService
+from relay.node.redis.storage import RedisStorageService, has_histories
 from relay.node.service import NodeService, NodeServices
 from relay.redis.history_expiry import HistoryExpiry
 from relay.redis.state.poller import Poller
 
 log = Logger(namespace="relay.node.redis")
 
-NO_INFO: Final = (
-    "Redis does not permit INFO, so a restart cannot be detected; all histories therefore get a new epoch whenever a "
-    "node connects, and returning clients get `recovered: false`; add +info to relay's ACL user"
-)
-NO_TIME: Final = "Redis does not tell its time, so this node's clock decides expiry; add +time to relay's ACL user"
 ERASED: Final = (
     "the data in Redis was erased, by FLUSHDB or a restart without persistence; give relay its own database "
     "(redis.database) and set `appendonly yes`, then restart this node to clear the problem"
@@ -40,7 +35,6 @@ class RedisExpiryService(NodeService):
         self._node = node
         storage = self._storage = node[RedisStorageService]
         reactor = node.reactor
-        self._has_checked_permissions = False
         histories = HistoryExpiry(
             storage.client, storage.history, storage.catalog, storage.sweeper, self._is_assigned_here, reactor
         )
@@ -50,10 +44,7 @@ class RedisExpiryService(NodeService):
         storage.client.observers.append(node[CoreService].hub.clock_watch.check)
 
     def _is_assigned_here(self, tag: str) -> bool:
-        return self._is_in_use()
-
-    def _is_in_use(self) -> bool:
-        return self._storage.client.has_connected and self._storage.has_histories(self._node.config)
+        return self._storage.client.has_connected and has_histories(self._node.config)
 
     def startService(self) -> None:
         super().startService()
@@ -64,17 +55,6 @@ class RedisExpiryService(NodeService):
         super().stopService()
         for poller in self._pollers:
             poller.stop()
-
-    def tick(self, now_s: float) -> None:
-        """Warn once about the consequences of a restrictive ACL."""
-        if self._has_checked_permissions or not self._node.owns_data or not self._is_in_use():
-            return
-        self._has_checked_permissions = True
-        connection = self._storage.client.entry
-        if not connection.info:
-            log.warn(NO_INFO)
-        if connection.server_clock.offset_s is None:
-            log.warn(NO_TIME)
 
     def problems(self) -> Iterator[Problem]:
         """Report a wrong clock, and a Redis that does not let histories be swept."""
@@ -105,7 +85,6 @@ class RedisStoreExpiryService(RedisExpiryService):
         return self._roster.is_assigned_here(tag)
 
     def tick(self, now_s: float) -> None:
-        super().tick(now_s)
         if self._roster.was_erased and self._node.owns_data and not self._has_logged_erasure:
             self._has_logged_erasure = True
             log.error(ERASED)

@@ -10,12 +10,11 @@ import os
 import secrets
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
-from twisted.python.failure import Failure
 
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
@@ -49,6 +48,7 @@ from relay.redis.state.queues import RedisQueues
 from relay.redis.state.retaining_history import RetainingHistory
 from relay.redis.state.roster import Roster
 from relay.redis.state.sessions import RedisSessions
+from relay.util.blocking import run_with_reactor
 from relay.util.reactor_interface import IReactor
 
 BATCH: Final = 100
@@ -245,22 +245,7 @@ class DataMove:
 
 def run_move(config: Config, data: LocalData) -> Counter[str]:
     """Run the global reactor until ``data`` is in Redis. See ``DataMove.run``."""
-    from twisted.internet import reactor as global_reactor
-
-    reactor = cast(IReactor, global_reactor)
-    outcome: Counter[str] | Failure = Failure(Unavailable("it was interrupted"))
-
-    def finished(result: Counter[str] | Failure) -> None:
-        nonlocal outcome
-        outcome = result
-        reactor.stop()
-
-    move = DataMove(config, data, reactor)
-    reactor.callWhenRunning(lambda: Deferred.fromCoroutine(move.run()).addBoth(finished))
-    reactor.run()
-    if isinstance(outcome, Failure):
-        outcome.raiseException()
-    return outcome
+    return run_with_reactor(lambda reactor: DataMove(config, data, reactor).run())
 
 
 async def _call(method: Callable[..., None], *arguments: object) -> Any:

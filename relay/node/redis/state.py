@@ -35,7 +35,6 @@ from relay.node.redis.readiness import Readiness
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.service import NodeService, NodeServices
 from relay.node.sharing import share_sessions
-from relay.redis.durability import describe_risks
 from relay.redis.state import command_log, last_values, realm_quota, roster
 from relay.redis.state.journal_feed import RedisJournalFeed
 from relay.redis.state.outboxes import RedisOutboxes
@@ -69,7 +68,6 @@ class RedisStateService(NodeService):
         self._startup_wait_s = node.config.redis.messages.meeting_s
         self._starting: Deferred[None] | None = None
         self._is_loaded = False
-        self._logged_risks: set[str] = set()
 
         self._roster = roster.Roster(client, names, core.prefix, self._exchange.remote_nodes.node_id, reactor)
         self.keys = RedisKeyValueStore(node, self._roster)
@@ -190,14 +188,9 @@ class RedisStateService(NodeService):
         self._history_interest.review()
 
     def tick(self, now_s: float) -> None:
-        """Review the connections and subscriptions, and warn once about each unsafe setting of Redis."""
+        """Review the connections and subscriptions."""
         self._membership.check_connections()
         self._history_interest.review()
-        if self._is_primary_worker:
-            risks = {risk for primary in self._client.primaries for risk in describe_risks(primary.info)}
-            for risk in sorted(risks - self._logged_risks):
-                log.warn("{risk}", risk=risk)
-            self._logged_risks |= risks
 
     def problems(self) -> Iterator[Problem]:
         """Report that the process is cut off, or that the store does not work, for example because of an ACL."""

@@ -23,7 +23,7 @@ from relay.protocols.listener import endpoint_words
 from relay.redis.client import RedisClient
 from relay.redis.connection import RedisCredentials
 from relay.redis.durability import Durability
-from relay.redis.history import RedisHistory
+from relay.redis.history import RedisHistory, declared_keys
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.presence import RedisPresence
 from relay.redis.sentinel import SentinelEndpoint
@@ -102,17 +102,13 @@ class RedisStorageService(RedisClientService):
 
     def _choose_clock(self, config: Config) -> None:
         # A Redis that only carries messages has no say in when tokens or the node's own data expire.
-        if self.has_histories(config):
+        if has_histories(config):
             self.clock.follow(self.client)
 
     def history_catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the catalog in one worker, if any history is in Redis. An outage is reported by ``problems``."""
-        if self.has_histories(self._node.config) and self._node.owns_data and self.client.up:
+        if has_histories(self._node.config) and self._node.owns_data and self.client.up:
             yield self.catalog
-
-    def has_histories(self, config: Config) -> bool:
-        """Return whether ``config`` keeps any history in Redis."""
-        return any(rule.history is not None and rule.history.kind == "redis" for rule in config.channels)
 
     def problems(self) -> Iterator[Problem]:
         """Report that Redis is unreachable or rejects writes.
@@ -144,8 +140,12 @@ class RedisOnlyStorageService(RedisStorageService):
         self.routing_client = client_for(self.settings, node.reactor)
         self._clients.append(self.routing_client)
 
-    def has_histories(self, config: Config) -> bool:
+
+def has_histories(config: Config) -> bool:
+    """Return whether ``config`` keeps any history in Redis."""
+    if config.store.kind == "redis":
         return True
+    return any(rule.history is not None and rule.history.kind == "redis" for rule in config.channels)
 
 
 def key_prefix(config: Redis) -> str:
@@ -202,6 +202,7 @@ def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisCl
         timeout_s=config.silent_s,
         primary=writes or bool(config.sentinels),
         durability=Durability(replicas=config.wait_replicas, aof=config.wait_aof),
+        untagged_keys=declared_keys(key_prefix(config)) if writes else (),
     )
     return RedisClient(entries, server, login, _describe_server(config), reactor)
 
