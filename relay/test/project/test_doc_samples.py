@@ -44,19 +44,6 @@ STRICT: Final = (
     "force",
 )
 SAMPLE_S: Final = 60
-IMPORT_MODULE: Final = """
-const [code, lines] = [arguments[0], window.lines = []];
-const shown = (value) => (value?.constructor === Object || Array.isArray(value) ? JSON.stringify(value) : `${value}`);
-console.log = (...values) => lines.push(values.map(shown).join(" "));
-window.onerror = (error) => { window.failure = `${error}`; };
-window.onunhandledrejection = ({ reason }) => { window.failure = `${reason}`; };
-const script = document.createElement("script");
-script.type = "module";
-script.textContent = `${code}\\n;window.ended = true;`;
-script.onerror = () => { window.failure = "an import failed"; };
-document.head.append(script);
-"""
-"""Runs a module in the page, and records what it logs (objects as JSON), whether it ended, and any uncaught error."""
 
 
 def identifier(place: str) -> str:
@@ -262,7 +249,7 @@ class BrowserTests(PageCase):
     def check(self, sample: Sample, node: NodeProcess) -> None:
         driver = self.tab.driver
         driver.get(node.page)
-        driver.execute_script(IMPORT_MODULE, with_ports(sample.code, node))
+        driver.execute_script(browsers.IMPORT_MODULE, with_ports(sample.code, node))
 
         def problems() -> list[str]:
             ended, lines = driver.execute_script("return [window.ended, window.lines]")

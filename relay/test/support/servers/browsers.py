@@ -31,6 +31,19 @@ QUIET = (
     "--window-size=1280,800",
     "--lang=en",
 )
+IMPORT_MODULE = """
+const [code, lines] = [arguments[0], window.lines = []];
+const shown = (value) => (value?.constructor === Object || Array.isArray(value) ? JSON.stringify(value) : `${value}`);
+console.log = (...values) => lines.push(values.map(shown).join(" "));
+window.onerror = (error) => { window.failure = `${error}`; };
+window.onunhandledrejection = ({ reason }) => { window.failure = `${reason}`; };
+const script = document.createElement("script");
+script.type = "module";
+script.textContent = `${code}\\n;window.ended = true;`;
+script.onerror = () => { window.failure = "an import failed"; };
+document.head.append(script);
+"""
+"""Runs a module in the page, and records what it logs (objects as JSON), whether it ended, and any uncaught error."""
 
 
 class Tab:
