@@ -1,4 +1,4 @@
-"""Warns about running rooms that would not survive a migration, or whose settings are invalid.
+"""Warns about running rooms that would not survive a migration, or whose settings are invalid or accidental.
 
 The checks also run on a standalone node, because that is where games are developed. They never call the room's
 constructor, ``save`` or ``restore``, which may have side effects. An attribute that the code of ``restore`` mentions is
@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import inspect
 import reprlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from types import CodeType
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +19,7 @@ from twisted.logger import Logger
 
 from relay.core.rooms.differences import compare_values, custom_attributes
 from relay.core.rooms.room_types import RoomType
-from relay.core.rooms.settings import CONSTRAINTS
+from relay.core.rooms.settings import CONSTRAINTS, instance_settings
 from relay.rooms import Room
 
 if TYPE_CHECKING:
@@ -54,12 +54,20 @@ class RoomChecker:
         started_at = clock.seconds()
         try:
             self._warn(room_type, _check_attributes(room, initial_summaries))
+            self._warn(room_type, _check_overrides(room))
             self._warn(room_type, _check_state(room_type, room, self._hub.config.rooms.move_bytes_max))
         finally:
             duration_s = clock.seconds() - started_at
             self._due_at[room_type] = started_at + max(INTERVAL_S_MIN, duration_s / TIME_SHARE_MAX)
 
-    def _warn(self, room_type: RoomType, problems: Iterator[tuple[str, str]]) -> None:
+    def check_seats(self, room_type: RoomType, seats_before: int, seats_after: int) -> None:
+        """Warn if ``joined`` appears to count the free seats in the attribute that limits all seats."""
+        if seats_after == seats_before - 1 and self._hub.config.rooms.warnings:
+            advice = "if it counts the free seats, rename the attribute"
+            text = f"joined() lowers self.seats, which is the maximum number of players; {advice}"
+            self._warn(room_type, [("counted seats", text)])
+
+    def _warn(self, room_type: RoomType, problems: Iterable[tuple[str, str]]) -> None:
         reported = self._reported.setdefault(room_type, set())
         for kind, text in problems:
             if kind not in reported and len(reported) < WARNINGS_MAX:
@@ -87,6 +95,18 @@ def _check_attributes(room: Room, initial_summaries: dict[str, str]) -> Iterator
         is_cache = isinstance(inspect.getattr_static(type(room), name, None), functools.cached_property)
         if not (is_recreated or is_cache or _may_restore(type(room), name)):
             yield name, f"self.{name} is lost when the room migrates; return it from save() and set it in restore()"
+
+
+def _check_overrides(room: Room) -> Iterator[tuple[str, str]]:
+    """Yield the kind and the text of a warning for each setting that the room may override by accident.
+
+    Versions before 0.4 read only the class, so a game may keep its own data under the name of a setting.
+    """
+    declared = {name for base in type(room).__mro__ if base is not Room for name in vars(base)}
+    # The manual assigns ``self.seats`` without declaring it. ``check_seats`` covers its likely misuse.
+    for name in sorted(instance_settings(room).keys() - declared - {"seats"}):
+        advice = f"declare `{name}` in the class if that is intended, or else rename the attribute"
+        yield f"undeclared {name}", f"self.{name} overrides a room setting; {advice}"
 
 
 def _check_state(room_type: RoomType, room: Room, bytes_max: int) -> Iterator[tuple[str, str]]:

@@ -47,6 +47,11 @@ class Careful(Room):
         self.set_deck(saved)
 
 
+class Counting(Careful):
+    def joined(self, player):
+        self.seats -= 1
+
+
 class WarningTests(RoomCase):
     def collect_warnings(self, room_class, **options):
         """Play in two rooms for long enough for a second check, and return the warnings without their advice."""
@@ -98,6 +103,33 @@ class WarningTests(RoomCase):
 
         (warning,) = self.collect_warnings(Hasty)
         self.assertIn("self.rate is not a number from 0.1 to 200", warning)
+
+    def test_count_of_free_seats(self):
+        self.assertEqual(
+            self.collect_warnings(Counting), ["joined() lowers self.seats, which is the maximum number of players"]
+        )
+
+    def test_warning_about_seats_can_be_disabled(self):
+        self.assertEqual(self.collect_warnings(Counting, warnings=False), [])
+
+    def test_override_of_an_undeclared_setting(self):
+        class Bank(Room):
+            pattern = "game.*"
+
+            def created(self):
+                self.state = {}
+                self.rate = 0.1
+
+        self.assertEqual(self.collect_warnings(Bank), ["self.rate overrides a room setting"])
+
+    def test_override_of_a_declared_setting_is_intended(self):
+        class Patient(Careful):
+            hold_s = 1
+
+            def joined(self, player):
+                self.hold_s = 5
+
+        self.assertEqual(self.collect_warnings(Patient), [])
 
     def test_checks_do_not_call_save_or_restore(self):
         calls = []
