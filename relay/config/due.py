@@ -63,6 +63,9 @@ class Due(Section, frozen=True, kw_only=True):
     )
     route_bytes: Annotated[Literal[1, 2, 4], Meta(description="size of a frame's route")] = 2
     seq_bytes: Annotated[Literal[0, 1, 2, 4], Meta(description="size of a frame's seq")] = 2
+    websocket_size_field: Annotated[
+        bool, Meta(description="frames on a WebSocket start with their size; turn it off for clients of due v2.0")
+    ] = True
     heartbeat: Annotated[
         Literal["resp", "tick"],
         Meta(description="`resp`: each heartbeat of the client is answered; `tick`: relay sends one each interval"),
@@ -71,7 +74,12 @@ class Due(Section, frozen=True, kw_only=True):
         PositiveSeconds,
         Meta(description="heartbeat interval; a client that is silent for 2.5 intervals is disconnected"),
     ] = 10.0
-    heartbeat_time: Annotated[bool, Meta(description="relay's heartbeats carry its time, in Unix nanoseconds")] = False
+    heartbeat_time: Annotated[
+        bool,
+        Meta(
+            description="relay's heartbeats carry its Unix time: in nanoseconds, or milliseconds without a size field"
+        ),
+    ] = False
     bind_timeout_s: Annotated[
         Seconds, Meta(description="a client is disconnected after this long without a user; 0: never")
     ] = 0.0

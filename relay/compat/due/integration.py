@@ -24,6 +24,14 @@ def _create_due(settings: ListenerSettings) -> BoundedDialect:
     return DueProtocol(settings)
 
 
+def _create_websocket_due(settings: ListenerSettings) -> BoundedDialect:
+    if settings.listener.due.websocket_size_field:
+        return _create_due(settings)
+    from relay.compat.due.protocol.unsized import UnsizedDueProtocol
+
+    return UnsizedDueProtocol(settings)
+
+
 class DueIntegration(BuiltinIntegration):
     """due's client protocol, and membership in a due cluster."""
 
@@ -37,7 +45,7 @@ class DueIntegration(BuiltinIntegration):
             stream=_create_due,
             path="/",
             bare=True,
-            messages=_create_due,
+            messages=_create_websocket_due,
         ),
     )
 

@@ -116,8 +116,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
                 route_and_seq = layout.route_and_seq_of(message, *route_and_seq)
             if route_and_seq is not None:
                 body = message.body if self.encryptor is None else self._encrypt_body(self.encryptor, message)
-                route, seq = route_and_seq
-                self.line.write(layout.encode_header(route, seq, len(body)), body)
+                self.line.write(self._encode_header(*route_and_seq, len(body)), body)
         elif message.kind in ONE_WAY_KINDS:
             route_and_seq = layout.route_and_seq_of(message)
             if route_and_seq is None:
@@ -125,7 +124,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
                 self.setting.warn("due route", text)
             else:
                 body = message.body if self.encryptor is None else self._encrypt_body(self.encryptor, message)
-                self.line.write(layout.encode_header(*route_and_seq, len(body)), body, key, flags)
+                self.line.write(self._encode_header(*route_and_seq, len(body)), body, key, flags)
         elif message.kind == kinds.ERROR:
             route_and_seq = self.take_pending(message)
             name = message.name
@@ -134,6 +133,9 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
             self.log_error(message, f"{name} is not answered")
         elif message.kind == kinds.PULL:
             self.reject_call(message, Unsupported("due clients cannot answer calls"))
+
+    def _encode_header(self, route: int, seq: int, payload_bytes: int) -> bytes:
+        return self.layout.encode_header(route, seq, payload_bytes)
 
     def _encrypt_body(self, encryptor: Encryptor, message: Message) -> bytes:
         if VERBATIM in (message.get(kinds.METADATA) or ()):

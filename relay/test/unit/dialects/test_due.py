@@ -60,6 +60,58 @@ class BindTimeoutTests(FramedCase):
         self.assertTrue(self.client.ended)
 
 
+class UnsizedWebSocketTests(FramedCase):
+    """The WebSocket frames of due v2.0."""
+
+    protocol = "due"
+    CALL = bytes.fromhex("00 0001 0007 6869")
+
+    def open(self, **options):
+        self.use("websocket", due=Due(websocket_size_field=False, **options))
+        self.client = self.door.connect()
+        self.exchange(self.client, request_head("/", ""))
+
+    def send(self, *messages):
+        return self.exchange(self.client, *(client_frame(BINARY, message, MASK) for message in messages))
+
+    def test_call_is_answered_without_a_size(self):
+        self.open()
+        self.provide("due.1")
+        self.send(self.CALL)
+        self.assertEqual(self.reply(b"ok").body, b"hi")
+        self.assertEqual(self.send(), server_frame(BINARY, bytes.fromhex("00 0001 0007 6f6b")))
+
+    def test_push_has_no_size(self):
+        self.open(byte_order="little")
+        self.native.send(kinds.PUSH, "due.2", b"hi", session=self.session())
+        self.assertEqual(self.send(), server_frame(BINARY, bytes.fromhex("00 0200 0000 6869")))
+
+    def test_extension_code_is_ignored(self):
+        self.open()
+        self.provide("due.1")
+        self.send(b"\x7f" + self.CALL[1:])
+        self.assertEqual(self.reply().body, b"hi")
+
+    def test_short_message_is_not_joined_to_the_next(self):
+        self.open()
+        self.provide("due.1")
+        self.send(b"", self.CALL[:3], self.CALL)
+        self.assertEqual(self.reply().body, b"hi")
+
+    def test_heartbeat_is_one_byte(self):
+        self.open()
+        self.assertEqual(self.send(b"\x80"), server_frame(BINARY, b"\x80"))
+
+    def test_time_is_in_big_endian_milliseconds(self):
+        self.open(heartbeat_time=True, byte_order="little")
+        now_ms = int(self.core.hub.unix_time() * 1000)
+        self.assertEqual(self.send(b"\x80"), server_frame(BINARY, b"\x80" + now_ms.to_bytes(8, "big")))
+
+    def test_tcp_client_keeps_the_size(self):
+        self.open()
+        self.assertEqual(self.exchange(self.door.connect(), HEARTBEAT), HEARTBEAT)
+
+
 class DueTests(FramedCase):
     protocol = "due"
 
