@@ -295,7 +295,7 @@ class PersistentSession:
         self._owner.write_then(self, callback)
 
     def mark_incomplete(self) -> None:
-        """Record that messages were dropped. If the session is replicated, its client's next login starts a new one."""
+        """Record that messages were missed. If the session is replicated, its client's next login starts a new one."""
         if self._owner.replicated is not None:
             self.is_incomplete = True
             self.mark_changed()

@@ -578,8 +578,6 @@ def trim_resume_buffer(session: Session, protocol_state: PersistentSessionState)
     while session.unacked_bytes > limit:
         dropped = pop_oldest(unacked)
         session.unacked_bytes -= buffered_bytes(dropped)
-        if session.persistent is not None and dropped.kind == kinds.EVENT and not dropped.flags & kinds.UNRELIABLE:
-            session.persistent.mark_incomplete()
         session.hub.metrics.drops += 1
     protocol_state.skip(session.sent + 1 - len(unacked))
 

@@ -341,11 +341,36 @@ class SessionPresentTests(JournalCase):
         self.all.kill(1)
         self.assertTrue(self.is_session_present(3))
 
-    def test_overflow_is_remembered_across_a_takeover(self):
-        self.configure(session_bytes_max=2000)
+    def overflow(self):
+        """Send an absent client six messages, and return the two that fit in its session."""
+        self.configure(session_bytes_max=2500)
         self.listen("plain/a")
         self.ann.lose()
-        self.send(*[bytes(500)] * 4)
+        payloads = [b"%d" % number * 900 for number in range(6)]
+        self.send(*payloads)
+        self.all.run(0.1)
+        return payloads[-2:]
+
+    def test_overflowing_session_keeps_its_newest_messages_across_a_takeover(self):
+        newest = self.overflow()
+        self.all.kill(1)
+        self.reconnect()
+        self.assertEqual(self.delivered, newest)
+
+    def test_overflowing_session_keeps_its_newest_messages_across_a_migration(self):
+        newest = self.overflow()
+        self.reconnect()
+        self.assertEqual(self.delivered, newest)
+
+    def test_overflowing_session_is_present_on_its_own_node(self):
+        self.overflow()
+        self.assertTrue(self.is_session_present(1))
+
+    def test_loss_is_remembered_across_a_takeover(self):
+        self.listen("plain/a")
+        self.send(b"1")
+        self.all.slots.nodes[2].history.purge(*JOURNAL, self.assertIsNone)
+        self.send(b"2")
         self.all.run(0.1)
         self.all.kill(1)
         self.assertFalse(self.is_session_present(3))
