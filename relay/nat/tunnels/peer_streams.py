@@ -1,7 +1,10 @@
 """Byte streams between two processes, which forward the connections of visitors and tunnel clients.
 
-Each direction has one chunk in flight. The response says whether the reader is paused, and a reader that resumes wakes
-the writer. An idle or paused writer sends empty chunks, so each end learns when the other is gone.
+Each direction has a window of chunks in flight. The response to a chunk says whether the reader is paused, and how
+large the window may be. A reader that resumes wakes the writer. An idle or paused writer sends empty chunks, so each
+end learns when the other is gone.
+
+Links keep the order of requests, but can lose some. Each chunk therefore carries its offset, and a gap ends the stream.
 """
 
 from __future__ import annotations
@@ -13,17 +16,23 @@ from twisted.internet.defer import Deferred, DeferredSemaphore, succeed
 from twisted.internet.task import deferLater
 
 from relay.core.internode.interfaces import PeerRequests
-from relay.errors import NotFound, RelayError
+from relay.errors import NotFound, RelayError, Unavailable
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.tunnels.stream import NullSink, Sink
 
+CHUNK: Final = "tunnels.chunk"
 DATA: Final = "tunnels.data"
+"""The only request for data that version 0.4 knows. It has no offset, so only one may be in flight."""
 END: Final = "tunnels.end"
 RESUME: Final = "tunnels.resume"
 CLOSE: Final = "tunnels.close"
 CHUNK_BYTES: Final = 65_536
-CHUNKS_IN_FLIGHT_MAX: Final = 16
+WINDOW_CHUNKS: Final = 32
+"""The number of chunks that one stream may have in flight."""
+HELD_BYTES_MAX: Final = 67_108_864
+"""While a process holds this much for paused readers, its streams get a window of one chunk."""
+CHUNKS_IN_FLIGHT_MAX: Final = 48
 """The limit for all streams together, which keeps visitors from filling the links that clients' messages use."""
 PROBE_S: Final = 5.0
 TIMEOUT_S: Final = 30.0
@@ -32,6 +41,8 @@ STREAM_ID_BYTES: Final = 12
 
 StreamAddress = tuple[NodeId, bytes]
 """The process at the other end of a stream, and the stream's ID."""
+ReaderState = tuple[bool, int]
+"""Whether the writer must wait for a paused reader, and the window in chunks."""
 
 
 class PeerStreams:
@@ -42,7 +53,9 @@ class PeerStreams:
         self.wheel = wheel
         self.by_id: dict[bytes, PeerStream] = {}
         self.send_slots = DeferredSemaphore(CHUNKS_IN_FLIGHT_MAX)
-        requests.register(DATA, tuple[bytes, bytes], lambda chunk: self._find(chunk[0]).chunk_received(chunk[1]))
+        self.held_bytes = 0
+        requests.register(CHUNK, tuple[bytes, int, bytes], self._chunk_received)
+        requests.register(DATA, tuple[bytes, bytes], lambda chunk: self._find(chunk[0]).data_received(chunk[1]))
         requests.register(END, bytes, lambda stream_id: self._find(stream_id).peer_ended())
         requests.register(RESUME, bytes, lambda stream_id: self._find(stream_id).peer_resumed())
         requests.register(CLOSE, tuple[bytes, str], lambda notice: self._find(notice[0]).finish(notice[1]))
@@ -67,6 +80,11 @@ class PeerStreams:
         stream.start(succeed(None))
         return stream
 
+    def _chunk_received(self, chunk: tuple[bytes, int, bytes]) -> ReaderState:
+        stream_id, offset, data = chunk
+        is_paused = self._find(stream_id).chunk_received(offset, data)
+        return is_paused, WINDOW_CHUNKS if self.held_bytes < HELD_BYTES_MAX else 1
+
     def _find(self, stream_id: bytes) -> PeerStream:
         stream = self.by_id.get(stream_id)
         if stream is None:
@@ -85,7 +103,13 @@ class PeerStream:
         self._id = stream_id
         self._sink = sink
         self._unsent = bytearray()
-        self._undelivered = b""
+        self._undelivered = bytearray()
+        self._sent_bytes = 0
+        self._received_bytes = 0
+        self._chunks_in_flight = 0
+        self._window_chunks = 1
+        self._is_peer_old = False
+        self._is_probe_due = False
         self._is_paused = False
         self._is_peer_paused = False
         self._is_closing = False
@@ -108,7 +132,7 @@ class PeerStream:
 
     def has_unsent_data(self) -> bool:
         """Return whether data is waiting for the other end's reader."""
-        return bool(self._unsent) or self._is_peer_paused
+        return bool(self._unsent or self._chunks_in_flight) or self._is_peer_paused
 
     def pause(self) -> None:
         """Stop delivering data."""
@@ -117,8 +141,7 @@ class PeerStream:
     def resume(self) -> None:
         """Resume delivering data."""
         self._is_paused = False
-        data = self._undelivered
-        self._undelivered = b""
+        data = self._take_undelivered()
         if data:
             self._notify_peer(RESUME, self._id)
             self._sink.data(data)
@@ -142,10 +165,18 @@ class PeerStream:
 
     # --- requests from the other end --------------------------------------------------------------------------------
 
-    def chunk_received(self, data: bytes) -> bool:
-        """Deliver or hold a chunk, and return whether the other end must wait."""
+    def chunk_received(self, offset: int, data: bytes) -> bool:
+        """Like ``data_received``, but raise ``Unavailable`` if the chunk does not follow the previous one."""
+        if offset != self._received_bytes:
+            raise Unavailable("data was lost on the link between two nodes; connect again")
+        self._received_bytes += len(data)
+        return self.data_received(data)
+
+    def data_received(self, data: bytes) -> bool:
+        """Deliver or hold data, and return whether the other end must wait."""
         if self._is_paused and not self._is_closing:
             self._undelivered += data
+            self._streams.held_bytes += len(data)
         elif data:
             self._sink.data(data)
         return bool(self._undelivered)
@@ -164,8 +195,15 @@ class PeerStream:
         if self._streams.by_id.pop(self._id, None) is not None:
             self._is_closing = True
             self._unsent.clear()
+            self._take_undelivered()
             self._sink.closed(reason)
             self._wake()
+
+    def _take_undelivered(self) -> bytes:
+        data = bytes(self._undelivered)
+        self._undelivered.clear()
+        self._streams.held_bytes -= len(data)
+        return data
 
     # --- sending ----------------------------------------------------------------------------------------------------
 
@@ -173,42 +211,84 @@ class PeerStream:
         try:
             await opened
             while self._is_open():
-                if self._is_peer_paused or not (self._unsent or self._is_closing or self._is_end_due):
-                    await self._wait()
-                if self._is_open():
+                if self._can_send():
                     await self._send_next()
+                else:
+                    await self._wait()
         except RelayError as error:
             self._finish_both_ends(str(error))
 
     def _is_open(self) -> bool:
         return self._id in self._streams.by_id
 
+    def _can_send(self) -> bool:
+        if self._chunks_in_flight:
+            has_room = self._chunks_in_flight < self._window_chunks
+            return bool(self._unsent) and has_room and not self._is_peer_paused
+        has_work = bool(self._unsent) or self._is_closing or self._is_end_due
+        return self._is_probe_due or (has_work and not self._is_peer_paused)
+
     async def _send_next(self) -> None:
+        self._is_probe_due = False
         if self._is_closing and not self.has_unsent_data():
             self._finish_both_ends("")
         elif self._is_end_due and not self.has_unsent_data():
             self._is_end_due = False
             await self._streams.requests.call(self.node, END, self._id, None, TIMEOUT_S)
         else:
-            await self._send_chunk()
+            await self._start_chunk()
 
-    async def _send_chunk(self) -> None:
-        async with self._streams.send_slots:
-            # Small writes then share a chunk, and streams that fail together do not release their slots recursively.
-            await deferLater(self._streams.wheel.clock, 0)
-            chunk = b"" if self._is_peer_paused else bytes(self._unsent[:CHUNK_BYTES])
-            del self._unsent[: len(chunk)]
-            self._is_peer_paused = await self._streams.requests.call(
-                self.node, DATA, (self._id, chunk), bool, TIMEOUT_S
-            )
-        if len(self._unsent) < CHUNK_BYTES:
+    async def _start_chunk(self) -> None:
+        """Wait for a free slot and send the next chunk, without waiting for the response."""
+        await self._streams.send_slots.acquire()
+        # Small writes then share a chunk, and streams that fail together do not release their slots recursively.
+        await deferLater(self._streams.wheel.clock, 0)
+        chunk = b"" if self._is_peer_paused else bytes(self._unsent[:CHUNK_BYTES])
+        del self._unsent[: len(chunk)]
+        Deferred.fromCoroutine(self._send_chunk(chunk))
+        if self._is_open() and len(self._unsent) < CHUNK_BYTES:
             self._sink.writable(True)
+
+    async def _send_chunk(self, chunk: bytes) -> None:
+        self._chunks_in_flight += 1
+        try:
+            self._is_peer_paused, self._window_chunks = await self._request_delivery(chunk)
+        except RelayError as error:
+            if self._is_open():
+                self._finish_both_ends(str(error))
+        finally:
+            self._chunks_in_flight -= 1
+            self._streams.send_slots.release()
+        self._wake()
+
+    async def _request_delivery(self, chunk: bytes) -> ReaderState:
+        requests = self._streams.requests
+        offset = self._sent_bytes
+        self._sent_bytes += len(chunk)
+        if not self._is_peer_old:
+            try:
+                state: ReaderState = await requests.call(
+                    self.node, CHUNK, (self._id, offset, chunk), ReaderState, TIMEOUT_S
+                )
+            except NotFound:
+                if offset:
+                    raise
+                # The peer runs version 0.4. If it has closed the stream instead, the next request fails too.
+                self._is_peer_old = True
+            else:
+                return state
+        is_paused = await requests.call(self.node, DATA, (self._id, chunk), bool, TIMEOUT_S)
+        return is_paused, 1
 
     async def _wait(self) -> None:
         self._idle = Deferred()
-        timer = self._streams.wheel.call_later(PROBE_S, self._wake)
+        timer = self._streams.wheel.call_later(PROBE_S, self._request_probe)
         await self._idle
         timer.cancel()
+
+    def _request_probe(self) -> None:
+        self._is_probe_due = True
+        self._wake()
 
     def _wake(self) -> None:
         if self._idle is not None and not self._idle.called:
