@@ -6,7 +6,7 @@ A request is identified by one of the following:
   and cannot be guessed, so a fast hash is safe. A slow password hash would add to the cost of every request.
 - A temporary key, which a browser stores instead of the real key. It has its own expiry time, and it also becomes
   invalid as soon as the original key or token is no longer valid. It ends with the number of the node that issued it,
-  and other nodes verify it there.
+  which verifies it for the other nodes unless they have a copy (see ``shared_logins``).
 - A JSON Web Token, which is verified in the same way as a client's token. The ``role_claim`` setting of ``auth.jwt``
   names the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
@@ -34,9 +34,17 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import METHOD
-from relay.admin.key_redemption import REDEEM_PLAIN, REDEEM_SEALED, KeyHolder, redeem_at_issuer, seal_token
+from relay.admin.key_redemption import (
+    REDEEM_PLAIN,
+    REDEEM_SEALED,
+    KeyHolder,
+    original_caller,
+    redeem_at_issuer,
+    seal_token,
+)
 from relay.admin.rest.csrf import is_cross_origin
 from relay.admin.schema.base import Permission
+from relay.admin.shared_logins import SharedLogins
 from relay.config.api import Api, ApiCertificate, ApiKey, Role
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.auth.grant import permit_from_lists
@@ -104,6 +112,15 @@ class TemporaryKey:
     single_use: bool
     sealed_token: bytes = attrs.field(repr=False)
 
+    def describe_holder(self, sealed: bool = True) -> KeyHolder | None:
+        """Describe the caller for another node, or return None if the key is valid only on this one."""
+        caller = self.caller
+        # The start-up link has no credential from which the other node could derive its permissions.
+        if not (caller.source or caller.token):
+            return None
+        token = "" if sealed else caller.token
+        return KeyHolder(caller.name, caller.source, token, caller.expires_at, caller.realm, self.sealed_token)
+
 
 def reject_token(token: str, realm: str) -> Identity:
     """Reject every token. This is the token verifier of a node with no JWT issuers."""
@@ -140,8 +157,10 @@ class ApiKeyAuthenticator:
         self._unconfigured = unconfigured
         self._delayed_rejections = 0
         self._issued: dict[bytes, TemporaryKey] = {}
+        self._shared_logins: SharedLogins | None = None
         self.configure(config)
         if peer_requests is not None:
+            self._shared_logins = SharedLogins(peer_requests, lambda: self._config, wheel, wall)
             peer_requests.register(REDEEM_SEALED, tuple[bytes, bool], partial(self._redeem_for_peer, sealed=True))
             peer_requests.register(REDEEM_PLAIN, tuple[bytes, bool], partial(self._redeem_for_peer, sealed=False))
 
@@ -166,8 +185,13 @@ class ApiKeyAuthenticator:
 
         self._sources = {source_of(caller) for caller in self._callers_by_source.values()}
 
+    def tick(self) -> None:
+        """Copy the logins of nodes that have appeared. Call this every second."""
+        if self._shared_logins is not None:
+            self._shared_logins.poll()
+
     def issue_key(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
-        """Issue a temporary key for ``caller``. All nodes accept it for as long as this one runs.
+        """Issue a temporary key for ``caller``. All nodes accept it, but a ticket only while this one runs.
 
         Args:
             lifetime_s: The key's lifetime, by default ``api.login_s``. The key never outlives the caller's credentials.
@@ -188,7 +212,11 @@ class ApiKeyAuthenticator:
 
         expiry_timer = self._wheel.call_later(lifetime_s, lambda: self._issued.pop(key_hash))
         sealed_token = seal_token(caller.token, key.encode()) if caller.token else b""
-        self._issued[key_hash] = TemporaryKey(caller, expiry_timer, once, sealed_token)
+        issued = self._issued[key_hash] = TemporaryKey(caller, expiry_timer, once, sealed_token)
+
+        holder = None if once else issued.describe_holder()  # Copies of a ticket could each be used once.
+        if holder is not None and self._shared_logins is not None:
+            self._shared_logins.share(key_hash, holder)
         return key
 
     def _evict_oldest(self, caller: Caller, once: bool) -> None:
@@ -205,6 +233,8 @@ class ApiKeyAuthenticator:
             oldest = next(own_keys, same_kind[0])
             same_kind.remove(oldest)
             self._issued.pop(oldest).expiry_timer.cancel()
+            if not once and self._shared_logins is not None:
+                self._shared_logins.withdraw(oldest)
 
     def login(self, caller: Caller, request: Request) -> str:
         """Return an expiring key for ``caller`` to store.
@@ -228,11 +258,24 @@ class ApiKeyAuthenticator:
         match = _ISSUER_PATTERN.fullmatch(key)
         if match is None or self._peer_requests is None:
             return None
-        issuer = int(match[1], 16)
-        if issuer not in self._peer_requests.peers():
-            return None
-        response = redeem_at_issuer(self._peer_requests, issuer, key, key_hash, tickets_only)
+        response = self._find_remote_holder(int(match[1], 16), key, key_hash, tickets_only)
         return self._identify_remote_holder(response, address, client, TICKET_INVALID if tickets_only else UNKNOWN_KEY)
+
+    async def _find_remote_holder(self, issuer: int, key: bytes, key_hash: bytes, tickets_only: bool) -> Caller | None:
+        """Return the caller for whom another process, or an earlier run of this one, issued ``key``."""
+        requests = self._peer_requests
+        logins = self._shared_logins
+        assert requests is not None and logins is not None
+        holder = None if tickets_only else logins.get(key_hash)
+        if holder is not None:
+            return original_caller(holder, key)
+
+        caller = None
+        if issuer in requests.peers():
+            caller = await redeem_at_issuer(requests, issuer, key, key_hash, tickets_only)
+        if caller is not None or tickets_only:
+            return caller
+        return original_caller(await logins.search(key_hash), key)
 
     async def _identify_remote_holder(
         self, response: Awaitable[Caller | None], address: str, client: bool, rejection: str
@@ -240,7 +283,7 @@ class ApiKeyAuthenticator:
         try:
             original = await response
         except RelayError as error:
-            reason = f"the node that issued the key cannot verify it: {error}; try again"
+            reason = f"the other nodes cannot verify the key: {error}; try again"
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, reason) from None
         if original is None:
             return await self._refuse(address, rejection)
@@ -250,14 +293,7 @@ class ApiKeyAuthenticator:
 
     def _redeem_for_peer(self, request: tuple[bytes, bool], sealed: bool) -> KeyHolder | None:
         issued = self._redeem(*request)
-        if issued is None:
-            return None
-        caller = issued.caller
-        # The start-up link has no credential from which the other node could derive its permissions.
-        if not (caller.source or caller.token):
-            return None
-        token = "" if sealed else caller.token
-        return KeyHolder(caller.name, caller.source, token, caller.expires_at, caller.realm, issued.sealed_token)
+        return None if issued is None else issued.describe_holder(sealed)
 
     def _redeem(self, key_hash: bytes, tickets_only: bool) -> TemporaryKey | None:
         """Look up a key that this node issued, and delete it if it is a ticket."""

@@ -75,8 +75,15 @@ async def redeem_at_issuer(
         holder = await requests.call(issuer, REDEEM_SEALED, request, KeyHolder | None)
     except NotFound:  # The issuer runs version 0.4.
         holder = await requests.call(issuer, REDEEM_PLAIN, request, KeyHolder | None)
+    return original_caller(holder, key)
+
+
+def original_caller(holder: KeyHolder | None, key: bytes) -> Caller | None:
+    """Return the caller that another process has described, or None if there is no credential to check again."""
     if holder is None:
         return None
 
     token = _unseal_token(holder.sealed_token, key) if holder.sealed_token else holder.token
+    if not (token or holder.source):  # Such a caller would have all permissions, like the start-up link.
+        return None
     return Caller(name=holder.name, source=holder.source, token=token, expires_at=holder.expires_at, realm=holder.realm)

@@ -168,7 +168,8 @@ class AdminService(NodeService):
         self.refusals.count_max = config.api.refusals_max
 
     def tick(self, now_s: float) -> None:
-        """Sample the statistics that the console shows, and remove expired log level overrides."""
+        """Sample the statistics that the console shows, remove expired log level overrides, and copy logins."""
+        self.api.keys.tick()
         self._levels.expire(now_s)
         self._time_series.record()
         for sampler in self._samplers:
