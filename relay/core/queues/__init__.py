@@ -9,6 +9,7 @@
     consumers      client and in-process consumers, and their credits (prefetch)
     window         the part of a queue that is in memory
     loader         fills windows from the store
+    lookahead      finds the messages of a better priority beyond a window, and keeps them in a priority_index
     recount        recounts a queue that appears to be full
     expiry         forgets idle queues whose messages have expired
     settlement     acknowledgements, retries and lease expiry

@@ -22,6 +22,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues.cluster.claims import READ_RETRY_S, restore_lease
+from relay.core.queues.lookahead import Lookahead
 from relay.core.queues.window import DELAYED, RETRYING, WindowEntry
 from relay.interfaces.records import is_end
 
@@ -43,17 +44,21 @@ TIMER_S_MAX: Final = 86_400.0
 class QueueLoader:
     """Fills the windows of all of a node's queues, and sets the timers for delayed messages."""
 
-    __slots__ = ("_registry",)
+    __slots__ = ("_registry", "lookahead")
 
     def __init__(self, registry: QueueRegistry) -> None:
         self._registry = registry
+        self.lookahead = Lookahead(registry, self._load)
 
-    def offer(self, window: QueueWindow, entry: WindowEntry, now_ms: int) -> None:
+    def offer(self, window: QueueWindow, entry: WindowEntry, now_ms: int, is_first_of_key: bool = False) -> None:
         """Offer a message to its queue's window, and set a timer if it is delayed or waiting for a retry.
 
         If a consumer has reported that it held the message before a leader change, the consumer's lease is restored.
         """
-        window.offer(entry, now_ms)
+        if is_first_of_key:
+            window.add_first_of_key(entry)
+        else:
+            window.offer(entry, now_ms)
         if entry.queue.claims:
             consumer = entry.queue.claims.pop(entry.number, None)
             if consumer is not None:
@@ -110,6 +115,15 @@ class QueueLoader:
         window = queue.window
         if window is None or queue.is_reading or not queue.consumers or queue.paused:
             return False
+        has_started = (
+            self.lookahead.read_candidates(queue, window)
+            or self._fill_window(queue, window)
+            or self.lookahead.search(queue, window)
+        )
+        return has_started and not queue.is_reading
+
+    def _fill_window(self, queue: Queue, window: QueueWindow) -> bool:
+        """Start loading messages in the order of their numbers. Return False if the window needs none."""
         limit = window.load_count()
         if not limit:
             return False
@@ -129,7 +143,7 @@ class QueueLoader:
             self._read_next_page(queue, window, limit)
         else:
             return False
-        return not queue.is_reading
+        return True
 
     def postpone_reading(self, queue: Queue) -> None:
         """Load nothing more for a queue until the next reactor iteration."""
@@ -223,7 +237,9 @@ class QueueLoader:
 
             queue.is_reading = False
             if window is queue.window:
-                add_page(items, is_end(items, limit))
+                is_last_page = is_end(items, limit)
+                self.lookahead.note_page(queue, after, items, is_last_page)
+                add_page(items, is_last_page)
                 window.stale.clear()
                 if window.caught_up:
                     self._recount(queue, window)

@@ -62,12 +62,14 @@ class Queue:
         "occupied_until_ms",
         "overdue_scan",
         "paused",
+        "priority_mask",
         "putting",
         "putting_bytes",
         "realm",
         "registry",
         "rule",
         "settling",
+        "survey_cursor",
         "waiting",
         "window",
     )
@@ -107,8 +109,17 @@ class Queue:
         self.alarm_due_ms = 0
         self.overdue_scan: OverdueScan | None = None
         """The search for the oldest due message while nothing is delivered. Set it to None to start again."""
+        self.priority_mask = 0
+        """Has a bit for each priority that was seen since the queue was last empty."""
+        self.survey_cursor: int | None = None
+        """If some waiting messages may be missing from ``priority_mask``, the number after which they begin."""
         self._rotation: deque[Consumer] | None = None
         self._running = False
+
+    @property
+    def has_mixed_priorities(self) -> bool:
+        """Whether the waiting messages may have different priorities, as far as they are known."""
+        return self.priority_mask.bit_count() > 1
 
     def estimate_count(self, size: int, count_max: int) -> int:
         """Estimate how many messages fit in ``size`` bytes, from their average size.
@@ -133,18 +144,27 @@ class Queue:
     def stored(self, put: QueuePut) -> None:
         """Count a newly stored message, and add it to the window if possible."""
         size = len(put.frame) + OVERHEAD_BYTES
+        window = self.window
+        if not self.waiting and self.priority_mask:
+            self.priority_mask = 0
+            if window is not None:
+                window.drop_priority_index()
         self.waiting += 1
         self.bytes += size
-        window = self.window
+
+        # A read may return the message before the store confirms the put.
+        if window is not None and put.number > window.highest_read and put.number not in window.entries:
+            self._offer_put(window, put)
+        self.registry.loader.lookahead.note_put(self, put)
         if window is None:
             self.occupied_until_ms = put.expires_ms or NEVER_MS
-            return
-        if put.number <= window.highest_read or put.number in window.entries:
-            return  # a read may return the message before the store confirms the put
+        else:
+            self.run()
 
+    def _offer_put(self, window: QueueWindow, put: QueuePut) -> None:
         now_ms = self.registry.now_ms()
-        # A top-priority message without an ordering key need not wait for earlier messages to be loaded.
-        urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms
+        # A top-priority message without an ordering key need not wait for a scan to reach it.
+        urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms and self._is_unindexed(window)
         if (
             (window.caught_up or urgent)
             and window.has_capacity(urgent)
@@ -159,7 +179,11 @@ class Queue:
         else:
             window.caught_up = False
             window.missed = True
-        self.run()
+
+    def _is_unindexed(self, window: QueueWindow) -> bool:
+        """Return whether there are messages below the top priority, and no index that covers the whole queue."""
+        index = window.priority_index
+        return self.priority_mask > 1 and (index is None or not index.caught_up)
 
     def revived(self, number: int) -> None:
         """Handle a dead letter that has been requeued."""
@@ -181,11 +205,15 @@ class Queue:
             self._rotation = deque()
         self.consumers[consumer] = None
         if self.window is None:
-            self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.registry.memory)
+            self.window = self._create_window()
         if not consumer.in_rotation and consumer.can_accept():
             assert self._rotation is not None
             consumer.in_rotation = True
             self._rotation.append(consumer)
+
+    def _create_window(self) -> QueueWindow:
+        registry = self.registry
+        return QueueWindow(self.rule.window, self.rule.window_bytes, registry.memory, registry.clock.seconds())
 
     def leave(self, consumer: Consumer, reason: str) -> None:
         """Remove a consumer, and requeue the messages that it holds."""
@@ -245,6 +273,7 @@ class Queue:
         counts = window.counts
         retries_max = self.rule.retries_max
         now_ms = registry.now_ms()
+        may_be_overtaken = self.has_mixed_priorities or self.survey_cursor is not None
         while rotation and counts[RETRYING] < retries_max:
             consumer = rotation[0]
             if not consumer.can_accept():
@@ -261,6 +290,8 @@ class Queue:
                 registry.settlement_handler.settle(entry, ACKED)
                 continue
 
+            if may_be_overtaken and registry.loader.lookahead.must_wait(self, window, entry.priority, now_ms):
+                return
             if registry.is_store_backlogged(self):
                 return
             if consumer.held and registry.is_memory_full(self):
@@ -328,8 +359,8 @@ class Queue:
                 if entry.consumer is not None:
                     entry.consumer.end_lease(entry)
             self.drop_alarm()
-            window.memory.bytes -= window.total_bytes
-            fresh = self.window = QueueWindow(self.rule.window, self.rule.window_bytes, self.registry.memory)
+            window.release()
+            fresh = self.window = self._create_window()
             fresh.caught_up = True
 
         self.bytes = self.bytes * self.dead // max(1, self.dead + self.waiting)
@@ -357,7 +388,7 @@ class Queue:
             for entry in window.entries.values():
                 entry.cancel()
             self.drop_alarm()
-            window.memory.bytes -= window.total_bytes
+            window.release()
             self.window = self.consumers = self._rotation = None
             self.overdue_scan = None
             self.occupied_until_ms = UNKNOWN_MS

@@ -126,6 +126,7 @@ class QueueRegistry:
             queue.dead = state.dead
             queue.bytes = state.bytes
             queue.paused = state.paused
+            queue.survey_cursor = 0 if state.waiting else None
             self.queues[state.realm, state.queue] = queue
             queues.append(queue)
             self._expiry.start()
@@ -244,6 +245,10 @@ class QueueRegistry:
         if self._memory_timer is None:
             self._memory_timer = self.wheel.call_later(MEMORY_POLL_S, self._run_waiting)
         return True
+
+    def is_index_memory_full(self) -> bool:
+        """Return whether the priority indexes must stop growing."""
+        return self.memory.index_bytes * 2 >= self._hub.config.queue_limits.memory_bytes_max
 
     def _run_waiting(self) -> None:
         """Run the queues that were waiting for memory."""

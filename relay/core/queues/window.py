@@ -24,6 +24,8 @@ Two invariants hold:
 - A message is never in both ``entries`` and ``settling``. The latter holds settled messages until the store has
   confirmed their settlement.
 - If a message has been skipped because it was blocked, no later message with the same ordering key is in memory.
+
+If a backlog mixes priorities, ``lookahead`` also loads messages out of turn, without moving the cursor.
 """
 
 from __future__ import annotations
@@ -39,8 +41,9 @@ from relay.util.timer_wheel import TimerEntry
 
 if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
+    from relay.core.queues.priority_index import PriorityIndex
     from relay.core.queues.queue import Queue
-    from relay.interfaces.records import QueueItem
+    from relay.interfaces.records import QueueItem, QueuePut
 
 READY: Final = 0
 LEASED: Final = 1
@@ -142,15 +145,16 @@ class OrderingKeyQueue:
 
 
 class MemoryUsage:
-    """The total size of the messages in all of a node's windows.
+    """The total size of the messages in all of a node's windows, and that of their priority indexes.
 
-    When you discard a window, subtract its ``total_bytes``.
+    When you discard a window, call its ``release``.
     """
 
-    __slots__ = ("bytes",)
+    __slots__ = ("bytes", "index_bytes")
 
     def __init__(self) -> None:
         self.bytes = 0
+        self.index_bytes = 0
 
 
 class QueueWindow:
@@ -169,6 +173,7 @@ class QueueWindow:
         "bytes_max",
         "caught_up",
         "counts",
+        "created_at",
         "cursor",
         "delayed",
         "drained_keys",
@@ -178,6 +183,7 @@ class QueueWindow:
         "latest_due_ms",
         "memory",
         "missed",
+        "priority_index",
         "ready",
         "ready_bytes",
         "refill_count",
@@ -189,8 +195,10 @@ class QueueWindow:
         "total_bytes",
     )
 
-    def __init__(self, size: int, bytes_max: int, memory: MemoryUsage) -> None:
+    def __init__(self, size: int, bytes_max: int, memory: MemoryUsage, created_at: float) -> None:
         self.size = size
+        self.created_at = created_at
+        self.priority_index: PriorityIndex | None = None
         self.memory = memory
         self.total_bytes = 0
         self.bytes_max = bytes_max
@@ -220,7 +228,17 @@ class QueueWindow:
         self.refill_count = size
         """The number of messages to read in the next refill. It follows the number that the last one could use."""
 
+    def release(self) -> None:
+        """Stop counting this window's memory, before it is discarded."""
+        self.memory.bytes -= self.total_bytes
+        self.drop_priority_index()
+
     # --- loading ------------------------------------------------------------------------------------------------------
+
+    @property
+    def holds_whole_queue(self) -> bool:
+        """Whether every waiting message is in memory."""
+        return self.caught_up and not self.skipped_keys and not self.skipped_delays
 
     def knows(self, number: int) -> bool:
         """Return whether a message is in the window or has just been settled."""
@@ -246,6 +264,13 @@ class QueueWindow:
         return self.counts[READY] < self.size * factor and (
             self.ready_bytes < self.bytes_max * factor or not self.counts[READY]
         )
+
+    def add_first_of_key(self, entry: WindowEntry) -> None:
+        """Add a due message that waits for no other, even if later ones with its ordering key have been skipped."""
+        if entry.key:
+            self.key_queues[entry.key] = OrderingKeyQueue(entry)
+        self.entries[entry.number] = entry
+        self.make_ready(entry)
 
     def offer(self, entry: WindowEntry, now_ms: int) -> bool:
         """Add a stored message to the window. Return False if it was skipped."""
@@ -349,6 +374,34 @@ class QueueWindow:
             del self.drained_keys[key]
         return 0
 
+    # --- the priority index -------------------------------------------------------------------------------------------
+
+    def add_to_index(self, index: PriorityIndex, message: QueueItem | QueuePut) -> None:
+        """Record the next stored message in ``index``, unless it has been settled meanwhile."""
+        index.cursor = message.number
+        entry = self.entries.get(message.number)
+        if entry is not None:
+            index.add(message, is_loaded=entry.state != DELAYED)  # A delayed message can be evicted again.
+        elif not self.knows(message.number):
+            index.add(message, is_loaded=False)
+
+    def remove_from_index(self, number: int, key: str = "") -> None:
+        """Let the successor of a message that is settled or gone overtake the window."""
+        if self.priority_index is None:
+            return
+        successor = self.priority_index.remove(number, key)
+        if successor is not None:
+            successor_number, priority = successor
+            entry = self.entries.get(successor_number)
+            if entry is None or entry.state == DELAYED:
+                self.priority_index.add_candidate(successor_number, priority)
+
+    def drop_priority_index(self) -> None:
+        """Discard the index. It is built again if it is needed."""
+        if self.priority_index is not None:
+            self.priority_index.release()
+            self.priority_index = None
+
     # --- states ---------------------------------------------------------------------------------------------------
 
     def move(self, entry: WindowEntry, state: int) -> None:
@@ -417,7 +470,10 @@ class QueueWindow:
         del self.entries[number]
         self.settling[number] = entry
         self.move(entry, SETTLING)
-        return self._leave_key_queue(entry) if entry.key else None
+        if not entry.key:
+            return None
+        self.remove_from_index(number, entry.key)
+        return self._leave_key_queue(entry)
 
     def settled(self, entry: WindowEntry, reading: bool) -> None:
         """Drop a message once the store has confirmed its settlement.
@@ -436,6 +492,7 @@ class QueueWindow:
 
     def rescan(self, number: int) -> None:
         """Reload the queue from message ``number`` to the end."""
+        self.drop_priority_index()  # Later messages with the same ordering key must wait for this one.
         self.cursor = min(self.cursor, number - 1)
         self.caught_up = False
 

@@ -118,4 +118,4 @@ def _give_up(queue: Queue) -> None:
     if window is not None:
         for entry in (*window.entries.values(), *window.settling.values()):
             entry.cancel()
-        window.memory.bytes -= window.total_bytes
+        window.release()

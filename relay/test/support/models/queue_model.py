@@ -332,6 +332,7 @@ class Run:
         window = queue.window
         assert window is not None and not window.entries and not window.settling and not window.ready_bytes
         assert not window.total_bytes and not self.core.queues.registry.memory.bytes
+        assert not self.core.queues.registry.memory.index_bytes
 
 
 def _body(item: Any) -> bytes:
