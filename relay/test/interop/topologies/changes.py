@@ -94,6 +94,20 @@ async def jobs_survive_scale_in(fleet):
     await assert_receives(await fleet.a.consume("jobs.left"), [1])
 
 
+@behaviour("queues and inboxes", "leave")
+async def urgent_job_overtakes_a_long_backlog(fleet):
+    client = await fleet.changed.client()
+    for _ in range(6):
+        await asyncio.gather(*(client.enqueue("jobs.ranked", "routine") for _ in range(100)))
+    await client.enqueue("jobs.ranked", "urgent", priority=0)
+    await client.close()
+    yield
+    values = await fleet.a.consume("jobs.ranked")
+    await assert_becomes(lambda: len(values), 601)
+    # On a slow machine, delivery may start before the scan has reached the end.
+    assert values.index("urgent") < 256
+
+
 @behaviour("webhooks", "leave")
 async def pending_webhooks_survive_scale_in(fleet):
     user = new_user()
@@ -211,6 +225,14 @@ async def job_of_a_crashed_process_is_redelivered(fleet):
     await anext(jobs)
     yield
     await assert_receives(await fleet.a.consume("jobs.crashed"), [1])
+
+
+@behaviour("tickets and console logins", "crash")
+async def login_outlives_its_node(fleet):
+    key = (await fleet.changed.api("login"))["key"]
+    await fleet.a.api("node.show", bearer=key)
+    yield
+    await fleet.a.api("node.show", bearer=key)
 
 
 @behaviour("session limits", "crash")
