@@ -75,13 +75,13 @@ class Run:
     """One random history. Raises AssertionError if a guarantee is violated."""
 
     def __init__(self) -> None:
+        self.bodies = 0
         self.core = QueueCore(RULE, later=True)
         self._store_all()
         self.workers: dict[int, Worker] = {}
         self.producer = self.core.connect("ann")
         self.puts: dict[int, tuple[str, bool, int]] = {}  # unanswered puts, by seq
         self.known: dict[int, tuple[str, bool]] = {}  # by number: ordering key, and whether it was due immediately
-        self.bodies = 0
         self.kinds: dict[bytes, tuple[str, bool]] = {}  # by body, which is unique
         self.counts: dict[int, int] = {}
         self.done: set[int] = set()  # acknowledged or dead, as far as consumers know
@@ -215,7 +215,8 @@ class Run:
         self.core.later.answer()
 
     def _store_all(self) -> None:
-        for _ in range(40):
+        # A pass over the backlog takes a read for each half window, at most.
+        for _ in range(40 + 2 * self.bodies // RULE.window):
             self.core.clock.advance(0)
             if not self.core.later.waiting and not self.core.later.reads:
                 return
