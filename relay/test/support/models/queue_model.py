@@ -68,6 +68,7 @@ class Worker:
         self.received = 0
         self.held: dict[int, int] = {}
         self.away: set[int] = set()  # held when it disconnected; must not go to another consumer
+        self.away_until = 0.0
         self.asked: dict[int, int] = {}
 
 
@@ -114,6 +115,10 @@ class Run:
             welcome = guest.hello(user=f"w{who}", features=["resume"])
             worker = self.workers[who] = Worker(guest, welcome)
         if worker.guest.connection.session is not None:
+            # Consuming again gives up the messages whose leases have expired.
+            self._look()
+            leased = [number for number in worker.held if self._is_holder(worker, number, leased=True)]
+            worker.held = {number: worker.held[number] for number in leased}
             worker.guest.send(kinds.CONSUME, "jobs", credits=credits)
 
     def _unconsume(self, who: int) -> None:
@@ -132,6 +137,7 @@ class Run:
         worker = self.workers.get(who)
         if worker is not None and worker.guest.connection.session is not None:
             worker.away = {number for number in worker.held if self._is_holder(worker, number, leased=True)}
+            worker.away_until = self.core.now + RULE.absence_s
             worker.guest.disconnect()
 
     def _back(self, who: int) -> None:
@@ -279,7 +285,7 @@ class Run:
         assert message.get(kinds.DELIVERIES) == count, (number, message.get(kinds.DELIVERIES), count)
         assert count <= DELIVERIES_MAX, number
         for other in self.workers.values():
-            there = other.welcome.session in self.core.hub.sessions
+            there = other.welcome.session in self.core.hub.sessions and self.core.now < other.away_until
             assert not (there and number in other.away), f"{number} was given away while its holder was away"
             if number in other.held:
                 # The previous holder's lease must have expired.
