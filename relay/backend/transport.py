@@ -17,6 +17,7 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from relay import errors
+from relay.util.stdlib_tls import create_tls_context
 
 IDLE_CONNECTIONS_MAX: Final = 16
 IDLE_S_MAX: Final = 4.0
@@ -90,7 +91,7 @@ class HttpTransport:
         base_path = parts.path.rstrip("/").removesuffix("/api/v1")
         self._path = f"{base_path}/api/v1/"
         self._websocket_url = f"{parts.scheme.replace('http', 'ws')}://{parts.netloc}{base_path}/ws"
-        self._tls = (tls or ssl.create_default_context()) if parts.scheme == "https" else None
+        self._tls = (tls or create_tls_context()) if parts.scheme == "https" else None
         self._timeout_s = timeout_s
         self._headers = {"Content-Type": "application/json"}
         if api_key:

@@ -37,8 +37,8 @@ text, and a list holds text. A setting whose default is `null` also accepts `nul
 `_s` is seconds, `_ms` is milliseconds and `_per_s` is a rate. Seconds may be fractional, and the longest duration is a
 year.
 
-**[Names](../getting-started/concepts.md#names-and-patterns)** have 1 to 255 characters. **Secrets** are text,
-`{{file: PATH}}` or `{{env: NAME}}`.
+**[Names](../getting-started/concepts.md#names-and-patterns)** have 1 to 255 characters. A **reference** is
+`{{file: PATH}}` or `{{env: NAME}}`. **Secrets** are text or a reference.
 
 A linked setting is a section, or with `[]` a list of sections.
 """
@@ -241,7 +241,7 @@ def _anchor(paths: list[str]) -> str:
 
 def describe_value(field: inspect.Field) -> str:
     """Describe a setting's type, unit and bounds."""
-    if schema.is_secret(field.type):
+    if schema.is_secret(field):
         return "secret"
 
     choices = schema.choices(field.type)
@@ -268,7 +268,7 @@ def _describe_type(name: str, type_info: inspect.Type) -> str:
         case inspect.DictType():
             return "mapping" + _describe_items(type_info.value_type)
         case inspect.StructType():
-            return "section"
+            return "reference" if type_info.cls is SecretRef else "section"
     return schema.words(type_info)
 
 
@@ -303,6 +303,8 @@ def _describe_items(type_info: inspect.Type) -> str:
     choices = (type_info.extra_json_schema or {}).get("enum") if isinstance(type_info, inspect.Metadata) else None
     if choices:
         return " of " + ", ".join(f"`{choice}`" for choice in choices)
+    if schema.accepts_reference(type_info):
+        return " of texts or references"
     if schema.section(type_info) is not None:
         return " of sections"
 

@@ -14,8 +14,8 @@ from typing import Final
 import click
 
 from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
-from relay.cli.redis_url import parse_redis_url
 from relay.config import Config
+from relay.config._redis_url import parse_redis_url
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports
 
@@ -84,7 +84,10 @@ def init(file: str, redis_url: str | None) -> None:
     If git would track FILE, the secret goes into the directory relay-secrets beside it, which git ignores. A Redis
     password always goes there.
     """
-    redis = None if redis_url is None else parse_redis_url(redis_url)
+    try:
+        redis = None if redis_url is None else parse_redis_url(redis_url)
+    except ValueError as error:
+        raise ConfigError(f"--redis: {error}") from None
     path = Path(file)
     if path.suffix not in (".yaml", ".yml"):
         raise ConfigError(f"{file}: the file name must end in .yaml or .yml")

@@ -25,6 +25,7 @@ from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
 from relay.errors import ConfigError, Unavailable
+from relay.util.stdlib_tls import create_tls_context
 
 __all__ = ["Client", "ClientOptions", "connect"]
 
@@ -312,12 +313,7 @@ def _format_host(host: str, port: int, flow: int = 0, scope: int = 0) -> str:
 
 def tls_context(files: TlsFiles) -> Any:
     """Create a TLS context that verifies the server. Raises ``OSError`` if a file cannot be read."""
-    import ssl
-
-    context = ssl.create_default_context(cafile=files.ca or None)
-    if files.certificate:
-        context.load_cert_chain(files.certificate, files.key or None)
-    return context
+    return create_tls_context(files.ca, files.certificate, files.key)
 
 
 _check: type[Runtime] = AsyncioRuntime

@@ -15,10 +15,8 @@ import random
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from pathlib import Path
 from typing import Any, Unpack
 
-from twisted.internet import endpoints, ssl
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import CannotListenError, DNSLookupError
 from twisted.internet.interfaces import (
@@ -42,7 +40,10 @@ from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
+from relay.config._server_address import ServerAddress, TlsParameters
 from relay.errors import ConfigError, Unavailable
+from relay.util.client_tls import TlsContext
+from relay.util.dialer import dialer_for
 from relay.util.monotonic_clock import make_steady
 from relay.util.reactor_interface import IReactor
 
@@ -261,7 +262,7 @@ class TwistedRuntime:
 
         try:
             endpoint = self._create_endpoint(address)
-        except OSError as error:  # A certificate file cannot be read.
+        except (OSError, ValueError) as error:  # A certificate file or the host name is unusable.
             return self.spawn(self._refuse(line, str(error)))
 
         factory = Factory.forProtocol(lambda: _StreamProtocol(line))
@@ -295,13 +296,10 @@ class TwistedRuntime:
         adapter.lost(reason)
 
     def _create_endpoint(self, address: Address) -> Any:
-        reactor = self._reactor
         if address.scheme == "unix":
-            return endpoints.UNIXClientEndpoint(reactor, address.path, timeout=CONNECT_TIMEOUT_S)
-        endpoint = endpoints.HostnameEndpoint(reactor, address.host, address.port, timeout=CONNECT_TIMEOUT_S)
-        if not address.tls:
-            return endpoint
-        return endpoints.wrapClientTLS(tls_options(self._tls, address.host), endpoint)
+            return dialer_for(self._reactor, ServerAddress(path=address.path, timeout_s=CONNECT_TIMEOUT_S))
+        tls = _tls_parameters(self._tls) if address.tls else None
+        return dialer_for(self._reactor, ServerAddress(address.host, address.port, tls, timeout_s=CONNECT_TIMEOUT_S))
 
 
 @implementer(IReadDescriptor)
@@ -338,20 +336,12 @@ class _Timer:
 
 def tls_options(files: TlsFiles, host: str) -> Any:
     """Create TLS options that verify ``host``. Raises ``OSError`` if a file cannot be read."""
-    trust = None
-    if files.ca:
-        end = b"-----END CERTIFICATE-----"
-        blocks = Path(files.ca).read_bytes().split(end)
-        authorities = [ssl.Certificate.loadPEM(block + end) for block in blocks if b"BEGIN CERTIFICATE" in block]
-        trust = ssl.trustRootFromCertificates(authorities)
+    return TlsContext(_tls_parameters(files)).creator_for(host)
 
-    certificate = None
-    if files.certificate:
-        pem = Path(files.certificate).read_bytes() + b"\n"
-        if files.key:
-            pem += Path(files.key).read_bytes()
-        certificate = ssl.PrivateCertificate.loadPEM(pem)
-    return ssl.optionsForClientTLS(files.server_name or host, trust, certificate)
+
+def _tls_parameters(files: TlsFiles) -> TlsParameters:
+    names = (files.server_name,) if files.server_name else ()
+    return TlsParameters(ca=files.ca or "", certificate=files.certificate or "", key=files.key or "", names=names)
 
 
 _check: type[Runtime] = TwistedRuntime

@@ -1,4 +1,4 @@
-"""Annotations that declare how a setting reloads, and whether it is a path.
+"""Annotations that declare how a setting reloads, and whether it is a path or the address of a server.
 
     limits: Annotated[Limits, LIVE] = Limits()
     ca: Annotated[str, Meta(description="…"), INPUT_PATH] = ""
@@ -20,6 +20,13 @@ INPUT_PATH: Final = Meta(extra={"path": "input"})
 """The path of something that relay reads. It may be relative to the configuration file."""
 OUTPUT_PATH: Final = Meta(extra={"path": "output"})
 """The path of something that relay creates."""
+
+DIALED: Final = Meta(extra={"address": "dialed"})
+"""The address of a server to which relay connects, or a list of them. ``test_dialed_settings`` tries each such setting.
+
+If its type includes ``SecretRef``, it can be read from a file or a variable like a secret, but is displayed with only
+its credentials masked.
+"""
 
 
 def has_marker(setting: inspect.Field, marker: Meta) -> bool:

@@ -6,9 +6,10 @@ from msgspec import Meta
 
 from relay.config._credentials import AuthRole
 from relay.config._local_access import LocalAccess
+from relay.config._markers import DIALED, INPUT_PATH
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.cluster import ClusterKeys, ClusterMessages
-from relay.config.types import Name, PositiveSeconds, Seconds, Secret, Section, Text
+from relay.config.types import Name, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
 
 class RedisUsers(Section, frozen=True, kw_only=True):
@@ -48,19 +49,24 @@ class Redis(Section, frozen=True, kw_only=True):
     """
 
     address: Annotated[
-        Text,
+        Text | SecretRef,
         Meta(
-            description="the server's address as a Twisted client endpoint string: `tcp:10.0.0.5:6379`, "
-            "`tls:redis.example:6380`, `unix:/run/redis/redis.sock`. It may be any server of a Redis Cluster. With "
-            "`sentinels`, only its type and options are used"
+            description="the server's URL, such as `rediss://USER:PASSWORD@HOST:6380/2`, or a Twisted client endpoint "
+            "string: `tcp:10.0.0.5:6379`, `tls:redis.example:6380`, `unix:/run/redis/redis.sock`. It may be any server "
+            "of a Redis Cluster. With `sentinels`, its host and port are not used"
         ),
+        DIALED,
     ] = "tcp:127.0.0.1:6379"
+    ca: Annotated[
+        str, Meta(description="PEM file with the trusted CA certificates for TLS; empty: the system's"), INPUT_PATH
+    ] = ""
     seeds: Annotated[
         tuple[Text, ...],
         Meta(description="`HOST:PORT` of more servers of a Redis Cluster, which relay tries when `address` is down"),
+        DIALED,
     ] = ()
     sentinels: Annotated[
-        tuple[Text, ...], Meta(description="`HOST:PORT` of each Sentinel, used to locate the primary")
+        tuple[Text, ...], Meta(description="`HOST:PORT` of each Sentinel, used to locate the primary"), DIALED
     ] = ()
     service: Annotated[Name, Meta(description="the name under which the Sentinels know the primary")] = "mymaster"
     sentinel_username: Annotated[str, Meta(description="user name for the Sentinels; empty: the default user")] = ""

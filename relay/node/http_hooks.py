@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from twisted.web.client import Agent
 from twisted.web.iweb import IAgent
 
 from relay.core.http_hooks.calls import HookProvider
@@ -18,6 +17,7 @@ from relay.core.sessions.manager import SessionManager
 from relay.node.core import CoreService
 from relay.node.hook_formats import hook_format
 from relay.node.service import NodeService, NodeServices
+from relay.util.http_agent import HttpAgent
 
 
 class HttpHookService(NodeService):
@@ -25,7 +25,7 @@ class HttpHookService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         core = node[CoreService]
-        install_http_hooks(core.hub, core.sessions, core.http_client(), Agent(node.reactor))
+        install_http_hooks(core.hub, core.sessions, core.http_client(), HttpAgent(node.reactor))
 
 
 def install_http_hooks(hub: Hub, sessions: SessionManager, retrying_agent: IAgent, single_try_agent: IAgent) -> None:

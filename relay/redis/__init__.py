@@ -28,7 +28,6 @@ Modules:
     requirements          tries the commands that relay needs
     sweeper               deletes expired data in bounded steps
     durability            waits for replicas and the append-only file
-    tls                   verifies servers that a cluster announces by IP address
     lua/, lua_files       the Lua code, and its loader
     history, scripts      channel history
     history_catalog       lists the channels that have a history

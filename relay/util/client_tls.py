@@ -1,36 +1,158 @@
-"""Loads the PEM files of outgoing TLS connections.
+"""TLS for outgoing Twisted connections.
 
-The functions raise ``OSError`` if a file cannot be read, and ``ValueError`` or one of pyOpenSSL's errors if its
-contents are unusable.
+Twisted's ``optionsForClientTLS`` is not used. It accepts a certificate for any name if the certificate has no usable
+``subjectAltName``, and it rejects host names with an underscore.
 """
 
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from cryptography import x509
+from OpenSSL import SSL, crypto
+from service_identity import CertificateError
+from service_identity.hazmat import DNS_ID, DNSPattern, IPAddress_ID, IPAddressPattern
 from twisted.internet import ssl
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.error import VerifyError
+from twisted.internet.interfaces import IOpenSSLClientConnectionCreator
+from twisted.python.failure import Failure
+from zope.interface import implementer
+
+from relay.config._server_address import TlsParameters
 
 END_OF_CERTIFICATE: Final = b"-----END CERTIFICATE-----"
 
 
-def load_trust_root(path: str) -> Any:
-    """Return a trust root with the certificates in a file, or None, meaning the system's, if ``path`` is empty."""
-    if not path:
-        return None
+class CertificateRefused(SSL.Error):
+    """The server's certificate is not trusted, or is for another name."""
 
-    blocks = [block + END_OF_CERTIFICATE for block in Path(path).read_bytes().split(END_OF_CERTIFICATE)]
-    certificates = [ssl.Certificate.loadPEM(block) for block in blocks if b"BEGIN CERTIFICATE" in block]
+
+class TlsContext:
+    """The loaded files of ``TlsParameters``, which connections to any number of hosts can share.
+
+    The constructor raises ``OSError`` if a file cannot be read, and ``ValueError`` if its contents are unusable.
+    """
+
+    def __init__(self, parameters: TlsParameters) -> None:
+        self._parameters = parameters
+        trust_root = None
+        if parameters.ca:
+            trust_root = ssl.trustRootFromCertificates(_load_authorities(Path(parameters.ca)))
+        elif parameters.verifies_name:
+            trust_root = ssl.platformTrust()
+
+        own = _load_own_certificate(parameters) if parameters.certificate else None
+        self._options = ssl.CertificateOptions(
+            privateKey=None if own is None else own.privateKey.original,
+            certificate=None if own is None else own.original,
+            trustRoot=trust_root,
+            acceptableProtocols=parameters.protocols,
+        )
+
+    def creator_for(self, host: str) -> IOpenSSLClientConnectionCreator:
+        """Return the argument for ``startTLS`` on a connection to ``host``. Raises ``ValueError`` if it is no name."""
+        if not self._parameters.verifies_name:
+            return self._options
+        return _VerifyingCreator(self._options, self._parameters.names or (host,))
+
+
+@implementer(IOpenSSLClientConnectionCreator)
+class _VerifyingCreator:
+    """Creates connections that accept only a trusted certificate for one of ``names``."""
+
+    def __init__(self, options: ssl.CertificateOptions, names: Sequence[str]) -> None:
+        self._options = options
+        self._name = names[0]
+        self._identities = [_identity_of(name) for name in names]
+
+    def clientConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:  # noqa: N803 - Twisted's names
+        def verify(connection: SSL.Connection, certificate: crypto.X509, code: int, depth: int, trusted: int) -> bool:
+            reason = ""
+            if not trusted:
+                reason = _describe_distrust(code)
+            elif depth == 0:
+                reason = self._describe_mismatch(certificate.to_cryptography())
+            if reason:
+                error = CertificateRefused(f"certificate verify failed: the certificate of {self._name} {reason}")
+                tlsProtocol.failVerification(Failure(error))
+            return not reason
+
+        connection = self._options.clientConnectionForTLS(tlsProtocol)
+        if isinstance(self._identities[0], DNS_ID):  # RFC 6066 does not allow an IP address here.
+            connection.set_tlsext_host_name(self._identities[0].hostname)
+        connection.set_verify(SSL.VERIFY_PEER, verify)
+        return connection
+
+    def _describe_mismatch(self, certificate: x509.Certificate) -> str:
+        """Return why the certificate is not for any of the names, or "" if it is."""
+        try:
+            names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        except x509.ExtensionNotFound:
+            return "has no subjectAltName; issue it again with that name as a subjectAltName"
+
+        for pattern in _patterns_of(names):
+            if any(identity.verify(pattern) for identity in self._identities):
+                return ""
+        return "is for another name; connect to a name in its subjectAltName, or issue it again"
+
+
+def _identity_of(name: str) -> DNS_ID | IPAddress_ID:
+    if isIPAddress(name) or isIPv6Address(name):
+        return IPAddress_ID(name.partition("%")[0])
+    try:
+        return DNS_ID(name.removesuffix("."))
+    except ValueError:
+        raise ValueError(f"{name!r} is not a host name") from None
+
+
+def _patterns_of(names: x509.SubjectAlternativeName) -> Iterator[DNSPattern | IPAddressPattern]:
+    for address in names.get_values_for_type(x509.IPAddress):
+        yield IPAddressPattern(address)  # type: ignore[arg-type]  # only name constraints hold networks
+    for name in names.get_values_for_type(x509.DNSName):
+        with suppress(CertificateError):  # An invalid entry, such as *.local, matches nothing. The others still count.
+            yield DNSPattern.from_bytes(name.encode())
+
+
+def _describe_distrust(code: int) -> str:
+    codes = SSL.X509VerificationCodes
+    if code in (codes.ERR_CERT_HAS_EXPIRED, codes.ERR_CERT_NOT_YET_VALID):
+        return "has expired or is not valid yet; renew it, or check the clock"
+    return f"cannot be verified (OpenSSL's error {code}); add its authority to the trusted CA certificates"
+
+
+def _load_authorities(path: Path) -> list[ssl.Certificate]:
+    if not path.is_dir():
+        return _load_bundle(path)
+
+    certificates = []
+    for file in path.iterdir():
+        if file.suffix.lower() == ".pem":
+            with suppress(OSError, ValueError):  # The directory may also hold keys, and other users' files.
+                certificates += _load_bundle(file)
+    return certificates
+
+
+def _load_bundle(path: Path) -> list[ssl.Certificate]:
+    blocks = [block + END_OF_CERTIFICATE for block in path.read_bytes().split(END_OF_CERTIFICATE)]
+    try:
+        certificates = [ssl.Certificate.loadPEM(block) for block in blocks if b"BEGIN CERTIFICATE" in block]
+    except crypto.Error:
+        certificates = []
     if not certificates:
         raise ValueError(f"{path}: expected certificates in PEM")
-    return ssl.trustRootFromCertificates(certificates)
+    return certificates
 
 
-def client_tls_options(host: str, ca: str = "", certificate: str = "", key: str = "") -> Any:
-    """Create TLS options that verify ``host``. If ``key`` is empty, the key is read from the certificate's file."""
-    trust_root = load_trust_root(ca)
-    client_certificate = None
-    if certificate:
-        pem = Path(certificate).read_bytes()
-        if key:
-            pem += b"\n" + Path(key).read_bytes()
-        client_certificate = ssl.PrivateCertificate.loadPEM(pem)
-    return ssl.optionsForClientTLS(host, trust_root, client_certificate)
+def _load_own_certificate(parameters: TlsParameters) -> ssl.PrivateCertificate:
+    pem = Path(parameters.certificate).read_bytes()
+    if parameters.key:
+        pem += b"\n" + Path(parameters.key).read_bytes()
+    try:
+        certificate: ssl.PrivateCertificate = ssl.PrivateCertificate.loadPEM(pem)
+    except (crypto.Error, VerifyError):
+        raise ValueError(f"{parameters.certificate}: expected a certificate and its key in PEM") from None
+    return certificate

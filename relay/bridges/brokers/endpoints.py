@@ -7,42 +7,52 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any, TypeVar
 
-from OpenSSL import crypto
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
+from twisted.internet.endpoints import connectProtocol
 from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
 from twisted.python.failure import Failure
 
 from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams
-from relay.util.client_tls import client_tls_options
+from relay.config._server_address import ServerAddress, TlsParameters
+from relay.util.client_tls import TlsContext
+from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 
 T = TypeVar("T")
 
 
-def tls_options(site: ConnectionParams) -> Any:
-    """Build the TLS client options for the current server. Raises ``BrokerError``."""
-    tls = site.broker.tls
+def tls_options(params: ConnectionParams) -> Any:
+    """Build the argument of ``startTLS`` for the current server. Raises ``BrokerError``."""
+    host, _ = params.server
+    try:
+        return _tls_context(params).creator_for(host)
+    except ValueError as error:
+        raise BrokerError(str(error)) from None
+
+
+def _tls_context(params: ConnectionParams) -> TlsContext:
+    tls = params.broker.tls
     assert tls is not None
     try:
-        return client_tls_options(site.server[0], tls.ca, tls.certificate, tls.key)
-    except (OSError, ValueError, crypto.Error) as error:
+        return TlsContext(TlsParameters(ca=tls.ca, certificate=tls.certificate, key=tls.key))
+    except (OSError, ValueError) as error:
         raise BrokerError(f"cannot load the files in the `tls` section: {error}") from None
 
 
 def endpoint_of(params: ConnectionParams, tls: bool = True) -> Any:
     """Return an endpoint for the current server. Pass ``tls=False`` if the protocol starts TLS itself."""
-    endpoint = HostnameEndpoint(params.reactor, *params.server)
-    if tls and params.broker.tls is not None:
-        return wrapClientTLS(tls_options(params), endpoint)
-    return endpoint
+    context = _tls_context(params) if tls and params.broker.tls is not None else None
+    try:
+        return dialer_for(params.reactor, ServerAddress(*params.server), context)
+    except ValueError as error:
+        raise BrokerError(str(error)) from None
 
 
 async def connect(params: ConnectionParams, protocol: Any, tls: bool = True) -> None:
     """Connect ``protocol``. Raises ``BrokerError``."""
     try:
         await connectProtocol(endpoint_of(params, tls), protocol)
-    except (ConnectError, ConnectingCancelledError, DNSLookupError, ValueError) as error:
+    except (ConnectError, ConnectingCancelledError, DNSLookupError) as error:
         raise BrokerError(str(error).rstrip(".")) from None
 
 

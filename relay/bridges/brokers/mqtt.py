@@ -6,7 +6,6 @@ The library's I/O thread passes events to the reactor.
 from __future__ import annotations
 
 import re
-import ssl
 import struct
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -37,6 +36,7 @@ from relay.bridges.brokers.interfaces import (
 )
 from relay.bridges.brokers.reconnect import ReceiveBuffer, log
 from relay.config.bridges import Route, Source
+from relay.util.stdlib_tls import create_tls_context
 
 SESSION_S: Final = 7 * 24 * 3600
 """How long the broker keeps a source's subscription and queued messages while relay is disconnected."""
@@ -168,10 +168,7 @@ class _Connection:
     def _connect_in_thread(self, session: Any, clean: bool) -> None:
         broker = self._params.broker
         if broker.tls is not None:
-            context = ssl.create_default_context(cafile=broker.tls.ca or None)
-            if broker.tls.certificate:
-                context.load_cert_chain(broker.tls.certificate, broker.tls.key)
-            self.client.tls_set_context(context)
+            self.client.tls_set_context(create_tls_context(broker.tls.ca, broker.tls.certificate, broker.tls.key))
         self.client.connect(*self._params.server, round(broker.timeout_s), clean_start=clean, properties=session)
         self.client.loop_start()
 

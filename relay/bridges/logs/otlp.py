@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from relay.bridges.logs.exporter import BatchRejected, LogRecord
-from relay.bridges.registries.http_client import ERROR_BODY_BYTES_MAX, RegistryHttpClient, optional_trust_root
+from relay.bridges.registries.http_client import ERROR_BODY_BYTES_MAX, RegistryHttpClient, load_tls_context
 from relay.config.log_export import OtlpLogs
 from relay.errors import Unavailable
 from relay.util.http_fetch import FetchFailed
@@ -37,8 +37,8 @@ class OtlpSink:
         self._url = section.url
         self._headers = {header.name.encode(): str(header.value).encode() for header in section.headers}
         self._headers[b"Content-Type"] = b"application/json"
-        trust = optional_trust_root(section.ca, "log.otlp.ca")
-        self._client = RegistryHttpClient(reactor, trust, section.timeout_s, RESPONSE_BYTES_MAX)
+        tls = load_tls_context(section.ca, "log.otlp.ca")
+        self._client = RegistryHttpClient(reactor, tls, section.timeout_s, RESPONSE_BYTES_MAX)
 
     async def send(self, batch: list[LogRecord]) -> None:
         """Send the records in one request, and empty ``batch``. Raises ``Unavailable`` or ``BatchRejected``."""

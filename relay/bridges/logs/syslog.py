@@ -24,6 +24,7 @@ from relay.config.addresses import host_and_port
 from relay.config.log_export import Syslog
 from relay.errors import ConfigError, Unavailable
 from relay.util.reactor_interface import IReactor
+from relay.util.stdlib_tls import create_tls_context
 
 FACILITIES: Final = {"user": 1, "daemon": 3} | {f"local{number}": 16 + number for number in range(8)}
 SEVERITIES: Final = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
@@ -50,7 +51,7 @@ class SyslogSink:
         self._socket: socket.socket | None = None
         self._closed = False
         try:
-            self._tls = ssl.create_default_context(cafile=section.ca or None) if self._scheme == "tls" else None
+            self._tls = create_tls_context(section.ca) if self._scheme == "tls" else None
         except OSError as error:
             raise ConfigError(f"log.syslog.ca: {section.ca}: {error.strerror}") from None
 

@@ -5,24 +5,26 @@ One client is asynchronous. The other is blocking, for use before the reactor st
 
 from __future__ import annotations
 
-import ssl
 import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
 from http.client import HTTPException
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
-from OpenSSL import crypto
 from twisted.internet import defer
 from twisted.internet.error import ConnectingCancelledError
-from twisted.web.client import Agent, BrowserLikePolicyForHTTPS, HTTPConnectionPool
+from twisted.web.client import HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
+from relay.config._server_address import TlsParameters, parse_http_url
 from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
-from relay.util.client_tls import load_trust_root
+from relay.util.client_tls import TlsContext
+from relay.util.http_agent import HttpAgent
 from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
 from relay.util.reactor_interface import IReactor
+from relay.util.redaction import redact
+from relay.util.stdlib_tls import create_tls_context
 
 T = TypeVar("T")
 Send = Callable[[bytes, str, dict[bytes, bytes], bytes | None], Awaitable[FetchResponse]]
@@ -36,30 +38,27 @@ This is shorter than a typical server's timeout, so the server will not close a 
 """
 
 
-def optional_trust_root(ca: str, setting: str) -> Any:
-    """Load a trust root from the PEM file ``ca``, or return None if it is "". Raises ``ConfigError``."""
+def load_tls_context(ca: str, setting: str, protocols: tuple[bytes, ...] = ()) -> TlsContext:
+    """Return a context that trusts the PEM file ``ca``, or the system's CAs if it is "". Raises ``ConfigError``."""
     try:
-        return load_trust_root(ca)
+        return TlsContext(TlsParameters(ca=ca, protocols=protocols))
     except OSError as error:
         raise ConfigError(f"{setting}: {ca}: {error.strerror}") from None
-    except (ValueError, crypto.Error):
-        raise ConfigError(f"{setting}: {ca}: expected certificates in PEM") from None
+    except ValueError as error:
+        raise ConfigError(f"{setting}: {error}") from None
 
 
 class RegistryHttpClient:
-    """An HTTP client that briefly reuses connections and never retries a non-idempotent request.
+    """An HTTP client that briefly reuses connections and never retries a non-idempotent request."""
 
-    ``trust`` is a trust root from ``optional_trust_root``.
-    """
-
-    def __init__(self, reactor: IReactor, trust: Any, timeout_s: float, bytes_max: int) -> None:
+    def __init__(self, reactor: IReactor, tls: TlsContext | None, timeout_s: float, bytes_max: int) -> None:
         self._reactor = reactor
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max
         self._pool = HTTPConnectionPool(reactor)
         self._pool.cachedConnectionTimeout = IDLE_TIMEOUT_S  # type: ignore[assignment]  # twisted's default is whole
         self._pool.maxPersistentPerHost = 64
-        self._agent = Agent(reactor, BrowserLikePolicyForHTTPS(trust), pool=self._pool)
+        self._agent = HttpAgent(reactor, tls, self._pool)
 
     async def send(self, method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
         """Send a request and return the response. Raises ``FetchFailed``."""
@@ -88,11 +87,14 @@ def blocking_sender(section: Registry) -> Send:
     async def send(method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
         text_headers = {name.decode(): value.decode() for name, value in headers.items()}
         try:
+            parts = parse_http_url(url)
+            if parts.basic_authorization:  # urllib lets a later header of the same name replace this one.
+                text_headers = {"Authorization": parts.basic_authorization} | text_headers
             opener = urllib.request.OpenerDirector()
             opener.add_handler(urllib.request.HTTPHandler())
-            context = ssl.create_default_context(cafile=section.ca or None)
+            context = create_tls_context(section.ca)
             opener.add_handler(urllib.request.HTTPSHandler(context=context))
-            request = urllib.request.Request(url, body, text_headers, method=method.decode())
+            request = urllib.request.Request(parts.without_credentials, body, text_headers, method=method.decode())
             with opener.open(request, timeout=section.timeout_s) as response:
                 content = response.read(section.answer_bytes_max + 1)
         except (OSError, HTTPException, ValueError) as error:
@@ -139,7 +141,7 @@ class RegistryServers:
 
         if self._urls[0] == url:
             self._urls.append(self._urls.pop(0))
-        raise Unavailable(f"{url}: {reason}")
+        raise Unavailable(f"{redact(url)}: {reason}")
 
 
 def _describe_error(error: FetchFailed) -> str:

@@ -23,18 +23,20 @@ from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, StreamClosedError
 from twisted.internet import defer
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
+from twisted.internet.endpoints import connectProtocol
 from twisted.internet.protocol import Protocol, connectionDone
-from twisted.internet.ssl import optionsForClientTLS
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from relay import errors
 from relay.bridges.services.provider import InstanceUnreachable
+from relay.config._server_address import ServerAddress
 from relay.config.addresses import host_and_port
 from relay.config.registry import OutsideService
 from relay.http2 import status
 from relay.util.backoff import Backoff
+from relay.util.client_tls import TlsContext
+from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
 from relay.wire.grpc_lengths import PREFIX, add_length_prefix, pop_messages
@@ -243,9 +245,9 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
 class GrpcServiceClient:
     """A ``ServiceClient`` for gRPC. ``trust`` comes from ``registries.http_client.optional_trust_root``."""
 
-    def __init__(self, service: OutsideService, trust: Any, reactor: IReactor) -> None:
+    def __init__(self, service: OutsideService, tls: TlsContext, reactor: IReactor) -> None:
         self._service = service
-        self._trust = trust
+        self._tls = tls
         self._reactor = reactor
         self._connections: dict[str, _Connection] = {}
 
@@ -316,9 +318,7 @@ class GrpcServiceClient:
             raise errors.ProviderLost("the service has not answered in time") from None
 
     def _connect(self, address: str, connection: _Connection) -> None:
-        host, port = host_and_port(address)
-        endpoint: Any = HostnameEndpoint(self._reactor, host, port, self._service.timeout_s)
-        if self._service.tls:
-            endpoint = wrapClientTLS(optionsForClientTLS(host, self._trust, acceptableProtocols=[b"h2"]), endpoint)
+        tls = self._tls if self._service.tls else None
+        endpoint = dialer_for(self._reactor, ServerAddress(*host_and_port(address)), tls)
         connecting = connection.connecting = connectProtocol(endpoint, connection)
         connecting.addErrback(lambda failure: connection.fail_all(failure.getErrorMessage()))

@@ -21,17 +21,19 @@ from typing import Any, Final
 
 from twisted.internet import defer
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import HostnameEndpoint, connectProtocol, wrapClientTLS
+from twisted.internet.endpoints import connectProtocol
 from twisted.internet.interfaces import IHandshakeListener
 from twisted.internet.protocol import Protocol, connectionDone
-from twisted.internet.ssl import optionsForClientTLS
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
 from relay.bridges.services.provider import InstanceUnreachable
+from relay.config._server_address import ServerAddress
 from relay.config.addresses import host_and_port
 from relay.config.registry import OutsideService
+from relay.util.client_tls import TlsContext
+from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -58,9 +60,9 @@ ENVELOPE_BYTES_MAX: Final = 65_536
 class RpcxServiceClient:
     """A ``ServiceClient`` for rpcx. ``trust`` comes from ``registries.http_client.optional_trust_root``."""
 
-    def __init__(self, service: OutsideService, trust: Any, reactor: IReactor) -> None:
+    def __init__(self, service: OutsideService, tls: TlsContext, reactor: IReactor) -> None:
         self._service = service
-        self._trust = trust
+        self._tls = tls
         self._reactor = reactor
         self._connections: dict[str, _Connection] = {}
 
@@ -108,10 +110,8 @@ class RpcxServiceClient:
             raise errors.ProviderLost("the service has not answered in time") from None
 
     def _connect(self, address: str, connection: _Connection) -> None:
-        host, port = host_and_port(address)
-        endpoint: Any = HostnameEndpoint(self._reactor, host, port, self._service.timeout_s)
-        if self._service.tls:
-            endpoint = wrapClientTLS(optionsForClientTLS(host, self._trust), endpoint)
+        tls = self._tls if self._service.tls else None
+        endpoint = dialer_for(self._reactor, ServerAddress(*host_and_port(address)), tls)
         connection.connecting = connectProtocol(endpoint, connection)
         connection.connecting.addErrback(connection.connectionLost)
 

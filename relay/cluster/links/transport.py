@@ -46,7 +46,6 @@ from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.cluster.links.endpoints import connect_to_peer
 from relay.cluster.links.frames import KEEPALIVE
 from relay.cluster.links.handshake import (
     RAFT,
@@ -59,9 +58,11 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.link_log import LinkLog
+from relay.config._server_address import parse_endpoint
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.backoff import backoff_s, equal_jitter
+from relay.util.dialer import dialer_for
 from relay.util.node_ids import NodeId
 from relay.util.reactor_interface import IReactor
 from relay.wire.secure import KEY_BYTES
@@ -440,7 +441,8 @@ class Dialer:
             self.address, self._alternative = self._alternative, self.address
         self._use_alternative = False
 
-        connecting: Deferred[Any] = connect_to_peer(self._transport.reactor, self.address, _DialFactory(self))
+        dialer = dialer_for(self._transport.reactor, parse_endpoint(self.address))
+        connecting: Deferred[Any] = dialer.connect(_DialFactory(self))
         self._connecting = connecting
         connecting.addCallbacks(self._connected, self._connect_failed)
 

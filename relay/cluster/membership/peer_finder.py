@@ -22,7 +22,6 @@ from typing import Any, Final
 import attrs
 import msgspec
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import clientFromString
 from twisted.internet.protocol import Factory
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -32,8 +31,10 @@ from relay.cluster.links.handshake import ANY_NODE, Handshake, Hello
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.transport import TcpTransport
 from relay.cluster.routing.multihop.codec import HUB, PathAdvertisement
+from relay.config._server_address import format_endpoint, parse_endpoint
 from relay.config.addresses import PORT_MAX, format_host_port, host_and_port
 from relay.errors import RemoteProtocolError
+from relay.util.dialer import dialer_for
 from relay.util.log_throttle import LogThrottle
 from relay.util.node_ids import NodeId
 from relay.util.reactor_interface import IReactor
@@ -147,7 +148,8 @@ class AddressProbe:
         self._timeout = reactor.callLater(PROBE_S, self.end)
         factory = Factory.forProtocol(lambda: OutgoingLink(handshake, (0,) * LANES, self._link_up, self._link_lost))
         factory.noisy = False
-        self._connecting: Deferred[Any] = clientFromString(reactor, endpoint_of(address)).connect(factory)
+        dialer = dialer_for(reactor, parse_endpoint(endpoint_of(address)))
+        self._connecting: Deferred[Any] = dialer.connect(factory)
 
     def begin(self) -> None:
         """Start handling the outcome of the connection attempt that the constructor began.
@@ -312,15 +314,13 @@ class PeerFinder:
 
 def endpoint_of(address: str) -> str:
     """Convert ``HOST:PORT`` to a Twisted client endpoint string."""
-    host, port = host_and_port(address)
-    escaped_host = host.replace(":", "\\:")
-    return f"tcp:{escaped_host}:{port}"
+    return format_endpoint("tcp", *host_and_port(address))
 
 
 def _is_tcp(address: str) -> bool:
     """Return whether ``address`` is a valid TCP endpoint, the only kind accepted from other nodes."""
     try:
-        clientFromString(None, address)  # only checks the syntax
-    except (ValueError, TypeError, KeyError, IndexError, OSError):
+        parse_endpoint(address)
+    except ValueError:
         return False
-    return address.startswith(("tcp:", "tcp6:"))
+    return address.startswith("tcp:")

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.logger import Logger
@@ -30,6 +29,7 @@ from relay.compat.due.protocol.instances import Instance, endpoint_of, instance_
 from relay.compat.due.protocol.link import Request
 from relay.compat.due.registry import DueRegistry
 from relay.config import Config, Listener
+from relay.config._server_address import ServerAddress
 from relay.config.addresses import host_and_port
 from relay.errors import ConfigError, Unavailable
 from relay.interfaces.problems import Problem
@@ -38,6 +38,7 @@ from relay.node.bridges.registry import catalog_for
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.protocols.listener_context import ListenerContext
+from relay.util.dialer import dialer_for
 
 log = Logger(namespace="relay.due")
 
@@ -163,7 +164,7 @@ class DueService(NodeService):
         self._handler.link_lost(source)
 
     def _endpoint(self, host: str, port: int) -> IStreamClientEndpoint:
-        return HostnameEndpoint(self._reactor, host, port, self._section.connect_s)
+        return dialer_for(self._reactor, ServerAddress(host, port, timeout_s=self._section.connect_s))
 
     def _update_peers(self, registered: list[Instance]) -> None:
         if self._peers.update([*registered, *map(instance_of, self._section.peers)]):

@@ -9,15 +9,13 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
-from OpenSSL import SSL, crypto
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from relay.client.options import TlsFiles
 from relay.client.protocol.reconnect import Address, parse
 from relay.client.runtime import Runtime, Task, Transport
-from relay.client.tx import tls_options
 from relay.compat.majula.protocol.link import MajulaLinkProtocol
+from relay.config._server_address import TlsParameters
 from relay.config.majula import MajulaTls
 from relay.dialects.base import DialectProtocol
 from relay.errors import ConfigError
@@ -25,6 +23,7 @@ from relay.protocols.listener_context import ListenerContext, PendingConnection
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol
 from relay.util.backoff import Backoff
+from relay.util.client_tls import TlsContext
 
 REDIAL_S_MIN: Final = 0.1
 """The first reconnect delay. It doubles after each failure, up to ``majula.idle_timeout_s``."""
@@ -32,14 +31,14 @@ KCP: Final = (("cipher", "null"), ("error_correction", "10/3"))
 """The KCP options that Majula's nodes use."""
 
 
-def client_tls(options: MajulaTls, host: str) -> Any:
-    """Create TLS options that verify ``host``. Raises ``ConfigError`` if a file is unusable."""
+def client_tls(options: MajulaTls) -> TlsContext:
+    """Load the files of ``majula.tls``. Raises ``ConfigError`` if one is unusable."""
     try:
-        return tls_options(TlsFiles(ca=options.ca, certificate=options.certificate, key=options.key), host)
+        return TlsContext(TlsParameters(ca=options.ca, certificate=options.certificate, key=options.key))
     except OSError as error:
         raise ConfigError(f"majula.tls: {error.filename}: {error.strerror}") from None
-    except (SSL.Error, crypto.Error, ValueError) as error:
-        raise ConfigError(f"majula.tls: cannot use the PEM files for the host {host!r}: {error}") from None
+    except ValueError as error:
+        raise ConfigError(f"majula.tls: cannot use the PEM files: {error}") from None
 
 
 class NullTransport:

@@ -106,7 +106,10 @@ class PathMaps:
             name = self._maps[key].name
         else:
             name = f"majula/{next(self._pool_numbers)}"
-        tls = client_tls(options.tls, host) if scheme == "https" else None
+        try:
+            tls = client_tls(options.tls).creator_for(host) if scheme == "https" else None
+        except ValueError as error:
+            raise errors.BadBody(f"url: {error}") from None
         connector = LinkedNodeConnector(self._network.streams, self._reactor, node, address, tls)
         self._proxy().add_dynamic_route(name, [DynamicBackend(f"{MAJULA_NODE}{node}/{address}", connector)])
 

@@ -77,7 +77,7 @@ class MajulaService(NodeService):
 
         tls = options.tls
         if any(peer.startswith("tls:") for peer in options.peers):
-            client_tls(tls, tls.server_name or "localhost")  # Reports unusable files now rather than at each attempt.
+            client_tls(tls)  # Reports unusable files now rather than at each attempt.
         files = TlsFiles(ca=tls.ca, certificate=tls.certificate, key=tls.key, server_name=tls.server_name)
         runtime = TwistedRuntime(node.reactor, ClientOptions(tls=files))
         self._dialers = [

@@ -18,7 +18,7 @@ from math import inf
 from typing import Any, Final, cast
 
 from autobahn.twisted.websocket import WebSocketClientFactory, WebSocketClientProtocol
-from twisted.internet import defer, endpoints
+from twisted.internet import defer
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -31,12 +31,14 @@ from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.signaling import REQUEST, RESPONSE
 from relay.compat.majula.protocol.signaling_client import SignalingData
 from relay.config import Kcp
+from relay.config._server_address import ServerAddress
 from relay.config.majula import MajulaSignalingClient
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.endpoint import cipher_for, options_of
 from relay.protocols.kcp.port import KcpPort
 from relay.protocols.listener_context import ListenerContext
+from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.majula")
@@ -147,9 +149,11 @@ class SignaledLinks:
         factory.protocol = lambda: _Connection(self)
         factory.noisy = False
         factory.setProtocolOptions(maxMessagePayloadSize=MESSAGE_BYTES_MAX, maxFramePayloadSize=MESSAGE_BYTES_MAX)
-        self._endpoint: Any = endpoints.HostnameEndpoint(self._reactor, factory.host, factory.port)
-        if factory.isSecure:
-            self._endpoint = endpoints.wrapClientTLS(client_tls(network.options.tls, factory.host), self._endpoint)
+        tls = client_tls(network.options.tls) if factory.isSecure else None
+        try:
+            self._endpoint = dialer_for(self._reactor, ServerAddress(factory.host, factory.port), tls)
+        except ValueError as error:
+            raise errors.ConfigError(f"majula.signaling.url: {error}") from None
 
         self._attempt: defer.Deferred[None] | None = None
         self._reconnect_at_s = inf

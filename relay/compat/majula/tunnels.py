@@ -7,11 +7,10 @@ are forwarded to other nodes. A stub is Majula's term for one end of a stream.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.internet import protocol
 from twisted.internet.defer import CancelledError
-from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLookupError
 from twisted.internet.interfaces import IAddress, IPushProducer, IReactorTime
 from twisted.python.failure import Failure
@@ -21,8 +20,11 @@ from relay import errors
 from relay.compat.majula.check import TUNNEL, host_and_port
 from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.streams import Stub
+from relay.config._server_address import ServerAddress
 from relay.config.majula import MajulaForward
 from relay.http.message import HttpPeer
+from relay.util.dialer import dialer_for
+from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
     from relay.nat.tunnels.endpoints import TunnelEndpoint
@@ -154,7 +156,7 @@ class TargetConnector:
         host_port = host_and_port(address)
         timeout_s = self._network.options.call_timeout_s
         assert host_port is not None
-        endpoint = HostnameEndpoint(self._reactor, *host_port, timeout=timeout_s)
+        endpoint = dialer_for(cast(IReactor, self._reactor), ServerAddress(*host_port, timeout_s=timeout_s))
         factory = protocol.Factory.forProtocol(lambda: socket)
         factory.noisy = False
         try:

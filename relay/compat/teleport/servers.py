@@ -11,17 +11,15 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from msgspec.structs import replace
-from OpenSSL import SSL, crypto
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.internet.endpoints import clientFromString, connectProtocol
-from twisted.internet.interfaces import IReactorPluggableNameResolver
+from twisted.internet.endpoints import connectProtocol
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from relay.compat.teleport.protocol.dialect import DialledTeleportProtocol
 from relay.config import Config, Listener
+from relay.config._server_address import parse_endpoint
 from relay.config.teleport import Teleport, TeleportServer
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -33,6 +31,7 @@ from relay.protocols.listener_context import ListenerContext, PendingConnection
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol
 from relay.util.backoff import Backoff
+from relay.util.dialer import describe_unusable_endpoint, dialer_for
 from relay.wire.names import check_pattern
 
 NAME: Final = "teleport_servers"
@@ -61,7 +60,8 @@ class TeleportServersService(NodeService):
             context = ListenerContext(
                 listener, gate, core.flusher, core.hub.wheel, node.reactor, config.limits, config.timing, config.slow
             )
-            self._dialers.append(ServerDialer(context, server, clientFromString(node.reactor, server.address)))
+            endpoint = dialer_for(node.reactor, parse_endpoint(str(server.address)))
+            self._dialers.append(ServerDialer(context, server, endpoint))
 
     def startService(self) -> None:
         """Start connecting. The node starts even if a server is down."""
@@ -168,27 +168,15 @@ class _Connection(Protocol):
         self.closed.callback(str(cause))
 
 
-@implementer(IReactorPluggableNameResolver)
-class _NoReactor:
-    """Stands in for the reactor while an endpoint string is parsed, which needs none."""
-
-    nameResolver: Any = None  # noqa: N815 - Twisted's name
-
-    def installNameResolver(self, resolver: Any) -> Any:  # noqa: N802 - Twisted's name
-        raise NotImplementedError
-
-
 def check_servers(servers: Sequence[TeleportServer]) -> Iterator[str]:
     """Yield a message for each problem in ``teleport_servers``."""
     for index, server in enumerate(servers):
         expected = f"{NAME}[{index}].address: expected tcp:HOST:PORT, tls:HOST:PORT or unix:PATH"
-        try:
-            if server.address.partition(":")[0] in ENDPOINT_TYPES:
-                clientFromString(_NoReactor(), server.address)
-            else:
-                yield expected
-        except (ValueError, TypeError, KeyError, IndexError, OSError, SSL.Error, crypto.Error) as error:
-            yield f"{expected}: {error!r}"
+        address = str(server.address)
+        if address.partition(":")[0] not in ENDPOINT_TYPES:
+            yield expected
+        elif reason := describe_unusable_endpoint(address):
+            yield f"{expected}: {reason}"
 
         try:
             for pattern in server.provides:

@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec.inspect as inspect
 
+from relay.config._server_address import format_endpoint
 from relay.config.addresses import host_and_port
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.endpoints import endpoint_for
@@ -53,7 +54,7 @@ def coerce_to_type(value: Tree, shape: inspect.Type | None = None, name: str = "
         settings = {key: _coerce_child(item, shape, key, key) for key, item in value.items()}
         if section is not None and section.cls in _ENDPOINTS:
             key, convert = _ENDPOINTS[section.cls]
-            if key in settings:
+            if key in settings and not isinstance(settings[key], dict):
                 settings[key] = convert(str(settings[key]), settings) or settings[key]
         return settings
     if isinstance(value, list):
@@ -112,15 +113,16 @@ def _server_endpoint(text: str, section: dict[str, Tree]) -> str:
 
 
 def _client_endpoint(text: str, section: dict[str, Tree]) -> str:
+    return endpoint_for_host_and_port(text)
+
+
+def endpoint_for_host_and_port(text: str) -> str:
     """Convert ``HOST:PORT`` to an endpoint string for connecting. Return "" if ``text`` has another form."""
     try:
         host, port = host_and_port(text)
     except ValueError:
         return ""
-    if host in _ENDPOINT_TYPES:
-        return ""
-    escaped_host = host.replace(":", "\\:")
-    return f"tcp:{escaped_host}:{port}"
+    return "" if host in _ENDPOINT_TYPES else format_endpoint("tcp", host, port)
 
 
 _ENDPOINTS: Final[dict[type, tuple[str, Callable[[str, dict[str, Tree]], str]]]] = {

@@ -83,7 +83,7 @@ def _apply_variable(tree: dict[str, Tree], variable: str, value: str, sources: d
         if not _allows(inner, inspect.StructType, inspect.VarTupleType, inspect.DictType):
             raise ConfigError(f"{variable}: {dotted(path)} is {schema.words(inner)}: there is nothing in it to set")
         existing = _get_entry(section, step)
-        if existing is None or (schema.is_secret(inner) and isinstance(existing, str)):
+        if existing is None or (schema.accepts_reference(inner) and isinstance(existing, str)):
             default = _default(type_info, step)
             _set_entry(section, step, default if isinstance(default, dict | list) else _empty_container(inner))
             sources[path] = variable

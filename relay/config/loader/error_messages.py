@@ -173,7 +173,7 @@ def _did_you_mean(value: str, names: Iterable[str]) -> str:
 
 
 def _describe_mismatch(type_info: inspect.Type, value: object) -> str:
-    if schema.is_secret(type_info):
+    if schema.accepts_reference(type_info):
         return f"expected {schema.words(type_info)}"
     text = f"expected {schema.words(type_info)}, got {format_for_error(value)}"
     literal = next((choice for choice in schema.choices(type_info) if isinstance(choice, inspect.LiteralType)), None)

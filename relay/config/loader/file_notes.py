@@ -33,7 +33,7 @@ def _bare_sections(node: yaml.Node | None, path: schema.Path) -> Iterator[str]:
     elif isinstance(node, yaml.SequenceNode):
         for index, value in enumerate(node.value):
             yield from _bare_sections(value, (*path, index))
-    elif node.value == "" and len(schema.choices(type_info)) > 1 and not schema.is_secret(type_info):
+    elif node.value == "" and len(schema.choices(type_info)) > 1 and not schema.accepts_reference(type_info):
         section = schema.section(type_info)
         name = path[-1]
         if section is not None:

@@ -21,8 +21,11 @@ import msgspec.inspect as inspect
 import yaml
 
 from relay.config import Config, Listener
+from relay.config._markers import DIALED, has_marker
 from relay.config.loader import redaction, schema
 from relay.config.loader._reload import plan_reload, restart_settings
+from relay.config.loader._secret_text import SecretText as SecretText
+from relay.config.loader._urls import expand_urls
 from relay.config.loader.coercion import coerce_to_type
 from relay.config.loader.env import override, variable_at
 from relay.config.loader.error_messages import explain, insert_placeholder, not_one_of
@@ -50,15 +53,6 @@ _PLACEHOLDER: Final = re.compile(r"\$\{([A-Za-z_]\w*)[^}]*\}|\A\$[A-Z_][A-Z0-9_]
 relay does not expand such a reference, and reports it as an error. If the text were used literally, anyone who can read
 the file would know the secret.
 """
-
-
-class SecretText(str):
-    """A string whose ``repr`` is masked, so that printing a struct does not reveal the secret."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return repr(MASK)
 
 
 def load(path: str | None, environ: Mapping[str, str]) -> Config:
@@ -175,17 +169,19 @@ def review(
     except ConfigError as error:
         problems.append(f"{source(())}: {error}")
 
+    def report(setting_path: Path, message: str) -> None:
+        if setting_path not in invalid_paths:
+            problems.append(f"{source(setting_path)}: {message}")
+            invalid_paths.append(setting_path)
+
     def follow(secret: str | SecretRef, setting_path: Path) -> SecretText:
         try:
             return _secret_text(secret, setting_path, environ)
         except ConfigError as error:
-            if setting_path not in invalid_paths:
-                problems.append(f"{source(setting_path)}: {error}")
-                invalid_paths.append(setting_path)
+            report(setting_path, str(error))
             return SecretText("")
 
-    resolved = _map_secrets(config, (), follow)
-    assert isinstance(resolved, Config)
+    resolved = _resolve_references(config, follow, lambda at, reason: report(at, f"{dotted(at)}: {reason}"))
     return resolved, problems, invalid_paths, source
 
 
@@ -355,11 +351,25 @@ def differences(old: Config, new: Config) -> tuple[list[str], list[str]]:
 
 
 def follow_secrets(config: Config, environ: Mapping[str, str]) -> Config:
-    """Return ``config`` with each secret reference replaced by its value. Raises ``ConfigError``."""
+    """Return ``config`` with each reference replaced by its value, and its URLs expanded. Raises ``ConfigError``."""
 
-    resolved = _map_secrets(config, (), lambda secret, path: _secret_text(secret, path, environ))
+    def refuse(path: Path, reason: str) -> None:
+        raise ConfigError(f"{dotted(path)}: {reason}")
+
+    return _resolve_references(config, lambda secret, path: _secret_text(secret, path, environ), refuse)
+
+
+def _resolve_references(
+    config: Config, follow: Callable[[str | SecretRef, Path], str], refuse: Callable[[Path, str], None]
+) -> Config:
+    """Replace secrets and references to addresses by what ``follow`` returns, and then expand the URLs."""
+
+    def follow_address(address: str | SecretRef, path: Path) -> str:
+        return address if isinstance(address, str) else follow(address, path).strip()
+
+    resolved = _map_secrets(config, (), follow, follow_address)
     assert isinstance(resolved, Config)
-    return resolved
+    return expand_urls(resolved, refuse)
 
 
 def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]) -> SecretText:
@@ -400,7 +410,9 @@ def mask_secrets(config: Config) -> Config:
             return secret
         return MASK if secret else ""  # a plain string, because msgspec cannot encode a SecretText
 
-    masked = _map_secrets(config, (), mask, redaction.masked_setting)
+    masked = _map_secrets(
+        config, (), mask, lambda address, path: redaction.masked_setting(address), redaction.masked_setting
+    )
     assert isinstance(masked, Config)
     return masked
 
@@ -409,14 +421,18 @@ def _map_secrets(
     value: Any,
     path: Path,
     map_secret: Callable[[Any, Path], object],
+    map_address: Callable[[Any, Path], object],
     map_other: Callable[[Any], object] = lambda value: value,
 ) -> Any:
     """Return a transformed copy of ``value``.
 
-    Each secret is replaced by ``map_secret(secret, path)``, and every other setting by ``map_other(value)``.
+    Each secret is replaced by ``map_secret(secret, path)``, each address that relay dials by
+    ``map_address(address, path)``, and every other setting by ``map_other(value)``.
     """
     if isinstance(value, tuple):
-        return tuple(_map_secrets(item, (*path, index), map_secret, map_other) for index, item in enumerate(value))
+        return tuple(
+            _map_secrets(item, (*path, index), map_secret, map_address, map_other) for index, item in enumerate(value)
+        )
     if not isinstance(value, msgspec.Struct):
         return map_other(value)
 
@@ -425,8 +441,12 @@ def _map_secrets(
     for field in type_info.fields:
         old = getattr(value, field.name)
         setting_path = (*path, field.encode_name)
-        if schema.is_secret(field.type):
+        if schema.is_secret(field):
             changes[field.name] = old if old is None else map_secret(old, setting_path)
+        elif not has_marker(field, DIALED):
+            changes[field.name] = _map_secrets(old, setting_path, map_secret, map_address, map_other)
+        elif isinstance(old, tuple):
+            changes[field.name] = tuple(map_address(item, (*setting_path, index)) for index, item in enumerate(old))
         else:
-            changes[field.name] = _map_secrets(old, setting_path, map_secret, map_other)
+            changes[field.name] = map_address(old, setting_path)
     return msgspec.structs.replace(value, **changes)

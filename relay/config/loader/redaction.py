@@ -59,7 +59,7 @@ def _secret_settings(type_info: inspect.StructType) -> Iterator[str]:
             if isinstance(choice, inspect.VarTupleType):
                 inner = choice.item_type
         section = schema.section(inner)
-        if schema.is_secret(inner):
+        if schema.is_secret(field):
             yield field.encode_name
-        elif section is not None:
+        elif section is not None and not schema.accepts_reference(inner):
             yield from _secret_settings(section)

@@ -15,6 +15,7 @@ import msgspec
 import msgspec.inspect as inspect
 
 from relay.config import Config
+from relay.config._markers import DIALED, has_marker
 from relay.config.types import WHOLE_MAX, SecretRef
 
 Path = tuple[str | int, ...]
@@ -108,10 +109,15 @@ def section(shape: inspect.Type) -> inspect.StructType | None:
     return next((choice for choice in choices(shape) if isinstance(choice, inspect.StructType)), None)
 
 
-def is_secret(shape: inspect.Type) -> bool:
-    """Return whether ``shape`` is the type of a secret, whose value must never appear in a message."""
+def accepts_reference(shape: inspect.Type) -> bool:
+    """Return whether a value of the type ``shape`` can be given as ``{file: PATH}`` or ``{env: NAME}``."""
     struct_type = section(shape)
     return struct_type is not None and struct_type.cls is SecretRef
+
+
+def is_secret(setting: inspect.Field) -> bool:
+    """Return whether ``setting`` is a secret, whose value must never appear in a message."""
+    return accepts_reference(setting.type) and not has_marker(setting, DIALED)
 
 
 def field(shape: inspect.StructType, name: str) -> inspect.Field | None:
@@ -179,7 +185,7 @@ def at(path: Path) -> inspect.Type | None:
 
 def words(shape: inspect.Type) -> str:
     """Describe the valid values of ``shape``, as a phrase that can follow the word "expected" in an error message."""
-    if is_secret(shape):
+    if accepts_reference(shape):
         kinds = ["text", "{file: PATH}", "{env: NAME}"]
     else:
         kinds = [_describe_type(choice) for choice in choices(shape)]

@@ -50,7 +50,7 @@ def corrected_value(path: Path, shape: inspect.Type, value: object, around: obje
     ``around`` is ignored. It is accepted for callers that were written for 0.2.
     """
     name = next((step for step in reversed(path) if isinstance(step, str)), "")
-    if not name or schema.is_secret(shape):
+    if not name or schema.accepts_reference(shape):
         return ""
 
     if path[:1] == ("listeners",) and len(path) <= 2:
@@ -166,5 +166,5 @@ def _walk_settings(type_info: inspect.StructType, section: str) -> Iterator[tupl
                 inner = choice.item_type
                 setting_path += "[]"
         subsection = schema.section(inner)
-        if subsection is not None and not schema.is_secret(inner):
+        if subsection is not None and not schema.accepts_reference(inner):
             yield from _walk_settings(subsection, setting_path)

@@ -7,19 +7,20 @@ from typing import Any, Final, Protocol, cast
 
 import attrs
 from twisted.internet import protocol as protocols
-from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import HostnameEndpoint, TCP4ClientEndpoint, TCP6ClientEndpoint, UNIXClientEndpoint
 from twisted.internet.interfaces import IProtocol
 
+from relay.config._server_address import ServerAddress
 from relay.config.addresses import host_and_port
 from relay.http.message import HttpPeer
+from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 
 UNIX: Final = "unix:"
 TUNNEL: Final = "tunnel:"
 PROCEDURE: Final = "procedure:"
 MAJULA_NODE: Final = "majula://"
+CONNECT_S_MAX: Final = 30
 
 
 class Connector(Protocol):
@@ -64,17 +65,12 @@ class SocketConnector:
     """A ``Connector`` for ``HOST:PORT`` and ``unix:PATH``. Host names are resolved for each connection."""
 
     def __init__(self, reactor: IReactor, address: str) -> None:
-        self._endpoint: Any
+        # The caller cancels an attempt after ``proxy.connect_s``.
         if address.startswith(UNIX):
-            self._endpoint = UNIXClientEndpoint(reactor, address.removeprefix(UNIX))
-            return
-        host, port = host_and_port(address)
-        if isIPAddress(host):
-            self._endpoint = TCP4ClientEndpoint(reactor, host, port)
-        elif isIPv6Address(host):
-            self._endpoint = TCP6ClientEndpoint(reactor, host, port)
+            server = ServerAddress(path=address.removeprefix(UNIX), timeout_s=CONNECT_S_MAX)
         else:
-            self._endpoint = HostnameEndpoint(reactor, host, port)
+            server = ServerAddress(*host_and_port(address), timeout_s=CONNECT_S_MAX)
+        self._endpoint = dialer_for(reactor, server)
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:
         """Connect ``protocol`` to the backend's address."""

@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.bridges.registries.base import Poller, ServiceCatalog, ServiceDirectory, servers_of
-from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, optional_trust_root
+from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, load_tls_context
 from relay.bridges.registries.kubernetes import Kubernetes
 from relay.bridges.registries.node_discovery import CatalogNodeDiscovery
 from relay.bridges.registries.servicecomb import ServiceComb
@@ -117,7 +117,7 @@ def catalog_for(section: Registry, reactor: IReactor, account: str = ACCOUNT) ->
     if not ca and section.kind == "kubernetes" and os.path.exists(pod_ca):
         ca = pod_ca
     client = RegistryHttpClient(
-        reactor, optional_trust_root(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max
+        reactor, load_tls_context(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max
     )
     servers = RegistryServers(servers_of(section, os.environ), client.send)
 
@@ -138,18 +138,17 @@ def _directory_for(service: OutsideService, section: Registry, catalog: ServiceC
 
 def create_service_client(service: OutsideService, reactor: IReactor) -> ServiceClient:
     """Create the client for an external service. Raise ``ConfigError`` if its CA cannot be loaded."""
-    trust = optional_trust_root(service.ca, "registry.services.ca")
+    protocols = (b"h2",) if service.protocol == "grpc" else ()
+    tls = load_tls_context(service.ca, "registry.services.ca", protocols)
     if service.protocol == "grpc":
         from relay.bridges.services.grpc_client import GrpcServiceClient  # imported lazily: requires h2
 
-        return GrpcServiceClient(service, trust, reactor)
+        return GrpcServiceClient(service, tls, reactor)
     if service.protocol == "rpcx":
         from relay.bridges.services.rpcx_client import RpcxServiceClient  # only needed with rpcx
 
-        return RpcxServiceClient(service, trust, reactor)
-    return HttpServiceClient(
-        RegistryHttpClient(reactor, trust, service.timeout_s, service.reply_bytes_max), service.tls
-    )
+        return RpcxServiceClient(service, tls, reactor)
+    return HttpServiceClient(RegistryHttpClient(reactor, tls, service.timeout_s, service.reply_bytes_max), service.tls)
 
 
 class ServiceCollector(Collector):

@@ -5,9 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from importlib.util import find_spec
-from typing import Any, Final, cast
-
-from twisted.internet.endpoints import clientFromString
+from typing import Final
 
 from relay.config import Config
 from relay.config.addresses import host_and_port, multicast_group
@@ -17,6 +15,7 @@ from relay.config.mesh import MULTICAST, Mesh
 from relay.config.registry import REGISTRY, SERVICE_PATTERN, Registry
 from relay.errors import BadName, ConfigError
 from relay.node.endpoints import parse_endpoint
+from relay.util.dialer import describe_unusable_endpoint
 from relay.util.extras import install_hint
 from relay.wire.names import check_name
 
@@ -81,10 +80,9 @@ def _check_peers(cluster: Cluster) -> Iterator[str]:
             yield f"cluster.peers[{index}].node: {peer.node} is the node of cluster.peers[{first}] too"
         if peer.node in MEMBERS:
             yield f"cluster.peers[{index}].node: {MEMBERS[0]} to {MEMBERS[-1]} are reserved for non-voting members"
-        try:
-            clientFromString(cast(Any, None), peer.address)  # only parses it, so no reactor is needed
-        except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
-            yield f"cluster.peers[{index}].address: expected a client endpoint such as tcp:10.0.0.2:7400: {error}"
+        reason = describe_unusable_endpoint(peer.address)
+        if reason:
+            yield f"cluster.peers[{index}].address: expected a client endpoint such as tcp:10.0.0.2:7400: {reason}"
 
 
 def _check_joining_member(cluster: Cluster) -> Iterator[str]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from importlib.util import find_spec
-from typing import Any, cast
-
-from twisted.internet.endpoints import clientFromString
 
 from relay.config import Config
+from relay.config._server_address import TlsParameters, parse_endpoint
 from relay.config.addresses import host_and_port
+from relay.config.redis import Redis
+from relay.util.client_tls import TlsContext
+from relay.util.dialer import describe_unusable_endpoint
 from relay.util.extras import install_hint
 
 
@@ -36,10 +37,11 @@ def check_redis(config: Config) -> Iterator[str]:
 
     if redis.username and not redis.password:
         yield "redis.password: redis.username needs a password"
-    try:
-        clientFromString(cast(Any, None), redis.address)  # only parses it, so no reactor is needed
-    except (ValueError, TypeError, KeyError, IndexError, OSError) as error:
-        yield f"redis.address: expected a client endpoint such as tcp:10.0.0.5:6379: {error}"
+    reason = describe_unusable_endpoint(str(redis.address))
+    if reason:
+        yield f"redis.address: expected a URL such as redis://HOST:6379, or an endpoint such as tcp:HOST:6379: {reason}"
+    elif redis.ca:
+        yield from _check_ca(redis)
 
     if redis.sentinel_username and not redis.sentinel_password:
         yield "redis.sentinel_password: redis.sentinel_username needs a password"
@@ -51,6 +53,16 @@ def check_redis(config: Config) -> Iterator[str]:
                 host_and_port(address)
             except ValueError as error:
                 yield f"redis.{setting}[{index}]: {error}"
+
+
+def _check_ca(redis: Redis) -> Iterator[str]:
+    tls = parse_endpoint(str(redis.address)).tls
+    if tls is None and not redis.sentinel_tls:
+        yield "redis.ca: has no effect without TLS; start redis.address with rediss:// or tls:"
+    try:
+        TlsContext(TlsParameters(ca=redis.ca))
+    except (OSError, ValueError) as error:
+        yield f"redis.ca: {error}"
 
 
 def _check_store(config: Config) -> Iterator[str]:

@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from functools import partial
-from typing import Final
 
+from msgspec.structs import replace
 from twisted.internet.abstract import isIPAddress, isIPv6Address
-from twisted.internet.endpoints import clientFromString, quoteStringArgument
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.logger import Logger
 
 from relay.config import Config
+from relay.config._server_address import ServerAddress, TlsParameters, parse_endpoint
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
-from relay.protocols.listener import endpoint_words
 from relay.redis.client import RedisClient
 from relay.redis.connection import RedisCredentials
 from relay.redis.durability import Durability
@@ -28,12 +26,10 @@ from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.presence import RedisPresence
 from relay.redis.sentinel import SentinelEndpoint
 from relay.redis.sweeper import Sweeper
-from relay.redis.tls import FallbackTlsEndpoint
+from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.node.redis")
-
-TLS_KINDS: Final = ("tls", "ssl")
 
 
 class RedisClientService(NodeService):
@@ -155,45 +151,25 @@ def key_prefix(config: Redis) -> str:
 
 def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisClient:
     """Create the client for the ``redis`` section. If ``writes`` is false, the server may be a read-only replica."""
-    kind, *arguments = endpoint_words(config.address)
-    if kind == "unix":
-        kind, arguments = "tcp", []
-    options = [argument for argument in arguments if "=" in argument and not argument.startswith(("host=", "port="))]
-
-    def endpoint(kind: str, options: list[str], host: str, port: int) -> IStreamClientEndpoint:
-        description = ":".join([kind, host.replace(":", "\\:"), str(port), *options])
-        client_endpoint: IStreamClientEndpoint = clientFromString(reactor, description)
-        return client_endpoint
+    address = parse_endpoint(str(config.address))
+    if address.tls is not None:
+        address = replace(address, tls=replace(address.tls, ca=config.ca or address.tls.ca))
+    if address.tls is not None and not address.tls.verifies_name:
+        log.warn("redis.address: `ssl:` does not verify whose certificate the server presents; use `tls:` instead")
 
     def server(host: str, port: int) -> IStreamClientEndpoint:
-        by_address = endpoint(kind, options, host, port)
-        if kind != "tls" or config.sentinels or not (isIPAddress(host) or isIPv6Address(host)):
-            return by_address
-        name = _host_argument(arguments)
-        if name == host:
-            return by_address
-        route = quoteStringArgument(f"tcp:{quoteStringArgument(host)}:{port}")
-        by_name = endpoint(kind, [*options, f"endpoint={route}"], name, port)
-        return FallbackTlsEndpoint(by_name, by_address, reactor, config.silent_s)
-
-    if kind == "ssl" and not any(option.startswith("hostname=") for option in options):
-        log.warn("redis.address: `ssl:` does not verify whose certificate the server presents; use `tls:` instead")
+        other = address.moved_to(host, port) if config.sentinels else _cluster_member(address, host, port)
+        return dialer_for(reactor, other)
 
     entries: list[IStreamClientEndpoint]
     if config.sentinels:
-        sentinel = partial(endpoint, kind, options)
-        if config.sentinel_tls != (kind in TLS_KINDS):
-            sentinel = partial(endpoint, "tls" if config.sentinel_tls else "tcp", [])
-        sentinels = {address: sentinel(*host_and_port(address)) for address in config.sentinels}
+        sentinels = {name: dialer_for(reactor, _sentinel_address(config, address, name)) for name in config.sentinels}
         sentinel_login = RedisCredentials(
             username=config.sentinel_username, password=str(config.sentinel_password), timeout_s=config.silent_s
         )
         entries = [SentinelEndpoint(sentinels, config.service, server, sentinel_login, reactor)]
     else:
-        entries = [
-            clientFromString(reactor, config.address),
-            *(server(*host_and_port(address)) for address in config.seeds),
-        ]
+        entries = [dialer_for(reactor, address), *(server(*host_and_port(seed)) for seed in config.seeds)]
 
     login = RedisCredentials(
         username=config.username,
@@ -207,12 +183,28 @@ def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisCl
     return RedisClient(entries, server, login, _describe_server(config), reactor)
 
 
-def _host_argument(arguments: list[str]) -> str:
-    """Return the host among the arguments of an endpoint description."""
-    hosts = (argument for argument in arguments if argument.startswith("host=") or "=" not in argument)
-    return next(hosts).removeprefix("host=").replace("\\:", ":")
+def _cluster_member(configured: ServerAddress, host: str, port: int) -> ServerAddress:
+    """Return the address of a server in the same Redis Cluster as the ``configured`` one.
+
+    If the cluster announces IP addresses, managed services have one certificate for the configured host name, whereas
+    self-hosted clusters often have a certificate for each address. Both are accepted.
+    """
+    member = configured.moved_to(host, port)
+    if member.tls is None or member.tls.names or not (isIPAddress(host) or isIPv6Address(host)):
+        return member
+    return replace(member, tls=replace(member.tls, names=(configured.host, host)))
+
+
+def _sentinel_address(config: Redis, primary: ServerAddress, sentinel: str) -> ServerAddress:
+    """Return the address of a Sentinel. It has the options of ``primary`` unless only one of them uses TLS."""
+    host, port = host_and_port(sentinel)
+    if config.sentinel_tls == (primary.tls is not None):
+        return primary.moved_to(host, port)
+    if config.sentinel_tls:
+        return ServerAddress(host, port, TlsParameters(ca=config.ca))
+    return ServerAddress(host, port, prefers_ipv4=True)
 
 
 def _describe_server(config: Redis) -> str:
     """Describe the Redis server for log messages."""
-    return f"{config.service} of {', '.join(config.sentinels)}" if config.sentinels else config.address
+    return f"{config.service} of {', '.join(config.sentinels)}" if config.sentinels else str(config.address)

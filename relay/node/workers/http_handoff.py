@@ -19,18 +19,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.address import IPv4Address, IPv6Address
-from twisted.internet.endpoints import clientFromString
 from twisted.internet.interfaces import IProtocolFactory
 from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.config._server_address import parse_endpoint
 from relay.dialects.mqtt.peek import needs_persistent_session
 from relay.http.connection import HEAD_END
 from relay.protocols.detection import ProtocolDetector
 from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
 from relay.protocols.sniff import HTTP
+from relay.util.dialer import dialer_for
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.reactor_interface import IReactor
 
@@ -123,7 +124,7 @@ class HttpHandoff:
         self._listener_context.remove_connection(pending.host)
         factory = Factory.forProtocol(lambda: client.primary_end)
         factory.noisy = False
-        connecting = clientFromString(self._reactor, ADDRESS.format(self._directory)).connect(factory)
+        connecting = dialer_for(self._reactor, parse_endpoint(ADDRESS.format(self._directory))).connect(factory)
         connecting.addErrback(partial(self._handoff_failed, client))
         return client
 

@@ -84,7 +84,7 @@ def with_all_sections(section):
         entry_type = schema.child(setting.type, 0)
         inner_type = entry_type or setting.type
         subsection = schema.section(inner_type)
-        if subsection is not None and not schema.is_secret(inner_type):
+        if subsection is not None and not schema.accepts_reference(inner_type):
             value = with_all_sections(next(other_values(subsection)))
             changes[setting.name] = value if entry_type is None else (value,)
     return msgspec.structs.replace(section, **changes)

@@ -7,10 +7,9 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.init import init
-from relay.cli.redis_url import parse_redis_url
 from relay.config import Config
+from relay.config._redis_url import parse_redis_url
 from relay.config.loader.load import load
-from relay.errors import ConfigError
 from relay.node.checks.per_node import per_node_features, per_node_warnings
 from relay.node.checks.warnings import notes
 from relay.test.interop.topologies.fleet import config_of
@@ -79,5 +78,5 @@ class RedisInitTests(SynchronousTestCase):
             self.assertEqual(parse_redis_url(url), {"address": "tcp:host:6379", "password": "word"})
 
     def test_invalid_urls(self):
-        for url in ("host:6379", "http://host", "redis://", "redis://host:x", "redis://host/x", "redis://host?ssl=1"):
-            self.assertRaises(ConfigError, parse_redis_url, url)
+        for url in ("host:6379", "http://host", "redis://", "redis://host:x", "redis://host/x", "redis://host?tls=1"):
+            self.assertRaises(ValueError, parse_redis_url, url)

@@ -49,7 +49,7 @@ class LinkedCase(FramedCase):
         self.use(config=Config(limits=limits or Limits()))
         self.outgoing_links: list[WireTransport] = []
         self.reachable = True
-        self.patch(service, "HostnameEndpoint", lambda *_: self)
+        self.patch(service, "dialer_for", lambda *_: self)
         self.core.clock.listenTCP = lambda port, links, *_: setattr(self, "links", links)  # type: ignore[attr-defined]
         peer = DuePeer(id="other", address="127.0.0.1:4001", routes=(1,), stateful=(2,))
         config = msgspec.structs.replace(

@@ -31,8 +31,7 @@ class RpcxTests(SynchronousTestCase):
         self.clock = Clock()
         self.attempts = []
         self.patch(rpcx_client, "connectProtocol", self.dial)
-        self.patch(rpcx_client, "HostnameEndpoint", lambda *_: None)
-        self.patch(rpcx_client, "wrapClientTLS", lambda *_: None)
+        self.patch(rpcx_client, "dialer_for", lambda *_: None)
         self.use()
 
     def use(self, **settings):
