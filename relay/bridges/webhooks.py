@@ -216,7 +216,7 @@ class WebhookSender:
                 dispatcher.agent(),
                 dispatcher.clock,
                 b"POST",
-                config.url,
+                str(config.url),
                 headers=headers,
                 body=body,
                 timeout_s=config.timeout_s,

@@ -4,7 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Name, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config._markers import DIALED
+from relay.config.types import Name, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 HttpToken = Annotated[str, Meta(pattern=r"^[A-Za-z0-9!#$%&'+.^_`|~-]+\Z")]
 
@@ -19,7 +20,7 @@ class StaticHeader(Section, frozen=True, kw_only=True):
 class EndpointSettings(Section, frozen=True, kw_only=True):
     """A URL at which the application decides about clients' requests."""
 
-    url: Annotated[Text, Meta(description="`http://` or `https://` URL")]
+    url: Annotated[Text | SecretRef, Meta(description="`http://` or `https://` URL"), DIALED]
     secret: Annotated[Secret | None, Meta(description="bearer token that relay sends with each request")] = None
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for the response")] = 5.0
     pending_max: Annotated[Positive, Meta(description="concurrent requests")] = 256

@@ -24,9 +24,11 @@ OUTPUT_PATH: Final = Meta(extra={"path": "output"})
 DIALED: Final = Meta(extra={"address": "dialed"})
 """The address of a server to which relay connects, or a list of them. ``test_dialed_settings`` tries each such setting.
 
-If its type includes ``SecretRef``, it can be read from a file or a variable like a secret, but is displayed with only
+If its type is ``Text | SecretRef``, it can be read from a file or a variable like a secret, but is displayed with only
 its credentials masked.
 """
+DIALED_SECRET: Final = Meta(extra={"address": "secret"})
+"""Like ``DIALED``, for a ``Secret`` that is masked as a whole, because relay does not parse it."""
 
 
 def has_marker(setting: inspect.Field, marker: Meta) -> bool:

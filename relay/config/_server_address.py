@@ -21,7 +21,7 @@ _PARAMETERS_BY_ENDPOINT_TYPE: Final = {
 }
 _ENDPOINT_ARGUMENT: Final = re.compile(r"(?:((?:[^\\:=]|\\.)*)=)?((?:[^\\:]|\\.)*):", re.DOTALL)
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
-_URL_SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+]*)://")
+_URL_SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+_]*)://")
 ENCODING_HINT: Final = "percent-encode special characters in the password, such as %2F for a slash"
 
 

@@ -6,9 +6,9 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from relay.config._credentials import AuthRole
 from relay.config._http_hooks import EndpointSettings
-from relay.config._markers import INPUT_PATH, NEEDS_RESTART
+from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART
 from relay.config._permit_sections import DeniedChannels, SubscriberPermit
-from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
+from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
 DuplicateDevice = Literal["replace", "refuse"]
 
@@ -221,7 +221,7 @@ class Jwt(Section, frozen=True, kw_only=True):
     public_key_file: Annotated[
         str, Meta(description="PEM file with the issuer's public key or certificate"), INPUT_PATH
     ] = ""
-    jwks_url: Annotated[str, Meta(description="URL of the issuer's key set (RFC 7517)")] = ""
+    jwks_url: Annotated[str | SecretRef, Meta(description="URL of the issuer's key set (RFC 7517)"), DIALED] = ""
     jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how often the key set is fetched again")] = 300.0
     jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set")] = 5.0
     audience: Annotated[

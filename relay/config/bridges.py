@@ -6,9 +6,9 @@ import msgspec
 from msgspec import Meta
 
 from relay.config._client_tls import ClientTls
-from relay.config._markers import INPUT_PATH
+from relay.config._markers import DIALED, DIALED_SECRET, INPUT_PATH
 from relay.config.cluster import ClusterMessages
-from relay.config.types import Count, Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config.types import Count, Name, Percent, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 Word = Annotated[str, Meta(pattern="^[A-Za-z0-9][A-Za-z0-9_-]{0,47}$")]
 """A string that is valid as part of a topic or queue name in every supported broker."""
@@ -26,7 +26,11 @@ class Broker(Section, frozen=True, kw_only=True):
     """Connection settings for a broker."""
 
     kind: str
-    servers: Annotated[tuple[Text, ...], Meta(min_length=1, description="`HOST:PORT` of each server, tried in turn")]
+    servers: Annotated[
+        tuple[Text | SecretRef, ...],
+        Meta(min_length=1, description="`HOST:PORT` or URL of each server, tried in turn"),
+        DIALED,
+    ]
     group: Annotated[
         Word,
         Meta(description="prefix of the names that relay uses in the broker; nodes with the same group work together"),
@@ -159,13 +163,15 @@ class Bridge(Broker, frozen=True, kw_only=True):
 
     kind: Annotated[Literal["kafka", "nats", "rabbitmq", "mqtt", "postgres"], Meta(description="type of broker")]
     servers: Annotated[
-        tuple[Text, ...], Meta(description="`HOST:PORT` of each server, tried in turn; required except for PostgreSQL")
+        tuple[Text | SecretRef, ...],
+        Meta(description="`HOST:PORT` or URL of each server, tried in turn; required except for PostgreSQL"),
+        DIALED,
     ] = ()
     sources: Annotated[tuple[Source, ...], Meta(description="routes from the broker into relay")] = ()
     sinks: Annotated[tuple[Sink, ...], Meta(description="routes from relay to the broker")] = ()
-    dsn: Annotated[Secret, Meta(description="PostgreSQL: connection URL or string, with the login and TLS options")] = (
-        ""
-    )
+    dsn: Annotated[
+        Secret, Meta(description="PostgreSQL: connection URL or string, with the login and TLS options"), DIALED_SECRET
+    ] = ""
 
 
 class Bus(Broker, frozen=True, kw_only=True):

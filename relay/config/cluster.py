@@ -6,7 +6,18 @@ from msgspec import Meta
 
 from relay.cluster.kv.commands import Limits
 from relay.config._local_access import LocalAccess
-from relay.config.types import WHOLE_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
+from relay.config._markers import DIALED
+from relay.config.types import (
+    WHOLE_MAX,
+    Count,
+    Name,
+    Positive,
+    PositiveSeconds,
+    Seconds,
+    Secret,
+    Section,
+    Text,
+)
 
 MEMBERS: Final = range(900_000_000_000, 1_000_000_000_000)
 """The range from which non-voting members choose their node IDs."""
@@ -145,6 +156,7 @@ class ClusterPeer(Section, frozen=True, kw_only=True):
     address: Annotated[
         Text,
         Meta(description="address where other nodes reach it, a Twisted client endpoint string: `tcp:10.0.0.2:7400`"),
+        DIALED,
     ]
     voter: Annotated[
         bool, Meta(description="true: one of the cluster's initial voters; false: a node that joins later")
@@ -178,6 +190,7 @@ class Cluster(Section, frozen=True, kw_only=True):
             description="where a non-voting member looks for the cluster; see `mesh.find`. The nodes in `peers` "
             "advertise themselves in the same places"
         ),
+        DIALED,
     ] = ()
     group: Annotated[Text, Meta(description="address and port of the multicast group for discovery")] = (
         "239.255.74.0:7400"

@@ -4,7 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
+from relay.config._markers import DIALED
+from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
 Codec = Literal["raw", "text", "json", "msgpack", "protobuf"]
 Kind = Literal["call", "push", "publish"]
@@ -94,7 +95,7 @@ class DuePeer(Section, frozen=True, kw_only=True):
     """A due node or gate (gateway) whose address is configured here instead of being found in a registry."""
 
     id: Annotated[Name, Meta(description="the peer's instance id")]
-    address: Annotated[Text, Meta(description="`HOST:PORT` on which the peer accepts links")]
+    address: Annotated[Text, Meta(description="`HOST:PORT` on which the peer accepts links"), DIALED]
     alias: Annotated[str, Meta(description="for a node: its name in the locator")] = "node"
     routes: Annotated[tuple[RouteNumber, ...], Meta(description="for a node: the routes that any client may use")] = ()
     stateful: Annotated[
@@ -105,10 +106,11 @@ class DuePeer(Section, frozen=True, kw_only=True):
 class DueLocator(Section, frozen=True, kw_only=True):
     """The Redis server or cluster in which the due framework records the gate and nodes that serve each user."""
 
-    address: Annotated[Text, Meta(description="`HOST:PORT`")] = "127.0.0.1:6379"
+    address: Annotated[Text | SecretRef, Meta(description="`HOST:PORT` or a `redis://` URL"), DIALED] = "127.0.0.1:6379"
     seeds: Annotated[
         tuple[Text, ...],
         Meta(description="`HOST:PORT` of more servers of a Redis Cluster, which relay tries when `address` is down"),
+        DIALED,
     ] = ()
     username: Annotated[str, Meta(description="user name (Redis ACL); empty: the default user")] = ""
     password: Annotated[Secret, Meta(description="password; empty: none")] = ""

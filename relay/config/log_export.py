@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import INPUT_PATH
-from relay.config.types import Name, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config._markers import DIALED, INPUT_PATH
+from relay.config.types import Name, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 Facility = Literal["user", "daemon", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7"]
 
@@ -27,7 +27,9 @@ class Syslog(LogDestination, frozen=True, kw_only=True):
     """Also sends the log to a syslog server (docs/deployment/log-export.md)."""
 
     address: Annotated[
-        Text, Meta(description="`udp://HOST:PORT`, `tcp://HOST:PORT`, `tls://HOST:PORT` or `unix:PATH`")
+        Text | SecretRef,
+        Meta(description="`udp://HOST:PORT`, `tcp://HOST:PORT`, `tls://HOST:PORT` or `unix:PATH`"),
+        DIALED,
     ] = "unix:/dev/log"
     facility: Annotated[Facility, Meta(description="syslog facility of the records")] = "daemon"
 
@@ -43,6 +45,8 @@ class OtlpLogs(LogDestination, frozen=True, kw_only=True):
     """Also sends the log to an OpenTelemetry collector, using OTLP over HTTP (docs/deployment/log-export.md)."""
 
     url: Annotated[
-        Text, Meta(description="`http://` or `https://` URL of the collector: `http://127.0.0.1:4318/v1/logs`")
+        Text | SecretRef,
+        Meta(description="`http://` or `https://` URL of the collector: `http://127.0.0.1:4318/v1/logs`"),
+        DIALED,
     ]
     headers: Annotated[tuple[OtlpHeader, ...], Meta(description="additional headers, such as `Authorization`")] = ()

@@ -8,9 +8,9 @@ from msgspec import Meta
 
 from relay.config._client_tls import ClientTls
 from relay.config._credentials import AuthRole
-from relay.config._markers import OUTPUT_PATH
+from relay.config._markers import DIALED, OUTPUT_PATH
 from relay.config.auth import Permit
-from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, Section, Text
+from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
 NodeId = Annotated[str, Meta(pattern=r"^[^|\x00-\x1f\x7f-\x9f]{1,60}$")]
 ALL = ("**",)
@@ -20,7 +20,9 @@ class MajulaTarget(Section, frozen=True, kw_only=True):
     """A service that linked Majula nodes are allowed to reach through relay."""
 
     address: Annotated[
-        Text, Meta(description="`HOST:PORT`, exactly as the nodes ask for it, or `tunnel:NAME` for a client's tunnel")
+        Text,
+        Meta(description="`HOST:PORT`, exactly as the nodes ask for it, or `tunnel:NAME` for a client's tunnel"),
+        DIALED,
     ]
     code: Annotated[str, Meta(description="the code under which nodes have registered it; empty: none")] = ""
 
@@ -55,7 +57,9 @@ class MajulaTls(ClientTls, frozen=True, kw_only=True):
 class MajulaSignalingClient(Section, frozen=True, kw_only=True):
     """The signaling server through which relay sets up links."""
 
-    url: Annotated[Text, Meta(description="the server's WebSocket, such as `ws://signal.example:8080/ws`")]
+    url: Annotated[
+        Text | SecretRef, Meta(description="the server's WebSocket, such as `ws://signal.example:8080/ws`"), DIALED
+    ]
     udp_port: Annotated[
         int, Meta(ge=1, le=65_535, description="the server's UDP port, which reports public addresses")
     ] = 8081
@@ -81,7 +85,9 @@ class Majula(Section, frozen=True, kw_only=True):
         Secret | None, Meta(description="the token that all linked nodes share; without it there are no links")
     ] = None
     peers: Annotated[
-        tuple[Text, ...], Meta(description="nodes that relay dials: `HOST:PORT` after `tcp://`, `tls://` or `kcp://`")
+        tuple[Text, ...],
+        Meta(description="nodes that relay dials: `HOST:PORT` after `tcp://`, `tls://` or `kcp://`"),
+        DIALED,
     ] = ()
     tls: MajulaTls = MajulaTls()
     signaling: Annotated[MajulaSignalingClient | None, Meta(description="set up links through a signaling server")] = (

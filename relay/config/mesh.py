@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from relay.config._markers import DIALED
 from relay.config.cluster import ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
 
@@ -26,6 +27,7 @@ class Mesh(Section, frozen=True, kw_only=True):
             description="where to look for other nodes: `multicast` on the local network; `HOST:PORT` at every "
             "address of that name, resolved again every `look_s`; `registry` in the configured registry",
         ),
+        DIALED,
     ] = (MULTICAST,)
     name: Annotated[Name, Meta(description="nodes with the same name and secret form one mesh")] = "relay"
     listen: Annotated[

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import INPUT_PATH, NEEDS_RESTART, OUTPUT_PATH
+from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART, OUTPUT_PATH
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section, Text
 
 Policy = Literal["round_robin", "weighted", "least_connections", "two_choices", "hash", "cookie"]
@@ -40,6 +40,7 @@ class Backend(Section, frozen=True, kw_only=True):
     address: Annotated[
         Text,
         Meta(description="`HOST:PORT`, `unix:/PATH`, `tunnel:NAME`, `procedure:NAME` or `majula://NODE/HOST:PORT`"),
+        DIALED,
     ]
     weight: Annotated[
         int, Meta(ge=1, le=WEIGHT_MAX, description="its share of the requests; `round_robin` ignores it")

@@ -4,8 +4,8 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import INPUT_PATH
-from relay.config.types import Name, Percent, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config._markers import DIALED, INPUT_PATH
+from relay.config.types import Name, Percent, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 REGISTRY: Final = "registry"
 """The value in ``mesh.find`` or ``cluster.find`` that makes a node discover its peers through the registry."""
@@ -81,11 +81,12 @@ class Registry(Section, frozen=True, kw_only=True):
         Meta(description="type of registry"),
     ]
     servers: Annotated[
-        tuple[Text, ...],
+        tuple[Text | SecretRef, ...],
         Meta(
             description="URLs, or `HOST:PORT` for ZooKeeper; relay tries the next when one fails. Empty: the default "
             "port on this host, or the pod's API server for Kubernetes"
         ),
+        DIALED,
     ] = ()
     username: Annotated[str, Meta(description="etcd, ZooKeeper, Nacos, ServiceComb: the user")] = ""
     password: Annotated[Secret, Meta(description="the user's password")] = ""
@@ -149,4 +150,4 @@ class Registry(Section, frozen=True, kw_only=True):
     @property
     def addresses(self) -> tuple[str, ...]:
         """The configured ``servers``, or the default address for this kind of registry."""
-        return self.servers or (SERVERS[self.kind],)
+        return tuple(map(str, self.servers)) or (SERVERS[self.kind],)

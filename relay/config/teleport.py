@@ -4,8 +4,9 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import DIALED
 from relay.config.auth import Permit
-from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
+from relay.config.types import Name, PositiveSeconds, Secret, SecretRef, Section, Text
 
 Version = Literal["auto", 3, "3-late", 4, 5, 6, 7]
 Naming = Literal["http", "rpc"]
@@ -48,11 +49,12 @@ class TeleportServer(TeleportFormat, frozen=True, kw_only=True):
     """A Teleport or erpc server to which relay forwards calls and pushes. See docs/integrations/teleport.md."""
 
     address: Annotated[
-        Text,
+        Text | SecretRef,
         Meta(
             description="a Twisted client endpoint string: `tcp:10.0.0.5:9090`, `tls:math.example:9090` or "
             "`unix:/run/math.sock`"
         ),
+        DIALED,
     ]
     provides: Annotated[tuple[Name, ...], Meta(min_length=1, description="procedures or patterns that it serves")]
     token: Annotated[Secret, Meta(description="text to send to erpc's `auth` plugin; empty: none")] = ""

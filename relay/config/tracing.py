@@ -4,7 +4,8 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config.types import Count, Name, Positive, PositiveSeconds, Section, Text
+from relay.config._markers import DIALED
+from relay.config.types import Count, Name, Positive, PositiveSeconds, SecretRef, Section, Text
 
 
 class Tracing(Section, frozen=True, kw_only=True):
@@ -14,7 +15,9 @@ class Tracing(Section, frozen=True, kw_only=True):
     """
 
     url: Annotated[
-        Text, Meta(description="`http://` or `https://` URL of the collector: `http://127.0.0.1:4318/v1/traces`")
+        Text | SecretRef,
+        Meta(description="`http://` or `https://` URL of the collector: `http://127.0.0.1:4318/v1/traces`"),
+        DIALED,
     ]
     service: Annotated[Name, Meta(description="name of the service in the traces")] = "relay"
     one_in: Annotated[

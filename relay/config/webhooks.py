@@ -4,7 +4,8 @@ from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta
 
-from relay.config.types import Count, Name, Positive, PositiveSeconds, Secret, Section, Text
+from relay.config._markers import DIALED
+from relay.config.types import Count, Name, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 OccurrenceName = Literal[
     "session_started",
@@ -31,7 +32,9 @@ class Webhook(Section, frozen=True, kw_only=True):
     """
 
     name: Annotated[Name, Meta(description="unique name, in logs and metrics; waiting events are stored under it")]
-    url: Annotated[Text, Meta(description="`http://` or `https://` URL; redirects are not followed")]
+    url: Annotated[
+        Text | SecretRef, Meta(description="`http://` or `https://` URL; redirects are not followed"), DIALED
+    ]
     secret: Annotated[Secret, Meta(description="signs the requests, at least 16 bytes")]
     realm: Annotated[Name, Meta(description="realm whose events are sent")] = "default"
     events: Annotated[tuple[OccurrenceName, ...], Meta(min_length=1, description="events that are sent")] = OCCURRENCES

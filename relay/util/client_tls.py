@@ -27,7 +27,7 @@ from relay.config._server_address import TlsParameters
 END_OF_CERTIFICATE: Final = b"-----END CERTIFICATE-----"
 
 
-class CertificateRefused(SSL.Error):
+class CertificateRefused(Exception):
     """The server's certificate is not trusted, or is for another name."""
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from relay.config._server_address import parse_url
+
 MASK: Final = "********"
 
 _SECRET_WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|authorization|api[_-]?key"
@@ -15,7 +17,9 @@ _SECRET_NAME: Final = re.compile(rf"{_SECRET_WORDS}|key\.pem|jaas", re.IGNORECAS
 _RULES: Final = tuple(
     (marker, re.compile(pattern, re.ASCII), rf"\1{mask}")
     for marker, pattern, mask in (
-        # The user name and password in a URL.
+        # The user name and password in a URL, if the password contains a slash.
+        ("://", r'(://)[^/\s"@:\[]{0,64}:(?![0-9]+\b)[^\s"@]{1,128}(?=@)', MASK),
+        # The user name and password in any other URL.
         ("://", r'(://)[^/\s"]+(?=@)', MASK),
         # A query parameter.
         ("=", rf"""(?i)([?&](?:[\w-]{{0,30}}(?:{_SECRET_WORDS}|key)|sig|auth|code)=)[^&#\s"'\\]+""", MASK),
@@ -36,6 +40,22 @@ def redact(text: str) -> str:
     if "eyJ" in text:  # Every JSON Web Token starts with this: base64 for '{"'.
         text = _JWT.sub(lambda match: MASK if match[1] else match[0], text)
     return text
+
+
+def redact_url(url: str) -> str:
+    """Like ``redact``, for a text that is one whole URL. Its password may therefore contain any character."""
+    scheme, separator, rest = url.partition("://")
+    if separator and "@" in rest:
+        try:
+            parts = parse_url(url)
+            has_credentials = bool(parts.username or parts.password)
+            rest = parts.without_credentials.partition("://")[2]
+        except ValueError:  # Nobody can tell where the password ends.
+            has_credentials = True
+            rest = rest.rpartition("@")[2]
+        if has_credentials:
+            url = f"{scheme}://{MASK}@{rest}"
+    return redact(url)
 
 
 def is_jwt(text: str) -> bool:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Protocol
-from urllib.parse import urlsplit
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import webhooks as schema
 from relay.admin.schema.webhooks import ListWebhooks, OneWebhook, WebhookAsked, WebhookShown, WebhooksShown
+from relay.config._server_address import parse_url
 from relay.errors import NotFound
 
 
@@ -48,5 +48,7 @@ class WebhookOperations:
 
 def without_secrets(url: str) -> str:
     """Remove the user, password and query from a URL, because they may contain credentials."""
-    parts = urlsplit(url)
-    return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+    try:
+        return parse_url(url).without_credentials.partition("?")[0]
+    except ValueError:  # The configuration's check accepts an invalid port, but only in a URL without credentials.
+        return url.partition("?")[0]

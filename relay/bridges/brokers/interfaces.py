@@ -106,7 +106,7 @@ class ConnectionParams:
     @property
     def server(self) -> tuple[str, int]:
         """The host and port for this attempt. Attempts rotate through the configured servers."""
-        return host_and_port(self.broker.servers[self.attempt % len(self.broker.servers)])
+        return host_and_port(str(self.broker.servers[self.attempt % len(self.broker.servers)]))
 
 
 class IBrokerConnection(Interface):

@@ -99,11 +99,12 @@ class _Client:
             protocol = f"sasl_{protocol}"
 
         settings: dict[str, Any] = {
-            "bootstrap.servers": ",".join(broker.servers),
+            "bootstrap.servers": ",".join(map(str, broker.servers)),
             "client.id": self._params.own_name,
             "log_level": 0,
             "security.protocol": protocol,
             "reconnect.backoff.max.ms": 1000,
+            "socket.connection.setup.timeout.ms": round(broker.timeout_s * 1000),
             "socket.nagle.disable": True,
             "topic.metadata.propagation.max.ms": 0,
             "error_cb": self._failed_in_thread,

@@ -152,7 +152,8 @@ class ReconnectingService(Service):
             except BrokerError as error:
                 self.error = str(error)
                 if self.running:
-                    servers = ", ".join(self.params.broker.servers) or "database"  # A DSN may hold a password.
+                    # A DSN may hold a password.
+                    servers = ", ".join(map(str, self.params.broker.servers)) or "database"
                     self.warn_throttled("connection", f"{servers}: {error}; trying again")
             except CancelledError:
                 return

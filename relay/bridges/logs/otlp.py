@@ -34,7 +34,7 @@ class OtlpSink:
 
     def __init__(self, section: OtlpLogs, reactor: IReactor) -> None:
         self.resource = {"service.name": section.service}
-        self._url = section.url
+        self._url = str(section.url)
         self._headers = {header.name.encode(): str(header.value).encode() for header in section.headers}
         self._headers[b"Content-Type"] = b"application/json"
         tls = load_tls_context(section.ca, "log.otlp.ca")

@@ -45,7 +45,7 @@ class SyslogSink:
         self._section = section
         self._format_entry = text
         self._reactor = reactor
-        self._scheme, self._target = parse_address(section.address)
+        self._scheme, self._target = parse_address(str(section.address))
         self._host = _header_field(socket.gethostname(), HOST_NAME_MAX)
         self._program = _header_field(section.service, APP_NAME_MAX)
         self._socket: socket.socket | None = None

@@ -25,6 +25,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 
+from relay.config._server_address import parse_http_url
 from relay.config.tracing import Tracing
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
@@ -51,7 +52,10 @@ class Exporter(SpanExporter):
     """
 
     def __init__(self, config: Tracing) -> None:
-        self._exporter = OTLPSpanExporter(endpoint=config.url, timeout=config.timeout_s)
+        # The SDK gets the credentials apart from the URL, which it quotes in its errors.
+        url = parse_http_url(str(config.url))
+        headers = {"Authorization": url.basic_authorization} if url.basic_authorization else None
+        self._exporter = OTLPSpanExporter(endpoint=url.without_credentials, headers=headers, timeout=config.timeout_s)
         self._pause_s = config.pause_s
         self.paused_until = 0.0
         self.dequeued = 0

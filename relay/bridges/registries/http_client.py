@@ -16,14 +16,13 @@ from twisted.internet.error import ConnectingCancelledError
 from twisted.web.client import HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
-from relay.config._server_address import TlsParameters, parse_http_url
+from relay.config._server_address import TlsParameters
 from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
 from relay.util.client_tls import TlsContext
 from relay.util.http_agent import HttpAgent
 from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
 from relay.util.reactor_interface import IReactor
-from relay.util.redaction import redact
 from relay.util.stdlib_tls import create_tls_context
 
 T = TypeVar("T")
@@ -87,14 +86,11 @@ def blocking_sender(section: Registry) -> Send:
     async def send(method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
         text_headers = {name.decode(): value.decode() for name, value in headers.items()}
         try:
-            parts = parse_http_url(url)
-            if parts.basic_authorization:  # urllib lets a later header of the same name replace this one.
-                text_headers = {"Authorization": parts.basic_authorization} | text_headers
             opener = urllib.request.OpenerDirector()
             opener.add_handler(urllib.request.HTTPHandler())
             context = create_tls_context(section.ca)
             opener.add_handler(urllib.request.HTTPSHandler(context=context))
-            request = urllib.request.Request(parts.without_credentials, body, text_headers, method=method.decode())
+            request = urllib.request.Request(url, body, text_headers, method=method.decode())
             with opener.open(request, timeout=section.timeout_s) as response:
                 content = response.read(section.answer_bytes_max + 1)
         except (OSError, HTTPException, ValueError) as error:
@@ -141,7 +137,7 @@ class RegistryServers:
 
         if self._urls[0] == url:
             self._urls.append(self._urls.pop(0))
-        raise Unavailable(f"{redact(url)}: {reason}")
+        raise Unavailable(f"{url}: {reason}")
 
 
 def _describe_error(error: FetchFailed) -> str:

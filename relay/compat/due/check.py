@@ -76,7 +76,7 @@ def _check_addresses(section: DueCluster) -> Iterator[str]:
 
     addresses = {f"peers[{index}].address": peer.address for index, peer in enumerate(section.peers)}
     if section.locator is not None:
-        addresses["locator.address"] = section.locator.address
+        addresses["locator.address"] = str(section.locator.address)
         addresses |= {f"locator.seeds[{index}]": seed for index, seed in enumerate(section.locator.seeds)}
     for key, address in addresses.items():
         try:

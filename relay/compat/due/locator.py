@@ -70,8 +70,9 @@ class Locator:
             timeout_s=section.timeout_s,
             primary=True,
         )
-        seed_endpoints = [endpoint(*host_and_port(address)) for address in (section.address, *section.seeds)]
-        self._commands = RedisClient(seed_endpoints, endpoint, login, section.address, clock, self._refresh_all)
+        first = str(section.address)
+        seed_endpoints = [endpoint(*host_and_port(address)) for address in (first, *section.seeds)]
+        self._commands = RedisClient(seed_endpoints, endpoint, login, first, clock, self._refresh_all)
         # A Redis Cluster sends these events to all its servers, so any key will do to choose one.
         self._events = self._commands.connect(section.prefix, self._subscribe, _noop, self._event_received)
 

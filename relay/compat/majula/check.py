@@ -71,7 +71,7 @@ def _check_signaling_client(options: MajulaSignalingClient, node: str) -> Iterat
     from relay.compat.majula.protocol.signaling_client import is_address  # lazily, because every node runs these checks
 
     try:
-        url = urlsplit(options.url)
+        url = urlsplit(str(options.url))
         is_valid = url.scheme in ("ws", "wss") and url.hostname and url.port != 0 and not url.fragment
     except ValueError:
         is_valid = False

@@ -31,7 +31,7 @@ from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.signaling import REQUEST, RESPONSE
 from relay.compat.majula.protocol.signaling_client import SignalingData
 from relay.config import Kcp
-from relay.config._server_address import ServerAddress
+from relay.config._server_address import ServerAddress, parse_url
 from relay.config.majula import MajulaSignalingClient
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
@@ -145,7 +145,12 @@ class SignaledLinks:
         self._port = _LinkPort(context, self._reactor)
 
         headers = {"X-API-Key": str(options.api_key)} if options.api_key else {}
-        factory = self._factory = WebSocketClientFactory(options.url, headers=headers, reactor=self._reactor)
+        url = parse_url(str(options.url))
+        if url.basic_authorization:
+            headers["Authorization"] = url.basic_authorization
+        factory = self._factory = WebSocketClientFactory(
+            url.without_credentials, headers=headers, reactor=self._reactor
+        )
         factory.protocol = lambda: _Connection(self)
         factory.noisy = False
         factory.setProtocolOptions(maxMessagePayloadSize=MESSAGE_BYTES_MAX, maxFramePayloadSize=MESSAGE_BYTES_MAX)

@@ -125,7 +125,7 @@ class ServerDialer:
 
             if connection.established and clock.seconds() - started_s > backoff.delay_s:
                 backoff.reset()
-            self.context.warn(server.address, f"no connection to {server.address}, trying again: {reason}")
+            self.context.warn(str(server.address), f"no connection to {server.address}, trying again: {reason}")
             await deferLater(clock, backoff.next_s())
 
 
@@ -148,15 +148,15 @@ class _Connection(Protocol):
         identity = Identity("", server.realm, permissions_for(permit, ""), NAME)
         dialect = DialledTeleportProtocol(context, identity, str(server.token))
 
-        transport_name = server.address.partition(":")[0]
+        transport_name = str(server.address).partition(":")[0]
         if transport_name != "unix":
             transport.setTcpNoDelay(True)
             transport.setTcpKeepAlive(True)  # The protocol has no ping that every server answers.
 
-        peer = Peer(PendingConnection(context, None, server.address), transport, transport_name, dialect)
+        peer = Peer(PendingConnection(context, None, str(server.address)), transport, transport_name, dialect)
         self._stream = DialectStreamProtocol(context, peer, dialect)
         self.established = True
-        context.add_connection(server.address)
+        context.add_connection(str(server.address))
         self._stream.makeConnection(transport)
 
     def dataReceived(self, data: bytes) -> None:

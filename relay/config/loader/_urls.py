@@ -6,28 +6,41 @@ gives a value other than its default takes precedence over the URL.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from relay.config import Config
+from relay.config._broker_url import SCHEMES_BY_KIND, parse_broker_url
 from relay.config._redis_url import ENDPOINT_TYPES, parse_redis_url
-from relay.config._server_address import scheme_of
+from relay.config._server_address import parse_endpoint, scheme_of
+from relay.config.addresses import format_host_port
+from relay.config.bridges import Broker
+from relay.config.due import DueLocator
 from relay.config.loader._secret_text import SecretText
 from relay.config.loader.coercion import endpoint_for_host_and_port
 from relay.config.loader.schema import Path
 from relay.config.redis import Redis
 
 Section = TypeVar("Section", bound=msgspec.Struct)
+AnyBroker = TypeVar("AnyBroker", bound=Broker)
 Refuse = Callable[[Path, str], None]
 """Reports an invalid URL, given the path of its setting and the reason."""
+
+_BEFORE_NEXT_URL: Final = re.compile(r",\s*(?=[A-Za-z+_]+://)")
 
 
 def expand_urls(config: Config, refuse: Refuse) -> Config:
     """Return ``config``, whose references must have been resolved, with its URLs expanded."""
     redis = config.redis and _expand_redis(config.redis, refuse)
-    return msgspec.structs.replace(config, redis=redis)
+    bus = config.bus and _expand_broker(config.bus, ("bus",), refuse)
+    bridges = tuple(_expand_broker(bridge, ("bridges", index), refuse) for index, bridge in enumerate(config.bridges))
+    due = config.due_cluster
+    if due is not None and due.locator is not None:
+        due = msgspec.structs.replace(due, locator=_expand_locator(due.locator, refuse))
+    return msgspec.structs.replace(config, redis=redis, bus=bus, bridges=bridges, due_cluster=due)
 
 
 def _expand_redis(redis: Redis, refuse: Refuse) -> Redis:
@@ -48,6 +61,44 @@ def _expand_redis(redis: Redis, refuse: Refuse) -> Redis:
 def _is_unix_endpoint(text: str) -> bool:
     """Return whether ``text`` is an endpoint string such as ``unix:///run/redis.sock:timeout=5``, and no URL."""
     return text.startswith("unix:///") and "?" not in text
+
+
+def _expand_locator(locator: DueLocator, refuse: Refuse) -> DueLocator:
+    url = str(locator.address)
+    if not scheme_of(url):
+        return locator
+    try:
+        settings = parse_redis_url(url)
+        server = parse_endpoint(str(settings.pop("address")))
+        if server.tls is not None or server.foreign_endpoint:
+            raise ValueError("the locator supports neither TLS nor Unix sockets; use a redis:// URL")
+    except ValueError as error:
+        refuse(("due_cluster", "locator", "address"), str(error))
+        return msgspec.structs.replace(locator, address=DueLocator().address)
+    return _fill_in(msgspec.structs.replace(locator, address=format_host_port(server.host, server.port)), settings)
+
+
+def _expand_broker(broker: AnyBroker, path: Path, refuse: Refuse) -> AnyBroker:
+    if broker.kind not in SCHEMES_BY_KIND:
+        return broker
+
+    servers: list[str] = []
+    settings: dict[str, Any] = {}
+    for index, entry in enumerate(map(str, broker.servers)):
+        # A variable such as NATS_URL or KAFKA_BROKERS often lists several servers.
+        if not scheme_of(entry) and "@" not in entry:
+            servers += entry.split(",")
+            continue
+        try:
+            for url in _BEFORE_NEXT_URL.split(entry):
+                server, implied = parse_broker_url(broker.kind, url)
+                if any(settings.setdefault(name, value) != value for name, value in implied.items()):
+                    raise ValueError("all servers must have the same credentials and virtual host")
+                servers.append(server)
+        except ValueError as error:
+            refuse((*path, "servers", index), str(error))
+            servers.append("")  # This keeps the indexes of the other entries, for their errors.
+    return _fill_in(msgspec.structs.replace(broker, servers=tuple(servers)), settings)
 
 
 def _fill_in(section: Section, settings: Mapping[str, Any]) -> Section:

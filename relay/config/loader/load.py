@@ -39,6 +39,7 @@ from relay.config.registry import Registry
 from relay.config.types import SecretRef, Sent
 from relay.dialects.registry import protocols
 from relay.errors import BadBody, ConfigError
+from relay.util.redaction import redact_url
 
 SECRET_BYTES_MAX: Final = 64 * 1024
 ERRORS_MAX: Final = 100
@@ -410,9 +411,10 @@ def mask_secrets(config: Config) -> Config:
             return secret
         return MASK if secret else ""  # a plain string, because msgspec cannot encode a SecretText
 
-    masked = _map_secrets(
-        config, (), mask, lambda address, path: redaction.masked_setting(address), redaction.masked_setting
-    )
+    def mask_address(address: str | SecretRef, path: Path) -> str | SecretRef:
+        return redact_url(address) if isinstance(address, str) else address
+
+    masked = _map_secrets(config, (), mask, mask_address, redaction.masked_setting)
     assert isinstance(masked, Config)
     return masked
 

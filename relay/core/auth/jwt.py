@@ -421,9 +421,9 @@ def jwt_authenticator(
     else:
         if agent is None:
             raise ConfigError(f"{setting}: jwks_url needs an HTTP client")
-        material = config.jwks_url.encode()
+        material = str(config.jwks_url).encode()
         keys = RemoteKeys(
-            config.jwks_url,
+            str(config.jwks_url),
             agent=agent,
             clock=clock,
             cache_s=config.jwks_cache_s,

@@ -36,6 +36,7 @@ from twisted.web.iweb import IAgent
 
 from relay.errors import AuthUnavailable, ConfigError
 from relay.util.http_fetch import FetchFailed, fetch
+from relay.util.redaction import redact_url
 
 SECRET_BYTES_MIN: Final = 32  # RFC 7518 section 3.2: a key of at least the size of the hash
 RSA_BITS_MIN: Final = 2048  # RFC 7518 section 3.3
@@ -354,7 +355,7 @@ class RemoteKeys:
             return
         except (FetchFailed, ValueError) as error:
             self.failures += 1
-            log.warn("keys from {url} cannot be fetched: {error}", url=self._url, error=error)
+            log.warn("keys from {url} cannot be fetched: {error}", url=redact_url(self._url), error=error)
             return
 
         self._keys = keys

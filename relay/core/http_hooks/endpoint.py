@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, TypeVar
 from urllib.parse import quote
 
@@ -12,12 +13,14 @@ from twisted.logger import Logger
 from twisted.web.iweb import IAgent
 
 from relay.config._http_hooks import EndpointSettings
+from relay.config._server_address import parse_http_url
 from relay.core.auth.grant import secret_text
 from relay.errors import BadBody, BadName, ConfigError, Unavailable
 from relay.interfaces import IPeer
 from relay.util.header_filter import UNFORWARDABLE, HeaderFilter, forwarded_headers_of
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
+from relay.util.redaction import redact_url
 from relay.wire._http_hooks import REJECTION_STATUSES, DisconnectRequested
 
 if TYPE_CHECKING:
@@ -81,7 +84,7 @@ class HttpEndpoint:
                 self._agent,
                 self._clock,
                 b"POST",
-                settings.url,
+                str(settings.url),
                 headers=headers | self._own_headers,
                 body=body,
                 timeout_s=settings.timeout_s,
@@ -109,7 +112,7 @@ class HttpEndpoint:
         if suppressed is not None:
             log.warn(
                 "{url} returned no usable response: {why} ({others} more since the last report)",
-                url=self._settings.url,
+                url=redact_url(str(self._settings.url)),
                 why=reason,
                 others=suppressed,
             )
@@ -118,7 +121,8 @@ class HttpEndpoint:
 
 def check_endpoint(settings: EndpointSettings, setting: str) -> None:
     """Raise ``ConfigError`` if an endpoint's URL or headers are invalid."""
-    if not settings.url.startswith(("http://", "https://")) or not settings.url.isascii():
+    url = str(settings.url)
+    if not url.startswith(("http://", "https://")) or not url.isascii():
         raise ConfigError(f"{setting}: expected an http:// or https:// URL")
     for name in (*settings.headers, *(header.name for header in settings.static_headers)):
         if name.lower() in UNFORWARDABLE:
@@ -128,6 +132,10 @@ def check_endpoint(settings: EndpointSettings, setting: str) -> None:
 def _own_headers(settings: EndpointSettings, setting: str) -> dict[bytes, bytes]:
     """Return the headers that relay sets. Their names are in lower case, so that they replace a client's."""
     headers = {b"content-type": b"application/json", b"accept": b"application/json"}
+    with suppress(ValueError):  # Each request reports a malformed URL, which has never kept a node from starting.
+        authorization = parse_http_url(str(settings.url)).basic_authorization
+        if authorization:
+            headers[b"authorization"] = authorization.encode()
     for header in settings.static_headers:
         headers[header.name.lower().encode()] = secret_text(header.value, setting).encode()
     if settings.secret is not None:

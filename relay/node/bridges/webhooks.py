@@ -133,7 +133,7 @@ def _describe(webhook: WebhookSender) -> WebhookShown:
     pause_s = webhook.pause_remaining_s
     return WebhookShown(
         webhook=config.name,
-        url=without_secrets(config.url),
+        url=without_secrets(str(config.url)),
         realm=config.realm,
         events=config.events,
         channels=config.channels,

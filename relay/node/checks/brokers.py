@@ -85,7 +85,7 @@ def _check_broker(path: str, broker: Broker) -> Iterator[str]:
 
     for index, server in enumerate(broker.servers):
         try:
-            host_and_port(server)
+            host_and_port(str(server))
         except ValueError as error:
             yield f"{path}.servers[{index}]: {error}"
 

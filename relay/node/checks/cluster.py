@@ -147,14 +147,17 @@ def check_registry(config: Config) -> Iterator[str]:
     if registry is None:
         return
 
-    for index, server in enumerate(registry.servers):
+    for index, server in enumerate(map(str, registry.servers)):
         if registry.kind == "zookeeper":
             try:
                 host_and_port(server)
             except ValueError as error:
                 yield f"registry.servers[{index}]: {error}"
         elif not _URL.fullmatch(server):
-            yield f"registry.servers[{index}]: expected a URL such as http://10.0.0.5:2379, without a password"
+            yield (
+                f"registry.servers[{index}]: expected a URL such as http://10.0.0.5:2379; "
+                "put a password in registry.password or registry.token"
+            )
 
     if registry.kind == "zookeeper" and find_spec("kazoo") is None:
         yield f"registry: kazoo is not installed; {install_hint('zookeeper')}"

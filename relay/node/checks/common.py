@@ -7,19 +7,25 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Final
 
 from relay.config import Listener
+from relay.config._server_address import parse_http_url
 from relay.errors import ConfigError
 
-HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
+_HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 
 
-def describe_bad_url(url: str) -> str:
-    """Return the error message for an invalid URL.
+def check_http_url(path: str, url: object) -> Iterator[str]:
+    """Yield a message if the setting at ``path`` is not an HTTP URL. It never quotes what may be a password."""
+    text = str(url)
+    if "@" not in text:
+        if not _HTTP_URL.fullmatch(text):
+            yield f"{path}: expected an http:// or https:// URL, got {text!r}"
+        return
 
-    The message is logged, so it does not quote the URL if the URL may contain a password.
-    """
-    if "@" in url:
-        return "expected an http:// or https:// URL without user and password"
-    return f"expected an http:// or https:// URL, got {url!r}"
+    try:
+        if not _HTTP_URL.fullmatch(parse_http_url(text).without_credentials):
+            yield f"{path}: the URL contains characters that must be percent-encoded"
+    except ValueError as error:
+        yield f"{path}: {error}"
 
 
 def has_duplicates(values: Sequence[Hashable]) -> bool:

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from relay.config import Config
-from relay.node.checks.common import HTTP_URL, describe_bad_url, errors_from
+from relay.node.checks.common import check_http_url, errors_from
 
 
 def check_log_export(config: Config) -> Iterator[str]:
@@ -16,11 +16,10 @@ def check_log_export(config: Config) -> Iterator[str]:
     if syslog is not None:
         from relay.bridges.logs.syslog import parse_address  # only needed with syslog
 
-        yield from errors_from("", parse_address, syslog.address)
+        yield from errors_from("", parse_address, str(syslog.address))
 
     if otlp is not None:
-        if not HTTP_URL.fullmatch(otlp.url):
-            yield f"log.otlp.url: {describe_bad_url(otlp.url)}"
+        yield from check_http_url("log.otlp.url", otlp.url)
         for index, header in enumerate(otlp.headers):
             if isinstance(header.value, str) and not re.fullmatch(r"[ -~]*", header.value):
                 yield f"log.otlp.headers[{index}].value: expected printable ASCII"

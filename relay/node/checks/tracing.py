@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from importlib.util import find_spec
 
 from relay.config import Config
-from relay.node.checks.common import HTTP_URL, describe_bad_url
+from relay.node.checks.common import check_http_url
 from relay.util.extras import install_hint
 
 
@@ -15,7 +15,6 @@ def check_tracing(config: Config) -> Iterator[str]:
     tracing = config.tracing
     if tracing is None:
         return
-    if not HTTP_URL.fullmatch(tracing.url):
-        yield f"tracing.url: {describe_bad_url(tracing.url)}"
+    yield from check_http_url("tracing.url", tracing.url)
     if find_spec("opentelemetry") is None or find_spec("opentelemetry.exporter.otlp.proto.http") is None:
         yield f"tracing: the OpenTelemetry SDK is not installed; {install_hint('otel')}"

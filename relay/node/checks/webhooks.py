@@ -8,7 +8,7 @@ from typing import Final
 from relay.config import Config
 from relay.core.queues.registry import WEBHOOKS
 from relay.errors import BadName
-from relay.node.checks.common import HTTP_URL, describe_bad_url
+from relay.node.checks.common import check_http_url
 from relay.wire.names import check_name, check_pattern
 
 WEBHOOK_SECRET_BYTES_MIN: Final = 16
@@ -21,8 +21,7 @@ def check_webhooks(config: Config) -> Iterator[str]:
         path = f"webhooks[{index}]"
         if index_by_name.setdefault(webhook.name, index) != index:
             yield f"{path}.name: {webhook.name!r} is the name of webhooks[{index_by_name[webhook.name]}] too"
-        if not HTTP_URL.fullmatch(webhook.url):
-            yield f"{path}.url: {describe_bad_url(webhook.url)}"
+        yield from check_http_url(f"{path}.url", webhook.url)
         if isinstance(webhook.secret, str) and len(webhook.secret.encode()) < WEBHOOK_SECRET_BYTES_MIN:
             yield f"{path}.secret: expected at least {WEBHOOK_SECRET_BYTES_MIN} bytes"
         if webhook.retry_s_min > webhook.retry_s_max:

@@ -180,6 +180,7 @@ REQUIREMENTS = {
     "promtool": _program("promtool", "prometheus"),
     "systemd-analyze": _program("systemd-analyze", "systemd"),
     # Fault injection.
+    "unshare": _program("unshare", "util-linux"),
     "prlimit": _program("prlimit", "util-linux"),
     "strace": Requirement("strace, and permission to trace processes", _strace, "strace"),
     "network-tools": _program("ip", "iproute2 nftables util-linux", "nft", "nsenter", "tc", label="ip, tc and nft"),

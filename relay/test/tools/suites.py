@@ -23,6 +23,7 @@ EXTENDED_MODULES = frozenset(
         "test_cli_raft",
         "test_cli_run",
         "test_client_aio",
+        "test_client_dialing",
         "test_client_tx",
         "test_cluster_readiness",
         "test_data_formats",

@@ -17,6 +17,7 @@ from relay.config.auth import Auth, CallOut, Jwt, Permit
 from relay.config.types import SecretRef
 from relay.core.auth.callout import CallOutAuthenticator
 from relay.core.auth.chain import AuthenticatorChain
+from relay.core.http_hooks import endpoint
 from relay.errors import AuthUnavailable, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator
 from relay.test.support.fakes_app import FakeAgent, FakePeer, ThreadlessReactor
@@ -78,6 +79,12 @@ class CallOutTests(SynchronousTestCase):
                 "certificate": "device-7",
             },
         )
+
+    def test_client_cannot_replace_the_credentials_in_the_url(self):
+        self.patch(endpoint, "forwarded_headers_of", lambda peer: ((b"authorization", b"Bearer of the client"),))
+        self.authenticate(Hello(token="t"), url="http://ann:word@127.0.0.1:1/", headers=("Authorization",))
+        _, _, headers, _ = self.agent.seen[0]
+        self.assertEqual(headers.getRawHeaders("Authorization"), ["Basic YW5uOndvcmQ="])
 
     def test_identity_is_taken_from_response(self):
         waiting = self.authenticate(Hello(token="t"))

@@ -18,7 +18,7 @@ from relay.config.loader.load import load, mask_secrets, read
 from relay.errors import ConfigError
 from relay.node.config_view import list_settings
 from relay.node.process.logs import json_line, text_line
-from relay.util.redaction import redact
+from relay.util.redaction import redact, redact_url
 
 TOKEN = jwt.encode({"sub": "ann"}, "k" * 32)
 URL = "https://ann:hunter2@hooks.example/in?access_token=hunter2&page=1"
@@ -28,6 +28,7 @@ class RedactTests(SynchronousTestCase):
     def test_credentials_are_masked(self):
         for text, masked in (
             (URL, "https://********@hooks.example/in?access_token=********&page=1"),
+            ("redis://:a/b@db/1 failed", "redis://********@db/1 failed"),
             (f"bad token {TOKEN}.", "bad token ********."),
             (f"Bearer relay_{'aB3-' * 10}xyZ", "Bearer relay_********"),
             ('{"a":{"Password": "x\\"y"},"b":1}', '{"a":{"Password": "********"},"b":1}'),
@@ -36,6 +37,15 @@ class RedactTests(SynchronousTestCase):
 
     def test_other_text_is_unchanged(self):
         for text in ("http://a.example/b@c?d=e", "relay_" + "a_metric_" * 4 + "seconds", "eyJ", '{"token":""}'):
+            self.assertEqual(redact(text), text)
+
+    def test_whole_url_may_have_any_password(self):
+        for password in ("a b", 'a"b', "a@b", "a/b", "a#b", "[a"):
+            masked = redact_url(f"https://ann:{password}@shop_api:8000/in")
+            self.assertRegex(masked, r"^https://\*+@shop_api:8000/in$")
+
+    def test_port_is_not_taken_for_a_password(self):
+        for text in ("http://a.example:80/b@c", "http://a.example:80: refused ann@b.example"):
             self.assertEqual(redact(text), text)
 
     def test_logs_and_errors_are_redacted(self):

@@ -6,6 +6,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config._server_address import ServerAddress, TlsParameters, parse_endpoint, parse_url
+from relay.config.bridges import BrokerTls
 from relay.config.loader.load import load, mask_secrets, read, review
 from relay.errors import ConfigError
 from relay.node.checks.redis import check_redis
@@ -145,3 +146,52 @@ class RedisUrlTests(ConfigFileCase):
         no_effect, unreadable = check_redis(config)
         self.assertIn("redis.ca: has no effect without TLS", no_effect)
         self.assertIn("/missing.pem", unreadable)
+
+
+class BrokerUrlTests(ConfigFileCase):
+    def bus(self, kind, url, **settings):
+        return load(self.file(bus={"kind": kind, "servers": [{"env": "URL"}], **settings}), {"URL": url}).bus
+
+    def test_parts_become_settings(self):
+        bus = self.bus("rabbitmq", "amqps://ann:p%2Fw@mq/shop")
+        self.assertEqual(
+            (bus.servers, bus.username, bus.password, bus.virtual_host, bus.tls),
+            (("mq:5671",), "ann", "p/w", "shop", BrokerTls()),
+        )
+
+    def test_tls_section_is_kept(self):
+        self.assertEqual(self.bus("kafka", "SASL_SSL://a:1", tls={"ca": "/ca.pem"}).tls.ca, "/ca.pem")
+
+    def test_lists(self):
+        for text in ("nats://a:1, nats://[::1]:2", "a:1,[::1]:2"):
+            self.assertEqual(self.bus("nats", text).servers, ("a:1", "[::1]:2"))
+
+    def test_single_credential_is_the_token_of_nats(self):
+        bus = self.bus("nats", "nats://a,b@mq")
+        self.assertEqual((bus.username, bus.password), ("", "a,b"))
+
+    def test_refusals_do_not_quote_the_password(self):
+        for url in (
+            "amqp://ann:hunter2@mq",
+            "ann:hunter2@mq:4222",
+            "nats://ann:1/hunter2@mq",
+            "nats://ann:hunter2@mq?tls=1",
+            "nats://ann:hunter2@mq/path",
+            "nats://ann:hunter2@a,nats://ann:other@b",
+        ):
+            message = str(self.assertRaises(ConfigError, self.bus, "nats", url))
+            self.assertIn("bus.servers[0]: ", message)
+            self.assertNotIn("hunter2", message)
+
+
+class LocatorUrlTests(ConfigFileCase):
+    def locator(self, url):
+        due = {"role": "gate", "address": "127.0.0.1:1", "locator": {"address": url}}
+        return load(self.file(due_cluster=due), {}).due_cluster.locator
+
+    def test_parts_become_settings(self):
+        locator = self.locator("redis://:word@[::1]/2")
+        self.assertEqual((locator.address, locator.password, locator.database), ("[::1]:6379", "word", 2))
+
+    def test_tls_is_refused_instead_of_dropped(self):
+        self.assertIn("TLS", str(self.assertRaises(ConfigError, self.locator, "rediss://db")))

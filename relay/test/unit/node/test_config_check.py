@@ -278,17 +278,20 @@ class OtherTests(SynchronousTestCase):
             ["channels[1].pattern: in '**.a' the segment ** is not the last"],
         )
 
-    def test_password_in_webhook_url_is_refused(self):
+    def test_password_in_webhook_url_is_accepted(self):
+        webhook = Webhook(name="a", url="https://me:hidden@example.org/", secret="s" * 32)
+        self.assertEqual(problems(Config(webhooks=(webhook,))), [])
+
+    def test_malformed_webhook_url_is_refused_without_its_password(self):
         """The error must not repeat the password, because it is logged."""
-        wrong = Webhook(name="a", url="https://me:hidden@example.org/", secret="s" * 32)
-        self.assertEqual(
-            problems(Config(webhooks=(wrong,))),
-            ["webhooks[0].url: expected an http:// or https:// URL without user and password"],
-        )
+        for url in ("https://me:hidden/x@example.org/", "ftp://me:hidden@example.org/", "https://me:hidden@a b/"):
+            (problem,) = problems(Config(webhooks=(Webhook(name="a", url=url, secret="s" * 32),)))
+            self.assertIn("webhooks[0].url: ", problem)
+            self.assertNotIn("hidden", problem)
 
     def test_redis_requirements_are_checked(self):
         rules = (ChannelRule(pattern="a", history=ChannelHistory(kind="redis")),)
-        wrong = Redis(address="redis://localhost", username="x", sentinels=("foo",))
+        wrong = Redis(address="memcached://localhost", username="x", sentinels=("foo",))
         reported = [line.partition(": ")[0] for line in problems(Config(redis=wrong, channels=rules))]
         self.assertEqual(reported, ["redis.password", "redis.address", "redis.sentinels[0]"])
         self.assertEqual(problems(Config(redis=Redis(), channels=rules)), [])

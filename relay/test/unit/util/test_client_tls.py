@@ -1,0 +1,117 @@
+"""Tests which certificates an outgoing Twisted connection accepts, with real handshakes in memory."""
+
+from pathlib import Path
+
+from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.ssl import PrivateCertificate
+from twisted.internet.task import Clock
+from twisted.protocols.tls import TLSMemoryBIOFactory
+from twisted.test.iosim import connectedServerAndClient
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.options import TlsFiles
+from relay.client.tx import tls_options
+from relay.config._server_address import TlsParameters
+from relay.test.support.fixtures.tls import Authority
+from relay.util.client_tls import TlsContext
+
+
+class Recorder(Protocol):
+    received = b""
+    reason = ""
+
+    def dataReceived(self, data):
+        self.received += data
+
+    def connectionLost(self, reason):
+        self.reason = reason.getErrorMessage()
+
+
+class CertificateTests(SynchronousTestCase):
+    def setUp(self):
+        self.directory = Path(self.mktemp())
+        self.directory.mkdir()
+        self.authority = Authority("authority")
+        self.ca = self.directory / "bundle.pem"
+        self.ca.write_bytes(Authority("another authority").certificate + self.authority.certificate)
+
+    def creator(self, host="db", **parameters):
+        return TlsContext(TlsParameters(**{"ca": str(self.ca), **parameters})).creator_for(host)
+
+    def send_secret(self, creator, pair):
+        """Return what the server has received, and why the client's connection has ended."""
+        clock = Clock()
+        server = Recorder()
+        client = Recorder()
+        options = PrivateCertificate.loadPEM(b"".join(pair)).options()
+        server_factory = TLSMemoryBIOFactory(options, False, Factory.forProtocol(lambda: server), clock)
+        client_factory = TLSMemoryBIOFactory(creator, True, Factory.forProtocol(lambda: client), clock)
+        _, self.server_side, pump = connectedServerAndClient(
+            lambda: server_factory.buildProtocol(None), lambda: client_factory.buildProtocol(None), greet=False
+        )
+        client.transport.write(b"secret")
+        clock.advance(0)
+        pump.flush()
+        return server.received, client.reason
+
+    def assert_accepted(self, creator, names):
+        self.assertEqual(self.send_secret(creator, self.authority.issue("db", address=names)), (b"secret", ""))
+
+    def assert_refused(self, creator, pair, text):
+        received, reason = self.send_secret(creator, pair)
+        self.assertEqual(received, b"")
+        self.assertIn(text, reason)
+
+    def test_name_with_an_underscore(self):
+        self.assert_accepted(self.creator("shop_api"), "shop_api")
+
+    def test_name_is_indicated_to_the_server(self):
+        self.assert_accepted(self.creator("db.example."), "db.example")
+        self.assertEqual(self.server_side.getHandle().get_servername(), b"db.example")
+
+    def test_ip_address(self):
+        self.assert_accepted(self.creator("::1"), "::1")
+
+    def test_wildcard(self):
+        self.assert_accepted(self.creator("db.shop.example"), "*.shop.example")
+
+    def test_invalid_entry_does_not_spoil_the_right_one(self):
+        self.assert_accepted(self.creator(), "*.local db")
+
+    def test_any_of_several_names(self):
+        self.assert_accepted(self.creator(names=("db", "192.0.2.1")), "192.0.2.1")
+
+    def test_directory_of_bundles(self):
+        (self.directory / "key.pem").write_bytes(self.authority.issue("db")[1])
+        self.assert_accepted(self.creator(ca=str(self.directory)), "db")
+
+    def test_another_name_is_refused(self):
+        self.assert_refused(self.creator(), self.authority.issue("db", address="other"), "another name")
+
+    def test_another_ip_address_is_refused(self):
+        self.assert_refused(self.creator("192.0.2.1"), self.authority.issue("db", address="192.0.2.2"), "another name")
+
+    def test_invalid_entry_matches_nothing(self):
+        self.assert_refused(self.creator("db.local"), self.authority.issue("db", address="*.local"), "another name")
+
+    def test_common_name_alone_is_refused(self):
+        self.assert_refused(self.creator(), self.authority.issue("db"), "has no subjectAltName")
+
+    def test_unknown_authority_is_refused(self):
+        self.assert_refused(self.creator(), Authority("stranger").issue("db", address="db"), "add its authority")
+
+    def test_empty_directory_trusts_nobody(self):
+        self.ca.unlink()
+        creator = self.creator(ca=str(self.directory))
+        self.assert_refused(creator, self.authority.issue("db", address="db"), "add its authority")
+
+    def test_authority_is_verified_even_if_the_name_is_not(self):
+        self.assert_refused(self.creator(verifies_name=False), Authority("stranger").issue("db"), "verify failed")
+
+    def test_client_library_refuses_a_certificate_without_alternative_names(self):
+        creator = tls_options(TlsFiles(ca=str(self.ca)), "db")
+        self.assert_refused(creator, self.authority.issue("other"), "has no subjectAltName")
+
+    def test_file_without_certificates_is_named(self):
+        self.ca.write_text("-----BEGIN CERTIFICATE-----\nbroken\n")
+        self.assertIn("bundle.pem", str(self.assertRaises(ValueError, self.creator)))
