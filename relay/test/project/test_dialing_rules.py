@@ -78,7 +78,10 @@ def dialing_names(tree):
 def dialing_by_module():
     found = {}
     for name, module in modules().items():
-        if name not in DIALER and not any(within(name, package) for package in EXEMPT_PACKAGES):
+        source = module.path.read_text("utf-8")
+        is_exempt = name in DIALER or any(within(name, package) for package in EXEMPT_PACKAGES)
+        # Parsing is slow, and few modules mention any of the names.
+        if not is_exempt and any(word in source for word in (*DIALING_NAMES, "socket.socket")):
             found[name] = dialing_names(module.tree)
     return {name: names for name, names in found.items() if names}
 

@@ -370,7 +370,7 @@ class ConfigurationTests(SynchronousTestCase):
             ({"url": "ftp://host/"}, "url"),
             ({"url": "http:///path"}, "url"),
             ({"url": "https://hé/"}, "url"),
-            ({"url": "http://user:secret@host/"}, "url"),
+            ({"url": "http://user:secret/x@host/"}, "url"),
             ({"secret": "short"}, "secret"),
             ({"retry_s_min": 9.0, "retry_s_max": 1.0}, "retry_s_min"),
             ({"channels": ("**.a",)}, "channels[0]"),
