@@ -52,10 +52,13 @@ class Exporter(SpanExporter):
     """
 
     def __init__(self, config: Tracing) -> None:
-        # The SDK gets the credentials apart from the URL, which it quotes in its errors.
-        url = parse_http_url(str(config.url))
-        headers = {"Authorization": url.basic_authorization} if url.basic_authorization else None
-        self._exporter = OTLPSpanExporter(endpoint=url.without_credentials, headers=headers, timeout=config.timeout_s)
+        endpoint = str(config.url)
+        headers = None
+        if "@" in endpoint:  # The SDK gets any credentials apart from the URL, which it quotes in its errors.
+            url = parse_http_url(endpoint)
+            endpoint = url.without_credentials
+            headers = {"Authorization": url.basic_authorization} if url.basic_authorization else None
+        self._exporter = OTLPSpanExporter(endpoint=endpoint, headers=headers, timeout=config.timeout_s)
         self._pause_s = config.pause_s
         self.paused_until = 0.0
         self.dequeued = 0

@@ -16,7 +16,7 @@ from relay.config import Config
 from relay.config._broker_url import SCHEMES_BY_KIND, parse_broker_url
 from relay.config._redis_url import ENDPOINT_TYPES, parse_redis_url
 from relay.config._server_address import parse_endpoint, scheme_of
-from relay.config.addresses import format_host_port
+from relay.config.addresses import format_host_port, host_and_port
 from relay.config.bridges import Broker
 from relay.config.due import DueLocator
 from relay.config.loader._secret_text import SecretText
@@ -60,7 +60,7 @@ def _expand_redis(redis: Redis, refuse: Refuse) -> Redis:
 
 def _is_unix_endpoint(text: str) -> bool:
     """Return whether ``text`` is an endpoint string such as ``unix:///run/redis.sock:timeout=5``, and no URL."""
-    return text.startswith("unix:///") and "?" not in text
+    return text.startswith("unix:") and "?" not in text and "@" not in text
 
 
 def _expand_locator(locator: DueLocator, refuse: Refuse) -> DueLocator:
@@ -86,8 +86,11 @@ def _expand_broker(broker: AnyBroker, path: Path, refuse: Refuse) -> AnyBroker:
     settings: dict[str, Any] = {}
     for index, entry in enumerate(map(str, broker.servers)):
         # A variable such as NATS_URL or KAFKA_BROKERS often lists several servers.
-        if not scheme_of(entry) and "@" not in entry:
-            servers += entry.split(",")
+        if all(map(_is_host_and_port, entry.split(","))):
+            servers += map(str.strip, entry.split(","))
+            continue
+        if not scheme_of(entry) and "@" not in entry:  # It has no password, so the checks may quote it.
+            servers.append(entry)
             continue
         try:
             for url in _BEFORE_NEXT_URL.split(entry):
@@ -99,6 +102,14 @@ def _expand_broker(broker: AnyBroker, path: Path, refuse: Refuse) -> AnyBroker:
             refuse((*path, "servers", index), str(error))
             servers.append("")  # This keeps the indexes of the other entries, for their errors.
     return _fill_in(msgspec.structs.replace(broker, servers=tuple(servers)), settings)
+
+
+def _is_host_and_port(text: str) -> bool:
+    try:
+        host_and_port(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _fill_in(section: Section, settings: Mapping[str, Any]) -> Section:

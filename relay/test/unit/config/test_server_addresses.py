@@ -109,7 +109,8 @@ class RedisUrlTests(ConfigFileCase):
         self.assertEqual((redis.address, redis.database), ("unix:/run/redis.sock", 2))
 
     def test_unix_endpoint_string_is_not_taken_for_a_url(self):
-        self.assertEqual(self.redis("unix:///run/r%20.sock:timeout=5").address, "unix:///run/r%20.sock:timeout=5")
+        for text in ("unix:///run/r%20.sock:timeout=5", "unix://run/redis.sock"):
+            self.assertEqual(self.redis(text).address, text)
 
     def test_settings_replace_parts_of_the_url(self):
         redis = self.redis("redis://:old@db/1", database=2, password="new")
@@ -165,6 +166,9 @@ class BrokerUrlTests(ConfigFileCase):
     def test_lists(self):
         for text in ("nats://a:1, nats://[::1]:2", "a:1,[::1]:2"):
             self.assertEqual(self.bus("nats", text).servers, ("a:1", "[::1]:2"))
+
+    def test_list_in_which_kafka_supplies_a_port_is_kept(self):
+        self.assertEqual(self.bus("kafka", "a,b:9092").servers, ("a,b:9092",))
 
     def test_single_credential_is_the_token_of_nats(self):
         bus = self.bus("nats", "nats://a,b@mq")
