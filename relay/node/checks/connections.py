@@ -71,7 +71,7 @@ async def _try_broker(broker: Broker, reactor: IReactor) -> Findings:
         create_connection = partial(module.Writer, config=Route(name="check"))
 
     failures = []
-    for attempt, server in enumerate(broker.servers):
+    for attempt, server in enumerate(map(str, broker.servers)):
         # A new ID keeps the broker from replacing the connection of a running node with this one.
         params = ConnectionParams(reactor, broker, "check", secrets.token_hex(NODE_ID_BYTES), attempt=attempt)
         try:
