@@ -17,6 +17,7 @@ ProblemKind = Literal[
     "majority",
     "missing-node",
     "overload",
+    "postgres",
     "redis",
     "removed",
 ]

@@ -6,7 +6,7 @@ as the bus that carries messages between relay nodes.
 ::
 
     broker ─▶ IReader ─▶ Source ─▶ RecordImporter ─▶ channel, queue, user      source, from_broker
-    table ─▶ OutboxTable ─▶ PostgresSource ─▶ API operation                    postgres, postgres_source
+    table ─▶ OutboxTable ─▶ PostgresSource ─▶ API operation                    postgres, postgres_*
     channel, event ─▶ outbox ─┬─▶ Sink ─▶ IWriter ─▶ broker                    to_broker, feeds, sink
     queue ────────────────────┘
     node ─▶ BusTransport ─▶ IBus ─▶ broker ─▶ IBus ─▶ BusTransport ─▶ node     bus_transport, bus

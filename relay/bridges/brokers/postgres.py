@@ -1,46 +1,54 @@
 """Reads and deletes the rows of an application's outbox table in PostgreSQL.
 
 There is no cursor, because transactions commit in another order than that of their IDs. Each query reads the oldest
-rows that are still in the table.
+rows that are still in the table. A batch is read, sent and deleted in one transaction, which holds the table's lock.
+
+On a direct connection, the first node to get the lock keeps it for its session, so that a partition's messages stay on
+one node even if the nodes have separate queues. Through a pooler, the nodes take turns.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from itertools import starmap
+from typing import Final, TypeVar
 
 import msgspec
 import psycopg
 from psycopg import sql
-from psycopg.conninfo import conninfo_to_dict
-from psycopg.rows import args_row
 from zope.interface import implementer
 
 from relay.bridges.brokers.endpoints import WorkerThread
-from relay.bridges.brokers.interfaces import IDLE_S, BrokerError, ConnectionParams, IBrokerConnection
-from relay.config.bridges import Source
+from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, IBrokerConnection
+from relay.bridges.brokers.postgres_check import SetupProblem, find_setup_problems
+from relay.bridges.brokers.postgres_session import (
+    DELETE_ROWS,
+    SELECT_ROWS,
+    SET_ASIDE_ROW,
+    OutboxSession,
+    dead_table_name,
+    summarize_error,
+)
+from relay.config.bridges import Bridge, Source
 
 T = TypeVar("T")
 
 LOCK_CLASS: Final = int.from_bytes(b"rlay")
-"""The first half of the advisory lock's key. The second half is the table's OID."""
-IDLE_SESSION_TIMEOUT_VERSION: Final = 140_000
+"""The first half of the advisory lock's key. The second half is the table's OID.
 
-_SELECT: Final = """
-    SELECT id, id || '/' || xmin, coalesce(partition, 0), coalesce(method, ''), coalesce(left(payload::text, %s), '')
-    FROM {table} WHERE coalesce(partition, 0) <> ALL(%s::bigint[]) ORDER BY id LIMIT %s
+The locks of sessions and of transactions exclude each other. Version 0.4 takes only the former, with the same key.
 """
-_DELETE: Final = "DELETE FROM {table} WHERE id = ANY(%s::bigint[])"
+IDLE_SESSION_TIMEOUT_VERSION: Final = 140_000
+BATCH_BYTES_MAX: Final = 8 << 20
+"""A batch ends with the row that takes its payloads to this size."""
+
+_TRY_LOCK: Final = "SELECT pg_try_advisory_xact_lock({lock_class}, {table_name}::regclass::oid::int)"
+_LOCK_FOR_SESSION: Final = "SELECT pg_advisory_lock({lock_class}, {table_name}::regclass::oid::int)"
 _CREATE_DEAD_TABLE: Final = """
     CREATE TABLE {dead_table} (
         id bigint, method text, payload text, partition bigint, reason text, failed_at timestamptz DEFAULT now()
     )
-"""
-_SET_ASIDE: Final = """
-    WITH failed AS (DELETE FROM {table} WHERE id = %s RETURNING id, method, payload::text, partition)
-    INSERT INTO {dead_table} (id, method, payload, partition, reason) SELECT *, %s FROM failed
 """
 
 
@@ -58,30 +66,24 @@ class OutboxRow(msgspec.Struct, frozen=True):
     payload: str
 
 
-def is_valid_dsn(dsn: str) -> bool:
-    """Return whether libpq can parse a connection string. Its own message is not used, as it may quote the password."""
-    try:
-        conninfo_to_dict(dsn)
-    except psycopg.ProgrammingError:
-        return False
-    return True
-
-
 @implementer(IBrokerConnection)
 class OutboxTable:
-    """One connection to an outbox table. Await its methods one at a time; they fail with ``BrokerError``."""
+    """One connection to an outbox table. Await its methods one at a time; they fail with ``BrokerError``.
 
-    _connection: psycopg.Connection[Any]
+    Attributes:
+        is_pooled: Whether the open connection leads through a pooler. It then receives no notifications.
+    """
 
-    def __init__(self, params: ConnectionParams, config: Source, dsn: str) -> None:
-        self._params = params
+    _session: OutboxSession
+
+    def __init__(self, params: ConnectionParams, bridge: Bridge, config: Source) -> None:
+        self._bridge = bridge
         self._config = config
-        self._dsn = dsn
-        self.dead_table_name = config.dead_topic or f"{config.topic}_failed"
-        self._table = sql.Identifier(*config.topic.split("."))
-        self._dead_table = sql.Identifier(*self.dead_table_name.split("."))
         self._thread = WorkerThread(params.reactor, f"postgres {config.name}")
         self._is_connected = False
+        self.is_pooled = False
+        self._has_session_lock = False
+        self._rows_max = config.batch_max
 
     async def open(self) -> None:
         """Connect to the database."""
@@ -91,88 +93,119 @@ class OutboxTable:
         """Disconnect, which releases the lock."""
         await self._thread.call(self._disconnect, last=True)
 
-    async def try_lock(self) -> bool:
-        """Become the table's only reader until the connection ends. Return False if it already has a reader."""
-        return await self._in_thread(self._try_lock)
+    async def find_setup_problems(self) -> list[SetupProblem]:
+        """Return what the database lacks."""
+        return await self._in_thread(partial(find_setup_problems, self._session))
 
-    async def read(self, skipped_partitions: Sequence[int], payload_chars_max: int, wait_s: float) -> list[OutboxRow]:
-        """Wait up to ``wait_s`` for a notification, and then return the oldest rows. Long payloads are truncated."""
-        return await self._in_thread(partial(self._read, skipped_partitions, payload_chars_max, wait_s))
+    async def wait_for_notification(self, wait_s: float) -> None:
+        """Wait for up to ``wait_s``, and discard the notifications so far."""
+        await self._in_thread(lambda: list(self._session.connection.notifies(timeout=wait_s, stop_after=1)))
+
+    async def lock_and_read(self, skipped_partitions: Sequence[int], payload_chars_max: int) -> list[OutboxRow] | None:
+        """Start a transaction that holds the lock, and return the oldest rows. Long payloads are truncated.
+
+        Returns:
+            None if another node has the lock. No transaction is open then.
+        """
+        return await self._in_thread(partial(self._lock_and_read, skipped_partitions, payload_chars_max))
 
     async def delete(self, ids: Sequence[int]) -> None:
         """Delete rows."""
-        deleted = await self._in_thread(lambda: self._execute(_DELETE, _format_array(ids)).rowcount)
+        deleted = await self._in_thread(lambda: self._session.execute(DELETE_ROWS, ids=_format_array(ids)).rowcount)
         if not deleted:
             raise BrokerError(f"no row of {self._config.topic} was deleted; check for other readers and row policies")
 
-    async def set_aside(self, reason_by_id: Mapping[int, str]) -> None:
-        """Move rows to the dead-letter table, which is created if necessary."""
-        try:
-            await self._in_thread(partial(self._set_aside, reason_by_id))
-        except BrokerError as error:
-            raise BrokerError(f"cannot move malformed rows to {self.dead_table_name} (dead_topic): {error}") from None
+    async def commit(self, reason_by_id: Mapping[int, str], *, keep_lock: bool) -> None:
+        """Move malformed rows to the dead-letter table, which is created if necessary, and commit.
+
+        Args:
+            keep_lock: Whether this node should also read the next batch. With a pooler, that takes a new transaction.
+        """
+        await self._in_thread(partial(self._commit, reason_by_id, keep_lock))
 
     async def _in_thread(self, function: Callable[[], T]) -> T:
         try:
             return await self._thread.call(function)
         except psycopg.Error as error:
-            raise BrokerError(str(error).partition("\n")[0]) from None
+            raise BrokerError(summarize_error(error)) from None
 
     # --- called in the connection's thread
 
     def _connect(self) -> None:
-        timeout_s = math.ceil(self._params.broker.timeout_s)
-        self._connection = psycopg.connect(
-            self._dsn,
-            autocommit=True,
-            # A plan that was prepared while the table was empty would scan the whole of a later backlog.
-            prepare_threshold=None,
-            client_encoding="utf8",
-            fallback_application_name=self._params.shared_name,
-            target_session_attrs="read-write",
-            connect_timeout=timeout_s,
-            keepalives_idle=timeout_s,
-            tcp_user_timeout=timeout_s * 1000,
-        )
+        self._session = OutboxSession(self._bridge, self._config)
         self._is_connected = True
-
-        # The server must end the session of a node that hangs or is cut off, so that another node gets the lock.
-        limits_s = {"statement_timeout": timeout_s, "tcp_keepalives_idle": timeout_s, "tcp_user_timeout": timeout_s}
-        if self._connection.info.server_version >= IDLE_SESSION_TIMEOUT_VERSION:
-            limits_s["idle_session_timeout"] = 2 * (timeout_s + math.ceil(IDLE_S))
-        for name, limit_s in limits_s.items():
-            self._execute("SELECT set_config(%s, %s, false)", name, f"{limit_s}s")
+        self.is_pooled = self._session.is_pooled()
 
     def _disconnect(self) -> None:
         if self._is_connected:
-            self._connection.close()
+            self._session.connection.close()
+
+    def _lock_for_session(self) -> None:
+        """Keep the lock that the open transaction holds until the connection ends, and listen for notifications."""
+        session = self._session
+        # The server must end the session of a node that hangs or is cut off, so that another node gets the lock.
+        limits_s = {"tcp_keepalives_idle": session.timeout_s, "tcp_user_timeout": session.timeout_s}
+        if session.connection.info.server_version >= IDLE_SESSION_TIMEOUT_VERSION:
+            limits_s["idle_session_timeout"] = session.idle_timeout_s
+        for name, limit_s in limits_s.items():
+            session.execute("SELECT set_config({name}, {value}, false)", name=name, value=f"{limit_s}s")
+
+        session.execute(_LOCK_FOR_SESSION, lock_class=LOCK_CLASS)
+        self._has_session_lock = True
+        if self._config.notify_channel:
+            session.execute("LISTEN {channel}", channel=sql.Identifier(self._config.notify_channel))
 
     def _try_lock(self) -> bool:
-        query = "SELECT pg_try_advisory_lock(%s, %s::regclass::oid::int)"
-        [(is_locked,)] = self._execute(query, LOCK_CLASS, self._table.as_string(self._connection))
-        if is_locked and self._config.notify_channel:
-            self._connection.execute(sql.SQL("LISTEN {}").format(sql.Identifier(self._config.notify_channel)))
+        [(is_locked,)] = self._session.begin(_TRY_LOCK, lock_class=LOCK_CLASS)
+        if not is_locked:
+            self._session.execute("ROLLBACK")
         return bool(is_locked)
 
-    def _read(self, skipped_partitions: Sequence[int], payload_chars_max: int, wait_s: float) -> list[OutboxRow]:
-        # This also empties psycopg's backlog of notifications, so it is needed even if there is no wait.
-        list(self._connection.notifies(timeout=wait_s, stop_after=1))
-        cursor = self._execute(_SELECT, payload_chars_max, _format_array(skipped_partitions), self._config.batch_max)
-        cursor.row_factory = args_row(OutboxRow)
-        return cursor.fetchall()
+    def _lock_and_read(self, skipped_partitions: Sequence[int], payload_chars_max: int) -> list[OutboxRow] | None:
+        if not self._try_lock():
+            return None
+        if not self.is_pooled and not self._has_session_lock:
+            self._lock_for_session()
+
+        cursor = self._session.execute(
+            SELECT_ROWS,
+            payload_chars_max=payload_chars_max,
+            skipped_partitions=_format_array(skipped_partitions),
+            rows_max=self._rows_max,
+            bytes_max=BATCH_BYTES_MAX,
+        )
+        rows = list(starmap(OutboxRow, cursor.fetchall()))
+
+        # The server reads the rows beyond the limit in bytes too, in order to measure them.
+        is_cut_short = sum(len(row.payload.encode()) for row in rows) >= BATCH_BYTES_MAX
+        self._rows_max = len(rows) if is_cut_short else min(2 * self._rows_max, self._config.batch_max)
+        return rows
+
+    def _commit(self, reason_by_id: Mapping[int, str], keep_lock: bool) -> None:
+        session = self._session
+        if reason_by_id:
+            session.execute("SAVEPOINT deleted")
+            try:
+                self._set_aside(reason_by_id)
+            except psycopg.Error as error:
+                # The delivered rows would otherwise be sent again.
+                session.execute("ROLLBACK TO deleted; COMMIT")
+                cause = f"cannot move malformed rows to {dead_table_name(self._config)} (dead_topic)"
+                raise BrokerError(f"{cause}: {summarize_error(error)}") from None
+
+        if keep_lock and self.is_pooled:
+            self._try_lock()
+        else:
+            session.execute("COMMIT")
 
     def _set_aside(self, reason_by_id: Mapping[int, str]) -> None:
         # IF NOT EXISTS would need the CREATE privilege even if the table exists.
-        [(existing_table,)] = self._execute("SELECT to_regclass(%s)", self._dead_table.as_string(self._connection))
-        if existing_table is None:
-            self._execute(_CREATE_DEAD_TABLE)
+        [(exists,)] = self._session.execute("SELECT to_regclass({dead_table_name}) IS NOT NULL")
+        if not exists:
+            self._session.execute(_CREATE_DEAD_TABLE)
         for row_id, reason in reason_by_id.items():
             # A reason may quote characters that the database cannot store, such as NUL.
-            self._execute(_SET_ASIDE, row_id, reason.encode("unicode_escape").decode())
-
-    def _execute(self, template: str, *values: object) -> psycopg.Cursor[Any]:
-        query = sql.SQL(template).format(table=self._table, dead_table=self._dead_table)
-        return self._connection.execute(query, values)
+            self._session.execute(SET_ASIDE_ROW, id=row_id, reason=reason.encode("unicode_escape").decode())
 
 
 def _format_array(numbers: Sequence[int]) -> str:

@@ -1,14 +1,15 @@
 """Executes the requests in an application's outbox table, and deletes each row once relay has accepted it.
 
-One node holds the table's lock, and the others stand by. Partitions run concurrently. Within a partition, a row starts
-only when the previous one has succeeded, because it could otherwise overtake a row that has to be retried. A row that
-is executed again after a crash has the same idempotency key, so histories and queues store its message once.
+Only the node that holds the table's lock reads. Partitions run concurrently. Within a partition, a row starts only when
+the previous one has succeeded, because it could otherwise overtake a row that has to be retried. A row that is executed
+again after a crash has the same idempotency key, so histories and queues store its message once.
 """
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import attrs
@@ -16,10 +17,14 @@ from twisted.internet.defer import CancelledError, Deferred, FirstError, gatherR
 from twisted.internet.task import deferLater
 
 from relay import errors
-from relay.bridges.brokers.interfaces import IDLE_S, ConnectionParams, RowParser
+from relay.bridges.brokers.interfaces import IDLE_S, BrokerError, ConnectionParams, RowParser
 from relay.bridges.brokers.postgres import OutboxRow, OutboxTable
+from relay.bridges.brokers.postgres_check import SetupProblem
+from relay.bridges.brokers.postgres_session import dead_table_name
 from relay.bridges.brokers.reconnect import ReconnectingService, log
+from relay.config.bridges import Bridge
 from relay.config.bridges import Source as SourceConfig
+from relay.interfaces.problems import Problem
 from relay.util.backoff import backoff_s
 
 COMMANDS_PER_ITERATION: Final = 50
@@ -44,49 +49,84 @@ class _RowProgress:
 class _Retry:
     failures: int
     due_at: float
+    is_partly_executed: bool
 
 
 class PostgresSource(ReconnectingService):
     """Delivers the rows of one outbox table."""
 
     def __init__(
-        self, config: SourceConfig, params: ConnectionParams, dsn: str, parse_row: RowParser, payload_chars_max: int
+        self,
+        config: SourceConfig,
+        params: ConnectionParams,
+        bridge: Bridge,
+        parse_row: RowParser,
+        payload_chars_max: int,
     ) -> None:
         super().__init__(params, f"postgres source {config.name}", config.retry_s_min, config.retry_s_max)
         self._config = config
-        self._dsn = dsn
+        self._bridge = bridge
         self._parse_row = parse_row
         self._payload_chars_max = payload_chars_max
         self._clock = params.reactor
         self._progress_by_key: dict[str, _RowProgress] = {}
         self._retry_by_partition: dict[int, _Retry] = {}
         self._command_count = 0
+        self._setup_problems: list[SetupProblem] = []
+        self._next_check_at = 0.0
+
+    def problems(self) -> Iterator[Problem]:
+        """Report what the database lacks, or else why the connection has failed."""
+        messages = [problem.message for problem in self._setup_problems]
+        if self.error and self.error not in messages:
+            messages.append(f"cannot use the database: {_without_names(self.error)}; check dsn and the server")
+        for message in messages:
+            yield Problem("postgres", f"{self.label}: {message}")
 
     async def serve(self) -> None:
-        """Stand by until this node has the table's lock, and then deliver rows until the connection fails."""
-        async with self.connected(lambda params: OutboxTable(params, self._config, self._dsn)) as table:
-            while not await self.with_timeout(table.try_lock()):
-                self.counts.waiting = 0
-                self.mark_healthy()
-                await deferLater(self._clock, IDLE_S)
+        """Deliver rows whenever this node gets the table's lock, until the connection fails."""
+        async with self.connected(lambda params: OutboxTable(params, self._bridge, self._config)) as table:
+            await self._check_setup(table)
+            if self._config.notify_channel and table.is_pooled:
+                self.warn_throttled("pooler", "notify_channel has no effect through a pooler; polling every poll_s")
 
-            log.info("{label}: this node now reads {table}", label=self.label, table=self._config.topic)
+            has_read = False
             wait_s = 0.0
             while self.running:
-                rows = await self._read(table, wait_s)
+                await self.with_timeout(table.wait_for_notification(wait_s), self._bridge.timeout_s + wait_s)
+                if self._clock.seconds() >= self._next_check_at and not self._must_keep_lock():
+                    await self._check_setup(table)
+
+                rows = await self._lock_and_read(table)
+                if rows is None:
+                    self.mark_healthy()
+                    await deferLater(self._clock, IDLE_S)
+                    continue
+
+                if not has_read:
+                    has_read = True
+                    log.info("{label}: this node now reads {table}", label=self.label, table=self._config.topic)
                 await self._deliver_batch(table, rows)
                 self.mark_healthy()
                 wait_s = 0.0 if rows else self._config.poll_s
 
-    async def _read(self, table: OutboxTable, wait_s: float) -> list[OutboxRow]:
+    async def _check_setup(self, table: OutboxTable) -> None:
+        """Update the problems of the database. Raise ``BrokerError`` if one of them prevents reading."""
+        self._setup_problems = await self.with_timeout(table.find_setup_problems())
+        self._next_check_at = self._clock.seconds() + self._bridge.timeout_s
+        for problem in self._setup_problems:
+            if problem.prevents_reading:
+                raise BrokerError(problem.message)
+
+    async def _lock_and_read(self, table: OutboxTable) -> list[OutboxRow] | None:
+        """Return the next batch, or None if another node has the lock."""
         now = self._clock.seconds()
         waiting = {partition: retry for partition, retry in self._retry_by_partition.items() if retry.due_at > now}
         # The extra character reveals a payload that is too long.
-        reading = table.read(list(waiting), self._payload_chars_max + 1, wait_s)
-        rows = await self.with_timeout(reading, self.params.broker.timeout_s + wait_s)
+        rows = await self.with_timeout(table.lock_and_read(list(waiting), self._payload_chars_max + 1))
         if not rows:
             self._retry_by_partition = waiting
-        self.counts.waiting = len(rows) + len(waiting)
+        self.counts.waiting = len(rows or ()) + len(waiting)
         return rows
 
     async def _deliver_batch(self, table: OutboxTable, rows: Sequence[OutboxRow]) -> None:
@@ -159,17 +199,23 @@ class PostgresSource(ReconnectingService):
         previous = self._retry_by_partition.pop(row.partition, None)
         failures = 0 if previous is None else previous.failures
         delay_s = backoff_s(self._config.retry_s_min, self._config.retry_s_max, failures)
+        is_partly_executed = self._progress_by_key[row.key].commands_done > 0
         if len(self._retry_by_partition) < REMEMBERED_MAX:
-            self._retry_by_partition[row.partition] = _Retry(failures + 1, self._clock.seconds() + delay_s)
+            due_at = self._clock.seconds() + delay_s
+            self._retry_by_partition[row.partition] = _Retry(failures + 1, due_at, is_partly_executed)
+
+    def _must_keep_lock(self) -> bool:
+        """Return whether another node would repeat the commands that this one has executed for a waiting row."""
+        return any(retry.is_partly_executed for retry in self._retry_by_partition.values())
 
     async def _remove_rows(self, table: OutboxTable, rows: Sequence[OutboxRow]) -> None:
-        """Delete the rows that succeeded, and move the others to the dead-letter table."""
+        """Delete the rows that succeeded, move the others to the dead-letter table, and end the transaction."""
         delivered_ids = []
         reason_by_id = {}
         for row in rows:
             reason = self._progress_by_key[row.key].error
             if reason:
-                self.warn_throttled("dead", f"row {row.id} goes to {table.dead_table_name}: {reason}")
+                self.warn_throttled("dead", f"row {row.id} goes to {dead_table_name(self._config)}: {reason}")
                 reason_by_id[row.id] = reason
             else:
                 delivered_ids.append(row.id)
@@ -181,8 +227,14 @@ class PostgresSource(ReconnectingService):
         if delivered_ids:
             await self.with_timeout(table.delete(delivered_ids))
             self.counts.delivered += len(delivered_ids)
+        await self.with_timeout(table.commit(reason_by_id, keep_lock=self._must_keep_lock()))
         if reason_by_id:
-            await self.with_timeout(table.set_aside(reason_by_id))
             self.counts.dropped["dead"] += len(reason_by_id)
         for row in rows:
             self._progress_by_key.pop(row.key, None)
+
+
+def _without_names(error: str) -> str:
+    """Remove the server's address, the login and any quoted data from an error, because problems are public."""
+    reason = re.sub(r"^.*connection to server .*? failed: ", "", error)
+    return re.sub(r"""\s*(".*"|'.*')""", "", reason)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any, Final, TypeVar
 
@@ -24,6 +24,7 @@ from relay.bridges.brokers.interfaces import (
     RecordRejection,
 )
 from relay.core.metrics import DeliveryCounts
+from relay.interfaces.problems import Problem
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
@@ -56,6 +57,10 @@ class ReconnectingService(Service):
         self._failures = 0
         self._log_throttle = LogThrottle(params.reactor, REPORT_S)
         self._task: Deferred[None] | None = None
+
+    def problems(self) -> Iterable[Problem]:
+        """Return the route's current problems, for the node's health."""
+        return ()
 
     async def serve(self) -> None:
         """Connect and process messages until a ``BrokerError`` is raised."""

@@ -7,7 +7,7 @@ stored queue, the sink's outbox, until the broker accepts them.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -29,6 +29,7 @@ from relay.config import bridges
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
+from relay.interfaces.problems import Problem
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.bridges.outbox_rows import create_row_parser
 from relay.node.bridges.webhooks import WebhookService
@@ -107,7 +108,7 @@ class BridgeService(NodeService):
         for source in bridge.sources:
             params = self._connection_params(bridge, source)
             parse_row = create_row_parser(self._node, source)
-            self._sources.append(PostgresSource(source, params, str(bridge.dsn), parse_row, payload_chars_max))
+            self._sources.append(PostgresSource(source, params, bridge, parse_row, payload_chars_max))
 
     def _observe_for_sink(self, config: bridges.Sink, exporter: RecordExporter) -> None:
         if config.channel:
@@ -163,6 +164,11 @@ class BridgeService(NodeService):
         from relay.node.workers.links import WorkerLinkService
 
         self._node[WorkerLinkService].rpc.notify(0, "bridged", (sink, record, client))
+
+    def problems(self) -> Iterator[Problem]:
+        """Report the problems of the sources."""
+        for source in self._sources:
+            yield from source.problems()
 
     # --- IService -----------------------------------------------------------------------------------------------------
 

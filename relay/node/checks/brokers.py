@@ -17,6 +17,7 @@ from relay.config.addresses import host_and_port
 from relay.config.bridges import Bridge, Broker, BrokerTls, Route, Sink, Source
 from relay.config.webhooks import OccurrenceName
 from relay.errors import RelayError
+from relay.node.checks.common import errors_from
 from relay.util.extras import install_hint
 from relay.wire.names import check_name, check_pattern, refuse_own
 
@@ -106,10 +107,9 @@ def _check_broker(path: str, broker: Broker) -> Iterator[str]:
 def _check_dsn(path: str, bridge: Bridge) -> Iterator[str]:
     if find_spec("psycopg") is None:
         return  # _check_broker reports this.
-    from relay.bridges.brokers.postgres import is_valid_dsn
+    from relay.bridges.brokers.postgres_dsn import parse_dsn
 
-    if not bridge.dsn or not is_valid_dsn(str(bridge.dsn)):
-        yield f"{path}: expected a libpq connection string, such as postgresql://USER:PASSWORD@HOST/DATABASE"
+    yield from errors_from(path, parse_dsn, str(bridge.dsn))
 
 
 def _check_nats_credentials(path: str, file: str) -> Iterator[str]:

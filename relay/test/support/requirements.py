@@ -158,6 +158,7 @@ REQUIREMENTS = {
     # Brokers and service registries.
     "redis-server": _program("redis-server", "redis-server", label="Redis"),
     "postgres": Requirement("PostgreSQL", _postgres, "postgresql"),
+    "pgbouncer": _program("pgbouncer", "pgbouncer", label="PgBouncer"),
     "mosquitto": _program("mosquitto", "mosquitto", "mosquitto_passwd", label="Mosquitto"),
     "mvn": _program("mvn", "maven", label="Maven, to download Kafka", after=("java",)),
     "etcd": _program("etcd", "etcd-server"),

@@ -23,20 +23,20 @@ class PostgresProcess(ServerProcess):
         super().__init__("postgres")
         self.port = free_port()
         self.dsn = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
-        self._user = None
+        self.user = None
         if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
-            self._user = "nobody"
-            shutil.chown(self.folder, self._user)
+            self.user = "nobody"
+            shutil.chown(self.folder, self.user)
 
     def start(self):
         """Start the server, with the data of its previous run if there was one, and wait until it responds."""
         if not (self.folder / "data").exists():
             options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
             command = [self._programs / "initdb", *options, "data"]
-            subprocess.run(command, cwd=self.folder, user=self._user, check=True, stdout=subprocess.DEVNULL)
+            subprocess.run(command, cwd=self.folder, user=self.user, check=True, stdout=subprocess.DEVNULL)
 
         options = [f"--port={self.port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories="]
-        self.spawn([self._programs / "postgres", "-D", "data", *options], user=self._user)
+        self.spawn([self._programs / "postgres", "-D", "data", *options], user=self.user)
         self.wait_until(self._accepts_connections)
         return self
 

@@ -1,0 +1,121 @@
+"""A blocking connection to an outbox's database that works through a pooler in transaction mode.
+
+Such a pooler lends a server connection to each transaction, and then to other clients. Every setting and lock must then
+end with its transaction, and no statement may be prepared.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+import psycopg
+from psycopg import sql
+
+from relay.bridges.brokers.interfaces import IDLE_S
+from relay.bridges.brokers.postgres_dsn import parse_dsn
+from relay.config.bridges import Bridge, Source
+
+# At a stricter isolation level, the snapshot would be older than the lock, and show rows that have been sent. The last
+# two limits end the transaction of a node that hangs or is cut off, so that another node gets the lock.
+_BEGIN: Final = """
+    BEGIN ISOLATION LEVEL READ COMMITTED;
+    SET LOCAL statement_timeout = {timeout_ms};
+    SET LOCAL tcp_user_timeout = {timeout_ms};
+    SET LOCAL idle_in_transaction_session_timeout = {idle_timeout_ms};
+"""
+SELECT_ROWS: Final = """
+    WITH oldest AS (
+        SELECT id, id || '/' || xmin AS key, coalesce(partition, 0) AS partition,
+            coalesce(left(method::text, 100), '') AS method,
+            coalesce(left(payload::text, {payload_chars_max}), '') AS payload
+        FROM {table} WHERE coalesce(partition, 0) <> ALL({skipped_partitions}::bigint[]) ORDER BY id LIMIT {rows_max}
+    ), measured AS (
+        SELECT *, sum(octet_length(payload)) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS total_bytes FROM oldest
+    )
+    SELECT id, key, partition, method, payload FROM measured
+    WHERE total_bytes - octet_length(payload) < {bytes_max} ORDER BY id
+"""
+DELETE_ROWS: Final = "DELETE FROM {table} WHERE id = ANY({ids}::bigint[])"
+SET_ASIDE_ROW: Final = """
+    WITH failed AS (DELETE FROM {table} WHERE id = {id} RETURNING id, method, payload::text, partition)
+    INSERT INTO {dead_table} (id, method, payload, partition, reason) SELECT *, {reason} FROM failed
+"""
+
+
+class OutboxSession:
+    """Executes statements about one source's tables. The constructor connects. Any call may raise ``psycopg.Error``.
+
+    Attributes:
+        table: The outbox table's name, preceded by its schema if that is known.
+        dead_table: The same for the dead-letter table.
+        timeout_s: The time limit of a statement.
+        idle_timeout_s: How long the server waits for a node that holds the lock.
+    """
+
+    def __init__(self, bridge: Bridge, source: Source) -> None:
+        dsn = parse_dsn(str(bridge.dsn))
+        self.table = _qualify(source.topic, dsn.schema)
+        self.dead_table = _qualify(dead_table_name(source), dsn.schema)
+
+        timeout_s = self.timeout_s = math.ceil(bridge.timeout_s)
+        self.idle_timeout_s = 2 * (timeout_s + math.ceil(IDLE_S))
+        # The limit is for each address, so half of the time remains for a second one.
+        defaults = {"connect_timeout": math.ceil(timeout_s / 2)}
+        required = {
+            "client_encoding": "utf8",
+            "fallback_application_name": f"{bridge.group}-{source.name}",
+            "target_session_attrs": "read-write",
+            "keepalives_idle": timeout_s,
+            "tcp_user_timeout": timeout_s * 1000,
+        }
+        parameters: dict[str, Any] = {**defaults, **dsn.parameters, **required}
+        self.connection = psycopg.connect(autocommit=True, prepare_threshold=None, **parameters)
+
+        table = sql.Identifier(*self.table)
+        dead_table = sql.Identifier(*self.dead_table)
+        self._placeholders = {
+            "table": table,
+            "table_name": table.as_string(self.connection),
+            "dead_table": dead_table,
+            "dead_table_name": dead_table.as_string(self.connection),
+            "timeout_ms": timeout_s * 1000,
+            "idle_timeout_ms": self.idle_timeout_s * 1000,
+        }
+
+    def execute(self, template: str, **values: object) -> psycopg.Cursor[Any]:
+        """Execute statements in one round trip, and return a cursor for the result of the last.
+
+        ``values`` are quoted, and replace the template's placeholders, as do the names of the tables.
+        """
+        query = sql.SQL(template).format(**self._placeholders, **values)
+        cursor = self.connection.execute(query)
+        while cursor.nextset():
+            pass
+        return cursor
+
+    def begin(self, template: str = "", **values: object) -> psycopg.Cursor[Any]:
+        """Commit the open transaction, if there is one, and execute ``template`` in a new one with time limits."""
+        is_open = self.connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE
+        commit = "COMMIT;" if is_open else ""
+        return self.execute(commit + _BEGIN + template, **values)
+
+    def is_pooled(self) -> bool:
+        """Return whether the connection leads through a pooler, which makes up the process ID that it reports."""
+        [(server_pid,)] = self.execute("SELECT pg_backend_pid()")
+        return bool(server_pid != self.connection.info.backend_pid)
+
+
+def dead_table_name(source: Source) -> str:
+    """Return the name of the table for a source's malformed rows."""
+    return source.dead_topic or f"{source.topic}_failed"
+
+
+def summarize_error(error: psycopg.Error) -> str:
+    """Return the first line of an error. The other lines may quote a row."""
+    return str(error).partition("\n")[0]
+
+
+def _qualify(table: str, schema: str) -> list[str]:
+    parts = table.split(".")
+    return [schema, table] if schema and len(parts) == 1 else parts
