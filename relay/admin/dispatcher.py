@@ -60,6 +60,7 @@ class Caller:
         forwarded: Whether another node forwarded the request as part of a fan-out.
         only_rows: The names of the rows to return, if another node needs only certain rows of a list.
         authrole: The role of the sessions that the caller opens. It has no meaning in the API.
+        needs_all_nodes: Whether a message that is not stored must fail with ``Unavailable`` if it may miss a node.
     """
 
     name: str
@@ -75,6 +76,7 @@ class Caller:
     forwarded: bool = False
     only_rows: tuple[str, ...] = ()
     authrole: str = ""
+    needs_all_nodes: bool = False
 
     @property
     def is_node_wide(self) -> bool:

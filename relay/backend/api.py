@@ -44,7 +44,7 @@ class Published(msgspec.Struct, frozen=True):
         offset: Its position in the channel's history, or 0 if the channel has none.
         epoch: The history's epoch. Offsets restart when it changes.
         repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
-        unsure: The number of nodes that did not answer. They may still deliver the message.
+        unsure: The number of nodes that were unreachable or did not answer. Their clients may miss the message.
     """
 
     reached: int = 0
@@ -62,7 +62,7 @@ class Pushed(msgspec.Struct, frozen=True):
         reached: The number of sessions that received it.
         offset: Its position in the user's inbox, or 0 if it was not stored.
         repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
-        unsure: The number of nodes that did not answer. They may still deliver the message.
+        unsure: The number of nodes that were unreachable or did not answer. Their clients may miss the message.
     """
 
     addressed: int = 0

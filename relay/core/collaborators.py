@@ -9,7 +9,7 @@ import attrs
 from relay.core.realm import LocalDirectory
 
 if TYPE_CHECKING:
-    from relay.core.internode.interfaces import HistoryGaps, ISynchronizedTables, PeerRequests
+    from relay.core.internode.interfaces import HistoryGaps, ISynchronizedTables, PeerRequests, Reachability
     from relay.core.internode.peers import Peers
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.remote_counts import RemoteSessionCounts
@@ -28,6 +28,7 @@ class HubCollaborators:
         peer_requests: Sends internal requests to the other processes.
         session_counts: Counts a user's sessions in the other processes.
         history_gaps: Is set if each node keeps its own copy of the histories.
+        reachability: Knows whether messages can reach all other processes.
         features: Feature names to add to every welcome frame.
         remote_admin: Handles admin operations that other nodes forward.
         signaling: Handles invitations to set up a direct connection between two clients, when they come from other
@@ -42,6 +43,7 @@ class HubCollaborators:
     peer_requests: PeerRequests | None = None
     session_counts: RemoteSessionCounts | None = None
     history_gaps: HistoryGaps | None = None
+    reachability: Reachability | None = None
     features: tuple[str, ...] = ()
     remote_admin: IRemoteAdmin | None = None
     signaling: ISignaling | None = None

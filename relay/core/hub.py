@@ -156,6 +156,7 @@ class Hub:
         "overload",
         "peer_requests",
         "push_handlers",
+        "reachability",
         "realm_observer",
         "realms",
         "remote_admin",
@@ -270,6 +271,7 @@ class Hub:
         self.peer_requests = collaborators.peer_requests
         self.session_counts = collaborators.session_counts
         self.history_gaps = collaborators.history_gaps
+        self.reachability = collaborators.reachability
         self.features = collaborators.features
         self.remote_admin = collaborators.remote_admin
         self.signaling = collaborators.signaling

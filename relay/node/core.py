@@ -153,9 +153,9 @@ class CoreService(NodeService):
             self.router.queues.schedules.start()
 
     def drain(self) -> Deferred[None] | None:
-        """Tell the nodes that keep their own histories not to expect further publications."""
-        gaps = self.hub.history_gaps
-        return None if gaps is None else gaps.announce_departure()
+        """Tell the other processes not to wait for this one."""
+        reachability = self.hub.reachability
+        return None if reachability is None else reachability.announce_departure()
 
     def stopService(self) -> None:
         """Stop the timers, and flush the final writes of sessions and plugins to the stores."""
@@ -195,6 +195,8 @@ class CoreService(NodeService):
             self._record_load(TICK_S + metrics.lag_s)
 
         self._start_schedules()
+        if self.hub.reachability is not None:
+            self.hub.reachability.poll()
         self.flusher.sweep(now_s)
         self.router.last_values.sweep()
         self._heap.poll(now_s)

@@ -46,10 +46,13 @@ from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.internode.interfaces import Reachability
     from relay.core.router import Router
+    from relay.core.sessions.session import Session
 
 T = TypeVar("T")
 R = TypeVar("R")
+Counted = TypeVar("Counted", Published, Pushed)
 
 BATCH_SIZE: Final = 50
 """The number of messages to send before yielding to the reactor. A batch takes about a millisecond."""
@@ -111,6 +114,12 @@ class MessageOperations:
         )
         if request.skip_history:
             frame = without_storing(self._hub.channel_rule(request.channel), frame)
+        return self._send_publication(frame, caller, has_history=not request.skip_history)
+
+    def _send_publication(self, frame: Message, caller: Caller, has_history: bool) -> Published | Awaitable[Published]:
+        reachability = self._hub.reachability
+        if reachability is not None and not (has_history and self._router.histories.is_shared(frame.name)):
+            return self._send_over_links(reachability, caller, self._router.channels.publish, frame, _publish_result)
         reply = self._requester.request(caller, self._router.channels.publish, frame)
         return _publish_result(reply) if isinstance(reply, Message) else convert_reply(_publish_result, reply)
 
@@ -128,8 +137,43 @@ class MessageOperations:
 
         body, codec = encode_content(request)
         frame = Message(kinds.PUSH, request.name, body, codec, 0, SEQ, fields or None)
+        reachability = self._hub.reachability
+        if reachability is not None and (request.user or request.session or request.everybody) and not request.level:
+            return self._send_over_links(reachability, caller, self._router.push, frame, _push_result)
         reply = self._requester.request(caller, self._router.push, frame)
         return _push_result(reply) if isinstance(reply, Message) else convert_reply(_push_result, reply)
+
+    async def _send_over_links(
+        self,
+        reachability: Reachability,
+        caller: Caller,
+        handle: Callable[[Session, Message], object],
+        frame: Message,
+        convert: Callable[[Message], Counted],
+    ) -> Counted:
+        """Send a message that only linked nodes receive, and count the unreachable ones as ``unsure``.
+
+        The router's reply counts only the nodes to which it has sent the message.
+        """
+        mark = reachability.require_all() if caller.needs_all_nodes else 0
+        unreachable_before = reachability.count_unreachable()
+        try:
+            reply = self._requester.request(caller, handle, frame)
+            answer = reply if isinstance(reply, Message) else await reply
+        except errors.NoReceiver:
+            if not (unreachable_before or reachability.count_unreachable()):
+                raise
+            answer = Message(kinds.REPLY)
+
+        result = convert(answer)
+        if frame.kind == kinds.PUSH and result.offset:  # A rule in ``pushes`` has put it in the user's inbox.
+            return result
+        unsure = max(result.unsure, unreachable_before, reachability.count_unreachable())
+        if not unsure:
+            return result
+        if caller.needs_all_nodes:
+            await reachability.confirm(mark)
+        return msgspec.structs.replace(result, unsure=unsure)
 
     def _enqueue(self, request: schema.EnqueueRequest, caller: Caller) -> Pushed | Awaitable[Pushed]:
         """Add a message to a queue, which is a push with the queue as its target."""
@@ -160,11 +204,10 @@ class MessageOperations:
             own_fields = None if fields is None else dict(fields)
             frame = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, own_fields)
             try:
-                reply = self._requester.request(caller, self._router.channels.publish, frame)
-                answer = reply if isinstance(reply, Message) else await reply
+                result = self._send_publication(frame, caller, has_history=True)
+                return result if isinstance(result, Published) else await result
             except errors.RelayError as error:
                 return Missed(channel=channel, error=error_result(error))
-            return _publish_result(answer)
 
         results = await self._run_concurrently(publish_to, request.channels)
         missed = tuple(result for result in results if isinstance(result, Missed))

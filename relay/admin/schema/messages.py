@@ -53,7 +53,7 @@ class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):
     offset: Annotated[int, field(2, "offset in the channel's history; absent: the channel keeps none")] = 0
     epoch: Annotated[str, field(3, "epoch of the history; offsets restart when it changes")] = ""
     repeated: Annotated[bool, field(4, "true: a duplicate of a message with the same `idempotency_key`")] = False
-    unsure: Annotated[int, field(5, "number of nodes that did not answer, and may still deliver it")] = 0
+    unsure: Annotated[int, field(5, "number of nodes that were unreachable or did not answer")] = 0
 
 
 _DeliverAt = Annotated[
@@ -108,7 +108,7 @@ class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
     reached: Annotated[int, field(2, "number of sessions that received it; absent: none")] = 0
     offset: Annotated[int, field(3, "offset in the queue or inbox; absent: it was not stored")] = 0
     repeated: Annotated[bool, field(4, "true: a duplicate of a message with the same `idempotency_key`")] = False
-    unsure: Annotated[int, field(5, "number of nodes that did not answer, and may still deliver it")] = 0
+    unsure: Annotated[int, field(5, "number of nodes that were unreachable or did not answer")] = 0
 
 
 class Call(Content, frozen=True, kw_only=True):
@@ -149,7 +149,7 @@ class Broadcasted(Reply, frozen=True, kw_only=True):
 
     reached: Annotated[int, field(1, "total number of sessions that received it, over all channels")]
     missed: Annotated[tuple[Missed, ...], field(2, "channels that refused it")] = ()
-    unsure: Annotated[int, field(3, "number of channels for which some node did not answer")] = 0
+    unsure: Annotated[int, field(3, "number of channels for which some node was unreachable or did not answer")] = 0
 
 
 class Step(Request, frozen=True, kw_only=True):

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 
 from relay import errors
 from relay.bridges.brokers.interfaces import CONTENT_TYPE, ORIGIN, BrokerRecord, BrokerType
@@ -23,7 +24,7 @@ from relay.wire.message import Fields, Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.node_api import NodeApi
-    from relay.core.queues.queues import Queues
+    from relay.core.router import Router
 
 SOURCE_KEY: Final = "bridge.from"
 """The metadata key that records a message's source bridge and topic, as formatted by ``format_origin``."""
@@ -37,12 +38,13 @@ def format_origin(bridge: int, topic: str) -> str:
 class RecordImporter:
     """Delivers the records of one source into relay. ``bridge`` is the bridge's index in the configuration."""
 
-    def __init__(self, config: Source, bridge: int, kind: BrokerType, hub: Hub, node: NodeApi, queues: Queues) -> None:
+    def __init__(self, config: Source, bridge: int, kind: BrokerType, hub: Hub, node: NodeApi, router: Router) -> None:
         self._config = config
         self._bridge = bridge
         self._hub = hub
         self._node = node
-        self._queues = queues
+        self._queues = router.queues
+        self._histories = router.histories
         convert_name = partial(names.to_name, separator=kind.separator)
         name = config.channel or config.route
         self._name_template = Template(name, SOURCE_VARIABLES, names.to_segment, convert_name)
@@ -52,8 +54,8 @@ class RecordImporter:
     def deliver(self, record: BrokerRecord, keyed: bool = True) -> Deferred[Any] | None:
         """Deliver a record. If ``keyed`` is true, duplicates are detected by the record's ID.
 
-        Return a Deferred if the message has to be stored, and otherwise None. A failure is a ``RelayError``, which is
-        either raised immediately or reported through the Deferred.
+        Return a Deferred if the message has to be stored or to reach other nodes, and otherwise None. A failure is a
+        ``RelayError``, which is either raised immediately or reported through the Deferred.
         """
         config = self._config
         context = TemplateContext({"topic": record.topic, "key": record.key}, record.headers, record.value)
@@ -67,8 +69,8 @@ class RecordImporter:
             message.flags = kinds.RETAINED if record.retained else 0
             if key:
                 fields[kinds.IDEMPOTENCY_KEY] = key
-            reached = self._node.publish_and_confirm(config.realm, message)
-            return reached if isinstance(reached, Deferred) else None
+            publish = partial(self._publish, message)
+            return publish() if self._histories.is_shared(name) else self._send_to_all_nodes(publish)
 
         if config.queue:
             return self._enqueue(_check_public_name(self._queue_template.fill(context)), message, key)
@@ -77,8 +79,24 @@ class RecordImporter:
         check_user(user)
         if config.inbox:
             return self._enqueue(inbox_of(user), message, key)
-        self._node.push_user(config.realm, user, "", message)
-        return None
+        return self._send_to_all_nodes(partial(self._push, user, message))
+
+    def _publish(self, message: Message) -> Deferred[int] | None:
+        reached = self._node.publish_and_confirm(self._config.realm, message)
+        return reached if isinstance(reached, Deferred) else None
+
+    def _push(self, user: str, message: Message) -> None:
+        self._node.push_user(self._config.realm, user, "", message)
+
+    def _send_to_all_nodes(self, send: Callable[[], Deferred[Any] | None]) -> Deferred[Any] | None:
+        """Call ``send`` for a message that only linked nodes receive, and fail if it may miss one."""
+        reachability = self._hub.reachability
+        # Core NATS keeps nothing, so its messages would be lost on all nodes while the source waits.
+        if reachability is None or not self._config.jetstream:
+            return send()
+        mark = reachability.require_all()
+        sent = send() or succeed(None)
+        return sent.addCallback(lambda _: Deferred.fromCoroutine(reachability.confirm(mark)))
 
     def _enqueue(self, queue: str, message: Message, key: str) -> Deferred[object]:
         if not self._queues.opened:

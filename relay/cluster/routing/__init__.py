@@ -46,6 +46,7 @@ When a node pauses or returns:
 ``presence_resync``     Fetches those members again if events may have been missed.
 ``device_claims``       Limits each device to one session across all nodes.
 ``peers``               Tracks the peer nodes and their links, and detects when a peer is lost.
+``reachability``        Tells whether a message can reach all nodes, and confirms that it has.
 ``worker_transport``    Lets the worker processes of all nodes reach each other over the links between nodes.
 ``remote_history``      Lets processes use a channel history that another process hosts.
 ``history_fanout``      Forwards newly stored publications from the hosting process to the other workers.

@@ -22,7 +22,6 @@ from relay.util.node_ids import NodeId
 log = Logger(namespace="relay.cluster.messages")
 
 COUNT_DROPPED: Final = "gaps.count_dropped"
-DEPARTURE: Final = "gaps.departure"
 PUBLISHERS_MAX: Final = 4096
 
 
@@ -57,7 +56,6 @@ class LinkGaps:
         self._is_checking = False
         exchange.add_peer_callbacks(self._peer_lost, self._peer_ready)
         requests.register(COUNT_DROPPED, NodeId, lambda node: self._peers.by_node[node].dropped)
-        requests.register(DEPARTURE, NodeId, self._peer_departing)
 
     def complete_since_ms(self) -> int:
         """Return the Unix time after which no publication is known to have been missed."""
@@ -74,10 +72,10 @@ class LinkGaps:
         if not self._is_checking:
             Deferred.fromCoroutine(self._check_until_idle())
 
-    def announce_departure(self) -> Deferred[None]:
-        """Tell the peers that this node is stopping, and will publish nothing more."""
-        responses = self._requests.call_each(self._requests.peers(), DEPARTURE, self._requests.node, None)
-        return responses.addCallback(lambda _: None)
+    def peer_departing(self, node: NodeId) -> None:
+        """Take note that a peer is stopping, and will publish nothing more."""
+        self._record_gap()
+        self._publishers.pop(node, None)
 
     async def _check_until_idle(self) -> None:
         """Send one round of requests at a time, which all the callers that were waiting at its start share."""
@@ -111,10 +109,6 @@ class LinkGaps:
         self._publishers = {number: other for number, other in self._publishers.items() if other.node_id != node_id}
         if len(self._publishers) < PUBLISHERS_MAX:  # Otherwise so many are missing that one more changes nothing.
             self._publishers[node] = _Publisher(node_id)
-
-    def _peer_departing(self, node: NodeId) -> None:
-        self._record_gap()
-        self._publishers.pop(node, None)
 
     def _peer_lost(self, node: NodeId) -> None:
         self._record_gap()

@@ -263,13 +263,13 @@ class RemoteNodes(ReleasedNames):
     def _report_dropped(self, peer: PeerNode, number: int, is_push: bool) -> None:
         """Account for a message that was dropped instead of being sent to a node.
 
-        A push fails with an error. A publication is counted as having no recipients on that node.
+        A push fails with an error. For a publication, the node is counted as unsure.
         """
         if is_push:
             error = errors.Unavailable(f"node {peer.node} cannot accept more messages now; try again later")
             self.queries.answer_received(peer.interest.bit, number, error)
         else:
-            self.queries.counts_received(peer.interest.bit, number, addressed=0, reached=0)
+            self.queries.give_up(peer.interest.bit, number)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 

@@ -175,6 +175,13 @@ class PendingQueries:
                 query.on_answer(bit, answer)
         self._stop_waiting(number, query, bit)
 
+    def give_up(self, bit: NodeMask, number: int) -> None:
+        """Count a node as unsure in one query, because the request could not be sent to it."""
+        query = self._pending.get(number)
+        if query is not None and query.waiting_mask & bit:
+            query.unsure += 1
+            self._stop_waiting(number, query, bit)
+
     def node_lost(self, bit: NodeMask) -> None:
         """Stop waiting for a lost node. Queries keep waiting for their other nodes."""
         for query in self._pending.pop_lost(bit):

@@ -285,6 +285,14 @@ class HistoryManager:
             raise append._pop_error()
         return self._distribute(append, pending)
 
+    def is_shared(self, channel: str) -> bool:
+        """Return whether the channel has a history whose store delivers its publications to every node."""
+        policy = self.policy_for(channel)
+        if policy is None:
+            return False
+        self.store_for(policy)
+        return policy.is_shared
+
     def _build_append(self, realm: str, policy: HistoryPolicy, event: Message, message: Message) -> HistoryAppend:
         now_ms = int(self._hub.unix_time() * 1000)
         if message.flags & kinds.NO_ECHO or not policy.rule.echo:

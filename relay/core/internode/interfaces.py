@@ -56,8 +56,24 @@ class HistoryGaps(Protocol):
     def check_links(self, done: Callable[[], object]) -> None:
         """Call ``done`` when all earlier publications of the peers have either arrived or been recorded as a gap."""
 
+
+class Reachability(Protocol):
+    """Knows whether a message that is not stored can reach the clients of all other processes."""
+
+    def count_unreachable(self) -> int:
+        """Return how many processes may have clients that a message would miss. It is at least 1 if that is unknown."""
+
+    def require_all(self) -> int:
+        """Raise ``Unavailable`` unless a message can reach all processes now. Return a mark for ``confirm``."""
+
+    async def confirm(self, mark: int) -> None:
+        """Wait until all messages since ``mark`` have arrived. Raise ``Unavailable`` if some may have been lost."""
+
+    def poll(self) -> None:
+        """Forget the peers that have been lost for long enough. Call this about once a second."""
+
     def announce_departure(self) -> Deferred[None]:
-        """Tell the peers that this node is stopping, and will publish nothing more."""
+        """Tell the peers that this process is stopping, and has no more clients."""
 
 
 class ISynchronizedTables(ISharedTables):

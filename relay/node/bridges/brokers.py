@@ -88,9 +88,7 @@ class BridgeService(NodeService):
 
             kind = KINDS[bridge.kind]
             for source in bridge.sources:
-                import_record = RecordImporter(
-                    source, number, kind, core.hub, core.node_api, core.router.queues
-                ).deliver
+                import_record = RecordImporter(source, number, kind, core.hub, core.node_api, core.router).deliver
                 params = attrs.evolve(
                     self._connection_params(bridge, source), former_bindings=previous_topics.get(source.name, ())
                 )

@@ -62,7 +62,9 @@ class BusService(LeaderlessStatus, NodeService):
         number = 1 + int.from_bytes(os.urandom(6), "big")
         params = ConnectionParams(node.reactor, config, "bus", core.node_id)
         self._bus = BusConnection(config, params, import_broker_module(config.kind), number, options.send_buffer_bytes)
-        self._connector = NodeConnector(node, number, number, self._bus.links, options, features=(FEATURE,))
+        self._connector = NodeConnector(
+            node, number, number, self._bus.links, options, features=(FEATURE,), is_cut_off=lambda: not self._bus.up
+        )
         self._connector.track_history_gaps()
         self._exchange = self._connector.exchange
         self._bus.links.set_receiver(self._exchange.peers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -13,6 +14,8 @@ from relay.admin.schema.base import Operation
 from relay.bridges.brokers.interfaces import RowCommand, RowParser
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config.bridges import Source
+from relay.core.hub import Hub
+from relay.core.internode.interfaces import Reachability
 from relay.errors import BadBody
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
@@ -27,12 +30,26 @@ OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
 
 def create_row_parser(node: NodeServices, source: Source) -> RowParser:
     """Return the parser for the source's ``format``."""
-    caller = Caller(name=f"outbox {source.name}", realm=source.realm)
+    caller = Caller(name=f"outbox {source.name}", realm=source.realm, needs_all_nodes=True)
     for integration in BUILTIN_INTEGRATIONS:
         parser = integration.outbox_parser(node, source.format, caller)
         if parser is not None:
-            return parser
+            return partial(_parse_foreign_row, node[CoreService].hub, parser)
     return partial(_parse_row, node[CoreService].dispatcher, caller)
+
+
+def _parse_foreign_row(hub: Hub, parser: RowParser, method: str, payload: str, key: str) -> Sequence[RowCommand]:
+    """Parse another system's row. Operations on sessions, such as a disconnect, must reach every node too."""
+    commands = parser(method, payload, key)
+    if method in OPERATIONS or hub.reachability is None:
+        return commands
+    return [partial(_execute_on_all_nodes, hub.reachability, command) for command in commands]
+
+
+async def _execute_on_all_nodes(reachability: Reachability, command: RowCommand) -> None:
+    mark = reachability.require_all()
+    await command()
+    await reachability.confirm(mark)
 
 
 def _parse_row(dispatcher: AdminDispatcher, caller: Caller, method: str, payload: str, key: str) -> list[RowCommand]:

@@ -13,6 +13,7 @@ from relay.cluster.routing.link_gaps import LinkGaps
 from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.cluster.routing.peers import MessageOptions
+from relay.cluster.routing.reachability import PeerReachability
 from relay.core.collaborators import HubCollaborators
 from relay.core.internode.inbound import LocalNode
 from relay.core.internode.interfaces import ISynchronizedTables
@@ -35,6 +36,7 @@ class NodeConnector:
         boot: A number that is different each time the node starts.
         features: Feature names to announce to clients in the handshake response (welcome).
         name_table: If given, users and channels are looked up there instead of being announced to all nodes.
+        is_cut_off: Returns whether this node has lost the server or the majority through which it knows the others.
     """
 
     def __init__(
@@ -47,6 +49,7 @@ class NodeConnector:
         shared_tables: ISynchronizedTables | None = None,
         features: tuple[str, ...] = (),
         name_table: SharedNameTable | None = None,
+        is_cut_off: Callable[[], bool] = lambda: False,
     ) -> None:
         core = node[CoreService]
         hub = self._hub = core.hub
@@ -78,6 +81,13 @@ class NodeConnector:
         SubjectFinder(hub, core.router.presence).serve(self._requests)
         self._session_counts = RemoteSessionCounts(hub, self._requests, self.exchange.announcer.hold_user)
         self._history_gaps: LinkGaps | None = None
+        self._reachability = PeerReachability(
+            self.exchange, self._requests, node.reactor, is_cut_off, self._peer_departing
+        )
+
+    def _peer_departing(self, node: int) -> None:
+        if self._history_gaps is not None:
+            self._history_gaps.peer_departing(node)
 
     def track_history_gaps(self) -> None:
         """Record when this node may have missed publications. Call this if each node stores its own copy of them."""
@@ -94,5 +104,6 @@ class NodeConnector:
             peer_requests=self._requests,
             session_counts=self._session_counts,
             history_gaps=self._history_gaps,
+            reachability=self._reachability,
             features=self._features,
         )

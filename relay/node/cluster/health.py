@@ -115,6 +115,10 @@ class ClusterHealth:
             message = "histories and queues are still catching up with the other nodes; wait before you stop any node"
             yield Problem("catching-up", message, unready=True)
 
+    def lacks_majority(self) -> bool:
+        """Return whether the group that all nodes share has had no leader for too long."""
+        return REFERENCE_GROUP in self._leaderless_groups()
+
     def _membership_problem(self) -> Problem:
         if self._node in MEMBERS:
             message = "this member has not joined the cluster yet; if this lasts, check cluster.find and the voters"

@@ -140,7 +140,15 @@ class ClusterNodeService(NodeService):
             role=_routing_role(section),
         )
         self.processes = PrimaryWorkerTransport(section.node, routes, reactor, service.boot)
-        self.connector = NodeConnector(node, section.node, service.boot, self.processes, options, shared)
+        self.connector = NodeConnector(
+            node,
+            section.node,
+            service.boot,
+            self.processes,
+            options,
+            shared,
+            is_cut_off=lambda: self._health.lacks_majority(),
+        )
         self.exchange = self.connector.exchange
         links.set_receiver(routes)
 

@@ -127,7 +127,14 @@ class RedisService(LeaderlessStatus, NodeService):
     def _connect(self, node: NodeServices, transport: INodeTransport, names: RedisNameTable | None = None) -> None:
         """Create the message exchange on top of ``transport``."""
         self.connector = NodeConnector(
-            node, self.links.node, _random_number(), transport, self._options, features=(FEATURE,), name_table=names
+            node,
+            self.links.node,
+            _random_number(),
+            transport,
+            self._options,
+            features=(FEATURE,),
+            name_table=names,
+            is_cut_off=lambda: not self.links.is_working,
         )
         self._exchange = self.connector.exchange
         self.links.set_receiver(self._exchange.peers)

@@ -109,7 +109,7 @@ class BridgeHarness:
     def source(self, **settings: Any) -> BridgeHarness:
         core = self.core
         config = bridges.Source(name="r", topic="t", **settings)
-        intake = RecordImporter(config, 0, KINDS[self.bridge.kind], core.hub, core.node, core.queues)
+        intake = RecordImporter(config, 0, KINDS[self.bridge.kind], core.hub, core.node, core.router)
         source = Source(config, self.site, self.broker, intake.deliver)
         self.counts = source.counts
         source.startService()

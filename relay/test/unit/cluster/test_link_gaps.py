@@ -4,6 +4,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.routing.link_gaps import LinkGaps
 from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.cluster.routing.reachability import PeerReachability
 from relay.test.support.clusters.message_cluster import MessageCluster
 
 
@@ -12,12 +13,16 @@ class GapCluster(MessageCluster):
 
     def __init__(self):
         self.gaps = {}
+        self.reachability = {}
         super().__init__(nodes=2)
 
     def begin(self, node):
         super().begin(node)
         requests = PeerRpc(self.messages[node], self.cores[node].hub.wheel)
         self.gaps[node] = LinkGaps(self.messages[node], requests, self.clock.seconds, lambda prefix: "peer")
+        self.reachability[node] = PeerReachability(
+            self.messages[node], requests, self.clock, lambda: False, self.gaps[node].peer_departing
+        )
 
 
 class LinkGapTests(SynchronousTestCase):
@@ -56,7 +61,7 @@ class LinkGapTests(SynchronousTestCase):
         self.assertTrue(self.can_recover_from_now())
 
     def test_stopped_peer_is_not_missed(self):
-        self.cluster.gaps[2].announce_departure()
+        self.cluster.reachability[2].announce_departure()
         self.cluster.settle()
         self.cluster.kill(2)
         self.cluster.settle(60)
