@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable
 from datetime import datetime
 from typing import Any, Final
 
+from relay.backend._drivers import execute
 from relay.backend.api import _body_field, _enqueue_fields
 from relay.backend.transport import _encode_request
 from relay.errors import ConfigError
@@ -20,16 +22,19 @@ CREATE TABLE {table} (
     partition bigint NOT NULL DEFAULT 0,
     created_at timestamptz NOT NULL DEFAULT now()
 )"""
+# The payload is passed as text, because a codec that the application has set for json would encode it again.
+_VALUES: Final = "(method, payload, partition) VALUES ({method}, CAST(CAST({payload} AS text) AS json), {partition})"
 
 
 class Outbox:
     """Writes messages to an outbox table, from which relay sends them if the transaction commits.
 
     The methods take the same arguments as those of ``Backend``, and a ``partition``: a number within which messages
-    keep their order. They never commit.
+    keep their order. They never commit. With an asynchronous connection, await each call.
 
     Args:
-        connection: ``django.db.connection``, or a psycopg connection.
+        connection: ``django.db.connection``, a session or connection of SQLAlchemy, or a connection of psycopg or
+            asyncpg.
         table: The source's ``topic`` in the node's configuration.
     """
 
@@ -39,20 +44,19 @@ class Outbox:
         self._connection = connection
         self._table = ".".join(f'"{name}"' for name in table.split("."))
 
-    def create_table(self) -> None:
+    def create_table(self) -> Any:
         """Create the table, for example in a migration."""
-        with self._connection.cursor() as cursor:
-            cursor.execute(_CREATE_TABLE.format(table=self._table))
+        return execute(self._connection, _CREATE_TABLE.format(table=self._table))
 
-    def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> None:
+    def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> Any:
         """Publish a message to a channel's subscribers."""
         check_name(channel)
-        self._insert("publish", partition, channel=channel, **_body_field(value), **options)
+        return self._insert("publish", partition, channel=channel, **_body_field(value), **options)
 
-    def push(self, name: str, value: Any = b"", *, partition: int = 0, **options: Any) -> None:
+    def push(self, name: str, value: Any = b"", *, partition: int = 0, **options: Any) -> Any:
         """Send a direct message called ``name``, for example with ``user="ann"``."""
         check_name(name)
-        self._insert("push", partition, name=name, **_body_field(value), **options)
+        return self._insert("push", partition, name=name, **_body_field(value), **options)
 
     def enqueue(
         self,
@@ -64,13 +68,12 @@ class Outbox:
         deliver_at: int | datetime | None = None,
         partition: int = 0,
         **options: Any,
-    ) -> None:
+    ) -> Any:
         """Add a message to a queue. ``delay_s`` counts from now, not from the commit."""
         fields = _enqueue_fields(queue, name, delay_s, deliver_at)
-        self._insert("enqueue", partition, **fields, **_body_field(value), **options)
+        return self._insert("enqueue", partition, **fields, **_body_field(value), **options)
 
-    def _insert(self, method: str, partition: int, /, **fields: Any) -> None:
+    def _insert(self, method: str, partition: int, /, **fields: Any) -> Awaitable[None] | None:
         payload = _encode_request(fields).decode()
-        query = f"INSERT INTO {self._table} (method, payload, partition) VALUES (%s, %s, %s)"
-        with self._connection.cursor() as cursor:
-            cursor.execute(query, (method, payload, partition))
+        template = f"INSERT INTO {self._table} {_VALUES}"
+        return execute(self._connection, template, method=method, payload=payload, partition=partition)

@@ -1,5 +1,6 @@
 """The transactional outbox, with a real PostgreSQL and real nodes."""
 
+import asyncio
 import atexit
 import functools
 import json
@@ -7,9 +8,15 @@ import os
 import signal
 from contextlib import ExitStack
 
+import asyncpg
+import psycopg
+import sqlalchemy
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Outbox
+from relay.errors import ConfigError
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.postgres_process import PostgresProcess
 from relay.testing import RelayServer
@@ -142,6 +149,89 @@ class DeliveryTests(OutboxTestCase):
 
         self.node.backend.request("queue.purge", queue="small")
         self.assertEqual(self.final_history("delayed"), list(range(10)))
+
+
+class DriverTests(OutboxTestCase):
+    """Each test rolls back ``dropped``, and commits ``VALUE``."""
+
+    VALUE = {"text": "100% :é $1 {}"}
+
+    def url(self, driver):
+        return self.postgres.dsn.replace("postgresql", f"postgresql+{driver}")
+
+    def create_engine(self):
+        engine = sqlalchemy.create_engine(self.url("psycopg"))
+        self.addCleanup(engine.dispose)
+        return engine
+
+    def check(self, channel, connection):
+        Outbox(connection).publish(channel, "dropped")
+        connection.rollback()
+        Outbox(connection).publish(channel, self.VALUE)
+        connection.commit()
+        self.assertEqual(self.final_history(channel), [self.VALUE])
+
+    async def check_async(self, channel, connection):
+        await Outbox(connection).publish(channel, "dropped")
+        await connection.rollback()
+        await Outbox(connection).publish(channel, self.VALUE)
+        await connection.commit()
+        self.assertEqual(self.final_history(channel), [self.VALUE])
+
+    def test_sqlalchemy_session(self):
+        with Session(self.create_engine()) as session:
+            self.check("session", session)
+
+    def test_sqlalchemy_scoped_session(self):
+        session = scoped_session(sessionmaker(self.create_engine()))
+        self.addCleanup(session.remove)
+        self.check("scoped", session)
+
+    def test_sqlalchemy_connection(self):
+        with self.create_engine().connect() as connection:
+            self.check("core", connection)
+
+    def test_driver_connection_from_sqlalchemy(self):
+        with self.create_engine().connect() as connection:
+            self.check("driver", connection.connection)
+
+    def test_sqlalchemy_engine_is_refused(self):
+        self.assertRaises(ConfigError, Outbox(self.create_engine()).publish, "engine", 1)
+
+    def test_sqlalchemy_async_session(self):
+        async def run():
+            engine = create_async_engine(self.url("asyncpg"), poolclass=sqlalchemy.NullPool)
+            async with AsyncSession(engine) as session:
+                await self.check_async("async_session", session)
+
+        asyncio.run(run())
+
+    def test_async_psycopg(self):
+        async def run():
+            async with await psycopg.AsyncConnection.connect(self.postgres.dsn) as connection:
+                await self.check_async("async_psycopg", connection)
+
+        asyncio.run(run())
+
+    def test_asyncpg_with_a_json_codec(self):
+        async def run():
+            async with asyncpg.create_pool(self.postgres.dsn, min_size=1) as pool, pool.acquire() as connection:
+                await connection.set_type_codec("json", encoder=json.dumps, decoder=json.loads, schema="pg_catalog")
+                await connection.execute("BEGIN")
+                await Outbox(connection).publish("asyncpg", "dropped")
+                await connection.execute("ROLLBACK")
+                async with connection.transaction():
+                    await Outbox(connection).publish("asyncpg", self.VALUE)
+
+        asyncio.run(run())
+        self.assertEqual(self.final_history("asyncpg"), [self.VALUE])
+
+    def test_asyncpg_pool_is_refused(self):
+        async def run():
+            async with asyncpg.create_pool(self.postgres.dsn, min_size=1) as pool:
+                self.assertRaises(ConfigError, Outbox(pool).publish, "pool", 1)
+
+        asyncio.run(run())
 
 
 class MalformedRowTests(OutboxTestCase):
