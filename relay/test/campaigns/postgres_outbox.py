@@ -1,9 +1,10 @@
-"""Writes to an outbox from concurrent transactions, some of which roll back, while nodes and PostgreSQL are killed.
+"""Writes to an outbox from concurrent transactions, some of which roll back, while the servers are killed.
 
-    python -m relay.test.campaigns.postgres_outbox [--rows 100000] [--writers 8] [--kills 12]
+    python -m relay.test.campaigns.postgres_outbox [--rows 100000] [--writers 8] [--kills 12] [--pooler]
 
-Two nodes share a Redis. Each transaction also writes its numbers to an ordinary table, which shows what was committed
-even if the writer lost its connection. In the end, each writer's history must equal its rows in that table.
+Two nodes share a Redis. With ``--pooler``, they reach PostgreSQL through PgBouncer in transaction mode. Each
+transaction also writes its numbers to an ordinary table, which shows what was committed even if the writer lost its
+connection. In the end, each writer's history must equal its rows in that table.
 """
 
 import argparse
@@ -23,6 +24,7 @@ import psycopg
 from relay.admin.schema.base import PAGE_MAX
 from relay.backend import Outbox
 from relay.test.support.polling import wait_until
+from relay.test.support.servers.pgbouncer_process import PgBouncerProcess
 from relay.test.support.servers.postgres_process import PostgresProcess
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.testing import RelayServer
@@ -30,6 +32,7 @@ from relay.testing import RelayServer
 ROLLBACK_SHARE = 0.2
 TRANSACTION_ROWS_MAX = 20
 TIMEOUT_S = 300
+REDIS_OUTAGE_S = 2
 READER_QUERY = "SELECT application_name FROM pg_locks JOIN pg_stat_activity USING (pid) WHERE locktype = 'advisory'"
 
 
@@ -80,14 +83,14 @@ def query_column(postgres, query, *values):
         return [value for (value,) in connection.execute(query, values)]
 
 
-def create_node(name, postgres, redis):
+def create_node(name, dsn, redis):
     source = {"name": "app", "topic": "relay_outbox", "retry_s_max": 0.5}
     return RelayServer(
         {
             "store": {"kind": "redis"},
             "redis": {"address": redis.address},
             "channels": [{"pattern": "**", "history": {"kind": "durable", "messages_max": 0, "bytes_max": 0}}],
-            "bridges": [{"kind": "postgres", "dsn": f"{postgres.dsn}?application_name={name}", "sources": [source]}],
+            "bridges": [{"kind": "postgres", "dsn": f"{dsn}?application_name={name}", "sources": [source]}],
         }
     )
 
@@ -97,8 +100,8 @@ def wait_for_busy_reader(postgres):
     oldest = wait_until(lambda: query_column(postgres, "SELECT id FROM relay_outbox ORDER BY id LIMIT 1"), "a row")
     query = "SELECT id FROM relay_outbox WHERE id = %s"
     wait_until(lambda: not query_column(postgres, query, *oldest), "a delivery", interval_s=0.1)
-    [name] = wait_until(lambda: query_column(postgres, READER_QUERY), "a reader")
-    return name
+    readers = wait_until(lambda: query_column(postgres, READER_QUERY), "a reader")
+    return readers[0]
 
 
 def read_history(node, channel):
@@ -110,8 +113,8 @@ def read_history(node, channel):
     return numbers
 
 
-def write_with_kills(options, postgres, nodes, writers):
-    """Run the writers. Every third kill hits PostgreSQL, and the others hit the node that is reading."""
+def write_with_kills(options, postgres, redis, nodes, writers):
+    """Run the writers. Of every four kills, one hits Redis, one PostgreSQL, and two the node that is reading."""
 
     def wait_for_rows(target):
         for writer in writers:
@@ -125,7 +128,11 @@ def write_with_kills(options, postgres, nodes, writers):
             for kill in range(1, options.kills + 1):
                 wait_for_rows(options.rows * kill / (options.kills + 1))
                 node = nodes[wait_for_busy_reader(postgres)]
-                if kill % 3 == 0:
+                if kill % 4 == 2:
+                    redis.kill()
+                    time.sleep(REDIS_OUTAGE_S)
+                    redis.start()
+                elif kill % 4 == 3:
                     postgres.kill()
                     postgres.start()
                 else:
@@ -159,14 +166,15 @@ def campaign(options):
     """Run the campaign and return its statistics."""
     with ExitStack() as stack:
         postgres = stack.enter_context(closing(PostgresProcess())).start()
-        redis = stack.enter_context(closing(RedisProcess())).start()
+        redis = stack.enter_context(closing(RedisProcess("--appendonly", "yes", "--appendfsync", "always"))).start()
         with postgres.connect() as connection:
             Outbox(connection).create_table()
             connection.execute("CREATE TABLE committed (writer int, number int)")
-        nodes = {name: stack.enter_context(create_node(name, postgres, redis)) for name in ("a", "b")}
+        entrance = stack.enter_context(closing(PgBouncerProcess(postgres))).start() if options.pooler else postgres
+        nodes = {name: stack.enter_context(create_node(name, entrance.dsn, redis)) for name in ("a", "b")}
 
         writers = [Writer(postgres, index) for index in range(options.writers)]
-        write_with_kills(options, postgres, nodes, writers)
+        write_with_kills(options, postgres, redis, nodes, writers)
         query = "SELECT id FROM relay_outbox LIMIT 1"
         wait_until(lambda: not query_column(postgres, query), "an empty outbox", timeout_s=TIMEOUT_S, interval_s=0.5)
         return compare_histories(postgres, nodes["a"], writers)
@@ -177,6 +185,7 @@ def parse_options(arguments=None):
     parser.add_argument("--rows", type=int, default=100_000, help="commit at least this many rows")
     parser.add_argument("--writers", type=int, default=8)
     parser.add_argument("--kills", type=int, default=12)
+    parser.add_argument("--pooler", action="store_true", help="connect the nodes through PgBouncer")
     return parser.parse_args(arguments)
 
 

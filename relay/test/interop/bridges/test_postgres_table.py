@@ -1,0 +1,118 @@
+"""The outbox's lock, settings and batches, directly and through a real PgBouncer in transaction mode."""
+
+import atexit
+import functools
+from contextlib import ExitStack, closing
+
+import psycopg
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import TestCase
+
+from relay.backend import Outbox
+from relay.bridges.brokers import postgres
+from relay.bridges.brokers.interfaces import ConnectionParams
+from relay.bridges.brokers.postgres import LOCK_CLASS, OutboxTable
+from relay.config.bridges import Bridge, Source
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.pgbouncer_process import PgBouncerProcess
+from relay.test.support.servers.postgres_process import PostgresProcess
+
+PAYLOAD_CHARS_MAX = 10_000
+LOCK_AS_IN_0_4 = f"SELECT pg_try_advisory_lock({LOCK_CLASS}, 'relay_outbox'::regclass::oid::int)"
+SESSION_STATE = """
+    SELECT name FROM pg_settings WHERE source = 'session' AND name <> 'application_name'
+    UNION ALL SELECT locktype FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()
+    UNION ALL SELECT pg_listening_channels()
+    UNION ALL SELECT name FROM pg_prepared_statements
+"""
+
+
+@functools.cache
+def shared_servers():
+    """Start a database, and a pooler whose clients all share one connection to it."""
+    stack = ExitStack()
+    atexit.register(stack.close)
+    database = stack.enter_context(closing(PostgresProcess())).start()
+    return database, stack.enter_context(closing(PgBouncerProcess(database, pool_size=1))).start()
+
+
+class TableTestCase(TestCase):
+    def setUp(self):
+        self.database, self.pooler = shared_servers()
+        self.connection = self.database.connect()
+        self.addCleanup(self.connection.close)
+        self.outbox = Outbox(self.connection)
+        self.outbox.create_table()
+        self.addCleanup(self.connection.execute, "DROP TABLE relay_outbox")
+
+    async def open_table(self, server, timeout_s=30):
+        source = Source(name="app", topic="relay_outbox", notify_channel="changed")
+        bridge = Bridge(kind="postgres", dsn=server.dsn, timeout_s=timeout_s)
+        table = OutboxTable(ConnectionParams(reactor, bridge, "app", "node"), bridge, source)
+        self.addCleanup(lambda: Deferred.fromCoroutine(table.close()))
+        await table.open()
+        return table
+
+    def read(self, table):
+        return table.lock_and_read([], PAYLOAD_CHARS_MAX)
+
+    def lock_as_in_0_4(self):
+        return self.connection.execute(LOCK_AS_IN_0_4).fetchone()[0]
+
+
+class PoolerTests(TableTestCase):
+    async def test_nothing_stays_on_the_shared_connection(self):
+        self.outbox.publish("news", 1)
+        table = await self.open_table(self.pooler)
+        await table.find_setup_problems()
+        [row] = await self.read(table)
+        await table.delete([row.id])
+        await table.commit({}, keep_lock=False)
+
+        with psycopg.connect(self.pooler.dsn, autocommit=True) as application:
+            self.assertEqual(application.execute(SESSION_STATE).fetchall(), [])
+
+    async def test_node_of_version_0_4_keeps_a_new_one_out(self):
+        self.assertTrue(self.lock_as_in_0_4())
+        self.assertIsNone(await self.read(await self.open_table(self.pooler)))
+
+    async def test_batch_keeps_a_node_of_version_0_4_out(self):
+        await self.read(await self.open_table(self.pooler))
+        self.assertFalse(self.lock_as_in_0_4())
+
+    async def test_lock_is_kept_on_request(self):
+        table = await self.open_table(self.pooler)
+        await self.read(table)
+        await table.commit({}, keep_lock=True)
+        self.assertFalse(self.lock_as_in_0_4())
+
+    async def test_server_releases_the_lock_of_a_node_that_hangs(self):
+        await self.read(await self.open_table(self.pooler, timeout_s=1))
+        wait_until(self.lock_as_in_0_4)
+
+
+class DirectTests(TableTestCase):
+    async def test_reader_keeps_the_lock_between_batches(self):
+        table = await self.open_table(self.database)
+        await self.read(table)
+        await table.commit({}, keep_lock=False)
+        self.assertIsNone(await self.read(await self.open_table(self.database)))
+
+    async def test_notification_ends_the_wait(self):
+        table = await self.open_table(self.database)
+        await self.read(table)
+        await table.commit({}, keep_lock=False)
+        self.connection.execute("NOTIFY changed")
+        await Deferred.fromCoroutine(table.wait_for_notification(60)).addTimeout(30, reactor)
+
+    async def test_batch_ends_with_the_row_that_fills_it(self):
+        self.patch(postgres, "BATCH_BYTES_MAX", 5000)
+        for _ in range(10):
+            self.outbox.publish("news", "é" * 1000)
+        self.assertEqual(len(await self.read(await self.open_table(self.database))), 3)
+
+    async def test_row_that_is_larger_than_a_batch_is_read(self):
+        self.patch(postgres, "BATCH_BYTES_MAX", 10)
+        self.outbox.publish("news", "x" * 1000)
+        self.assertEqual(len(await self.read(await self.open_table(self.database))), 1)
