@@ -135,7 +135,7 @@ class Config(Section, frozen=True, kw_only=True):
     ] = "auto"
     workers: Annotated[
         Annotated[int, Meta(ge=1, le=64)] | Literal["auto"],
-        Meta(description="number of processes, or `auto` for one per core; see docs/deployment/workers.md"),
+        Meta(description="number of processes, or `auto` for one per usable core; see docs/deployment/workers.md"),
     ] = 1
     addresses: Annotated[
         tuple[Text, ...],

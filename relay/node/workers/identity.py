@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Iterator
 
@@ -10,6 +9,7 @@ import attrs
 
 from relay.config import Config
 from relay.node.workers.sockets import SharedSockets
+from relay.util.cpu_limit import usable_cores
 from relay.util.platforms import BALANCES_REUSED_PORTS
 
 
@@ -53,7 +53,7 @@ def worker_count(config: Config) -> int:
     """Return the number of worker processes, resolving ``auto`` from the available cores."""
     if config.workers != "auto":
         return config.workers
-    return min(len(os.sched_getaffinity(0)), 64) if can_share() else 1
+    return min(usable_cores(), 64) if can_share() else 1
 
 
 def can_share() -> bool:

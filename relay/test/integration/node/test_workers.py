@@ -39,6 +39,7 @@ from relay.test.support.polling import until, until_response
 from relay.test.support.scenarios.migration import MigrationCase
 from relay.test.support.scenarios.workers import WORKERS, Values, connect_to_each_worker, worker_of
 from relay.test.support.servers.node_process import NodeProcess, running
+from relay.util.cpu_limit import usable_cores
 from relay.util.ports import free_port
 
 CHANNELS = 'relay_channels{realm="default"}'
@@ -506,7 +507,7 @@ class ConfigTests(SynchronousTestCase):
     def test_worker_count_is_number_or_per_core(self):
         self.assertEqual(worker_count(Config()), 1)
         self.assertEqual(worker_count(load(None, {"RELAY_WORKERS": "3"})), 3)
-        self.assertEqual(worker_count(load(None, {"RELAY_WORKERS": "auto"})), len(os.sched_getaffinity(0)))
+        self.assertEqual(worker_count(load(None, {"RELAY_WORKERS": "auto"})), usable_cores())
         for wrong in ("0", "many", "65"):
             with self.assertRaisesRegex(ConfigError, "workers: expected a whole number"):
                 load(None, {"RELAY_WORKERS": wrong})
