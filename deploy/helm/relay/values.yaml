@@ -78,7 +78,7 @@ persistence:                            # not used with Redis
   size: 20Gi
   storageClass: ""                      # empty: the default class
 
-resources:
+resources:                              # buffers get a quarter of the memory limit, or else of the request
   requests: {cpu: 500m, memory: 512Mi}
 
 readinessPath: ""                       # empty: /readyz, or /readyz?exclude=disk outside a cluster

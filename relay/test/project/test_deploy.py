@@ -321,6 +321,23 @@ class ChartTests(ChartCase):
         self.assertEqual(config.listeners[0].websocket.origins, ("https://app.example.org",))
         self.assertNotIn(("PodDisruptionBudget", "relay"), objects)
 
+    def memory_budget(self, **values):
+        config = yaml.safe_load(config_text(self.render(**values)))
+        return config.get("limits", {}).get("buffer_bytes_max")
+
+    def test_memory_budget_is_a_quarter_of_the_request(self):
+        for request, budget in (("512Mi", 2**27), ("1.5Gi", 3 * 2**27), ("2G", 500_000_000), (2**32, 2**30)):
+            self.assertEqual(self.memory_budget(resources={"requests": {"memory": request}}), budget)
+
+    def test_memory_limit_leaves_the_budget_to_the_node(self):
+        self.assertIsNone(self.memory_budget(resources={"limits": {"memory": "2Gi"}}))
+
+    def test_pod_without_resources_has_no_budget(self):
+        self.assertIsNone(self.memory_budget(resources=None))
+
+    def test_configured_memory_budget_is_kept(self):
+        self.assertEqual(self.memory_budget(config={"limits": {"buffer_bytes_max": "1GB"}}), "1GB")
+
     def test_existing_secret_replaces_generated_one(self):
         objects = self.render(secrets={}, existingSecret="mine")
         (container,) = objects["StatefulSet", "relay"]["spec"]["template"]["spec"]["containers"]
@@ -333,6 +350,7 @@ class ChartTests(ChartCase):
             ({"secrets": {}}, "set either existingSecret or secrets"),
             ({"existingSecret": "both"}, "set either existingSecret or secrets"),
             ({"replicas": 2}, "replicas"),
+            ({"resources": {"requests": {"memory": "1GB"}}}, "expected a quantity such as 512Mi"),
             ({"nodes": [1, 2]}, "one number for each"),
             ({"listeners": {"admin": {"address": "tcp:1"}}}, "listeners.admin.address is set by the chart"),
             ({"config": {"cluster": {"listen": "tcp:1"}}}, "config.cluster.listen is set by the chart"),

@@ -42,6 +42,11 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   {{- $listeners = append $listeners (merge $fixed (get $.Values.listeners .)) -}}
 {{- end -}}
 {{- $_ = set $config "listeners" $listeners -}}
+{{- $limits := $config.limits | default dict -}}
+{{- $budget := include "relay.memoryBudget" . -}}
+{{- if and $budget (not (hasKey $limits "buffer_bytes_max")) -}}
+  {{- $_ = set $config "limits" (set $limits "buffer_bytes_max" (int64 $budget)) -}}
+{{- end -}}
 {{- if .Values.redis.address -}}
   {{- $_ = set $config "redis" (merge (deepCopy .Values.redis) ($config.redis | default dict) (dict "api" "permitted")) -}}
   {{- $_ = set $config "store" (merge (dict "kind" "redis") ($config.store | default dict)) -}}
