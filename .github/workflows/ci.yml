@@ -19,7 +19,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.14"]
+        python: ["3.11", "3.13", "3.14"]  # The oldest, the Docker image's and the newest.
     # .ci/run installs Debian's packages, and its fault tests create network namespaces and mounts.
     container:
       image: python:${{ matrix.python }}-bookworm
@@ -41,3 +41,5 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run
+        env:
+          PYTHON: /usr/local/bin/python${{ matrix.python }}  # Otherwise .ci/run prefers Debian's, which is 3.11.

@@ -40,8 +40,14 @@ class WorkflowTests(SynchronousTestCase):
         result = run(conda_prefix(ACTIONLINT) / "bin" / "actionlint", *WORKFLOW.parent.glob("*.yml"))
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
-    def test_oldest_and_newest_python_are_tested(self):
+    def test_oldest_newest_and_shipped_python_are_tested(self):
         classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["classifiers"]
         supported = re.findall(r"Python :: (3\.\d+)", " ".join(classifiers))
         matrix = yaml.safe_load(WORKFLOW.read_text("utf-8"))["jobs"]["test"]["strategy"]["matrix"]
-        self.assertEqual(matrix["python"], [supported[0], supported[-1]])
+        image = re.search(r"PYTHON_VERSION=(\S+)", (ROOT / "deploy" / "docker" / "Dockerfile").read_text("utf-8"))[1]
+        self.assertEqual(set(matrix["python"]), {supported[0], image, supported[-1]})
+
+    def test_each_job_uses_its_own_python(self):
+        steps = yaml.safe_load(WORKFLOW.read_text("utf-8"))["jobs"]["test"]["steps"]
+        (step,) = (step for step in steps if step.get("run") == ".ci/run")
+        self.assertEqual(step["env"]["PYTHON"], "/usr/local/bin/python${{ matrix.python }}")
