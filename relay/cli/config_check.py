@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder
-from relay.config.loader.file_notes import file_notes
+from relay.config.loader.file_notes import file_notes, variable_notes
 from relay.config.loader.load import review
 from relay.config.loader.schema import Path
 from relay.errors import ConfigError
@@ -44,7 +44,7 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
     if errors:
         return errors, []
 
-    warnings = list(file_notes(file))
+    warnings = [*file_notes(file), *variable_notes(environ)]
     warnings += [message for message, _ in notes(config)]
     warnings += [*directory_warnings, *check_ports(config)]
     if not connect:

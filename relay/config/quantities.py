@@ -1,10 +1,12 @@
 """Parses numbers that are written as text or with a unit, such as ``"200"``, ``1m30s`` or ``1MB``.
 
-The name of the setting or option determines its unit (see ``relay.config.types``). Sizes are powers of 1024.
+The name of the setting or option determines its unit (see ``relay.config.types``). Sizes are powers of 1024, and are
+rounded up to whole bytes.
 """
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping
 from fractions import Fraction
@@ -49,6 +51,8 @@ def parse_quantity(name: str, text: str) -> int | float | None:
         if factor is None or (is_duration and unit == "M"):  # M could mean months
             return None
         total += Fraction(number) * factor
+        if units is _BYTES and factor > 1:
+            total = Fraction(math.ceil(total))  # Rounding down could give 0, which often means "no limit".
     return int(total) if total.denominator == 1 else float(total)
 
 

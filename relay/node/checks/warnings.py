@@ -5,13 +5,14 @@ They are logged at start-up and printed by ``relay config check``.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 
 from twisted.logger import Logger
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
-from relay.config.loader.file_notes import file_notes
+from relay.config.loader.file_notes import file_notes, variable_notes
 from relay.core.auth.chain import (
     IF_ALONE,
     KINDS,
@@ -25,6 +26,7 @@ from relay.node.checks.auth import access_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings
 from relay.node.checks.per_node import per_node_warnings
+from relay.node.checks.secrets import secret_warnings
 from relay.node.endpoints import parse_endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -37,6 +39,8 @@ def log_config_notes(config: Config, path: str | None = None) -> None:
             log.warn("{path}: {sentence}", path=path, sentence=text)
     except ConfigError as error:  # the file has changed since it was loaded
         log.warn("{error}", error=str(error))
+    for text in variable_notes(os.environ):
+        log.warn("{sentence}", sentence=text)
     for text, is_warning in notes(config):
         emit = log.warn if is_warning else log.info
         emit("{sentence}", sentence=text)
@@ -65,6 +69,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in per_node_warnings(config):
         yield text, True
     for text in memory_budget_warnings(config):
+        yield text, True
+    for text in secret_warnings(config):
         yield text, True
     for url in config.direct.ice_servers:
         if url.startswith(("turn:", "turns:")):

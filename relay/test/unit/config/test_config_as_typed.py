@@ -20,6 +20,8 @@ class CoercionTests(ConfigCase):
             ("ttl_ms", "1.1s", 1100),
             ("frame_bytes_max", "1MB", 2**20),
             ("bytes_per_s_max", "64 KiB", 65_536),
+            ("buffer_bytes_max", "1.2GB", 1_288_490_189),
+            ("buffer_bytes_max", "0.0001KB", 1),
             ("channels_max", "1e3", 1000),
             ("frames_per_s_max", "2m", None),
             ("drain_s", "2M", None),
@@ -123,6 +125,34 @@ class WarningTests(ConfigCase):
         ):
             (note,) = self.notes(text)
             self.assertIn(expected, note)
+
+    def test_leading_zero_produces_a_note(self):
+        self.assertEqual(
+            self.notes("timing:\n  drain_s: 030"), ["line 2: YAML reads 030 as the octal number 24; write 30 or 24"]
+        )
+
+    def test_harmless_leading_zero_is_quiet(self):
+        self.assertEqual(self.notes("timing: {drain_s: 07, heartbeat_s: '030'}"), [])
+
+    def test_leading_zero_in_a_variable_produces_a_note(self):
+        environ = {"RELAY_TIMING__DRAIN_S": "030", "RELAY_NODE_NAME": "030", "RELAY_PORT": "030"}
+        _, notes = examine(self.file("log: {level: info}"), environ)
+        self.assertEqual([note.partition(":")[0] for note in notes if "octal" in note], ["RELAY_TIMING__DRAIN_S"])
+
+    def secret_notes(self, secret):
+        file = self.file("redis: {address: 'db:1', password: {env: PASSWORD}}")
+        errors, notes = examine(file, {"PASSWORD": secret})
+        self.assertEqual(errors, [])
+        return [note for note in notes if note.startswith("redis.password")]
+
+    def test_secret_with_stray_characters_produces_a_note(self):
+        for secret in ("hunter2 ", " hunter2", "hunter2\n", "hunter2\u00a0", "hunter2\u200b!"):
+            (note,) = self.secret_notes(secret)
+            self.assertNotIn("hunter2", note)
+
+    def test_passphrase_and_key_are_quiet(self):
+        for secret in ("correct horse", "-----BEGIN KEY-----\nabc\n-----END KEY-----\n"):
+            self.assertEqual(self.secret_notes(secret), [])
 
     def test_deliberate_forms_are_quiet(self):
         text = "limits:\nchannels: [{pattern: 'a.*.**', history: null}, {pattern: 'a.#ann'}, {pattern: '**'}]"
