@@ -6,20 +6,26 @@ from contextlib import ExitStack, closing
 
 import psycopg
 from twisted.internet import reactor
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.trial.unittest import TestCase
 
 from relay.backend import Outbox
 from relay.bridges.brokers import postgres
 from relay.bridges.brokers.interfaces import ConnectionParams
 from relay.bridges.brokers.postgres import LOCK_CLASS, OutboxTable
+from relay.bridges.brokers.postgres_source import PostgresSource
 from relay.config.bridges import Bridge, Source
-from relay.test.support.polling import wait_until
+from relay.errors import Unavailable
+from relay.test.support.polling import until_twisted, wait_until
 from relay.test.support.servers.pgbouncer_process import PgBouncerProcess
 from relay.test.support.servers.postgres_process import PostgresProcess
 
 PAYLOAD_CHARS_MAX = 10_000
 LOCK_AS_IN_0_4 = f"SELECT pg_try_advisory_lock({LOCK_CLASS}, 'relay_outbox'::regclass::oid::int)"
+LOCKS_HELD_WHILE_POLLING = """
+    SELECT pid FROM pg_locks JOIN pg_stat_activity USING (pid)
+    WHERE locktype = 'advisory' AND state = 'idle in transaction' AND state_change < now() - interval '0.5 s'
+"""
 SESSION_STATE = """
     SELECT name FROM pg_settings WHERE source = 'session' AND name <> 'application_name'
     UNION ALL SELECT locktype FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()
@@ -81,11 +87,17 @@ class PoolerTests(TableTestCase):
         await self.read(await self.open_table(self.pooler))
         self.assertFalse(self.lock_as_in_0_4())
 
-    async def test_lock_is_kept_on_request(self):
-        table = await self.open_table(self.pooler)
-        await self.read(table)
-        await table.commit({}, keep_lock=True)
-        self.assertFalse(self.lock_as_in_0_4())
+    async def test_lock_is_kept_while_a_partly_executed_row_waits(self):
+        config = Source(name="app", topic="relay_outbox", poll_s=1, retry_s_min=60, retry_s_max=60)
+        bridge = Bridge(kind="postgres", dsn=self.pooler.dsn)
+        commands = [lambda: succeed(None), lambda: fail(Unavailable("later"))]
+        params = ConnectionParams(reactor, bridge, "app", "node")
+        source = PostgresSource(config, params, bridge, lambda *row: commands, PAYLOAD_CHARS_MAX)
+        self.outbox.publish("news", 1)
+        source.startService()
+        self.addCleanup(source.stopService)
+
+        await until_twisted(reactor, lambda: self.connection.execute(LOCKS_HELD_WHILE_POLLING).fetchall())
 
     async def test_server_releases_the_lock_of_a_node_that_hangs(self):
         await self.read(await self.open_table(self.pooler, timeout_s=1))
