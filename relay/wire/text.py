@@ -13,9 +13,11 @@ skipped or overwritten.
 
 from __future__ import annotations
 
+from array import array
 from base64 import b64encode
 from collections.abc import Callable
 from difflib import get_close_matches
+from itertools import accumulate
 from json import loads
 from typing import Any, Final
 
@@ -34,9 +36,12 @@ SEQ_MAX: Final = 2**32 - 1
 # The limits of one map entry in the binary form.
 KEY_BYTES_MAX: Final = 255
 VALUE_BYTES_MAX: Final = 65_535
-# msgspec's nesting limit depends on Python's recursion limit and the current stack depth. A body is inlined only if it
-# parses with this many levels to spare, so that a receiver with a deeper stack can still read it.
+# msgspec's nesting limit depends on the version of Python. On 3.11, it is 1,000 minus the current stack depth. A body
+# is inlined only if it leaves this many levels to spare there, so that any receiver can read it.
 DEPTH_SPARE: Final = 300
+_INLINE_DEPTH_MAX: Final = 1000 - DEPTH_SPARE
+_BRACKET_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'[]{}"'))
 _SENDER_FIELDS: Final = frozenset((kinds.FROM_USER, kinds.FROM_SESSION, kinds.FROM_DEVICE, kinds.FROM_REALM))
 
 _to_json = msgspec.json.Encoder().encode
@@ -252,13 +257,24 @@ def _prepare_inline_body(body: bytes, line_end: bytes) -> bytes:
         if not body.isascii():
             body.decode()
         inline = bytes(_decode_raw(body))
-        if len(inline) > DEPTH_SPARE and inline.count(b"[") + inline.count(b"{") > DEPTH_SPARE:
-            _decode_raw(b"[" * DEPTH_SPARE + inline + b"]" * DEPTH_SPARE)
+        if len(inline) > 2 * _INLINE_DEPTH_MAX and _is_too_deep(inline):
+            return b""
         if line_end and b"\n" in inline:
             return msgspec.json.format(inline, indent=-1)
     except _MALFORMED:
         return b""
     return inline
+
+
+def _is_too_deep(document: bytes) -> bool:
+    """Return whether valid JSON is nested more deeply than ``_INLINE_DEPTH_MAX``."""
+    if document.count(b"[") + document.count(b"{") <= _INLINE_DEPTH_MAX:
+        return False
+    if b"\\" in document:
+        document = document.replace(b"\\\\", b"").replace(b'\\"', b"")
+    structure = document.translate(_BRACKET_STEPS, _NOT_STRUCTURE).replace(b'""', b"")
+    steps_outside_strings = b"".join(structure.split(b'"')[::2])
+    return max(accumulate(array("b", steps_outside_strings)), default=0) > _INLINE_DEPTH_MAX
 
 
 # --- decoding -----------------------------------------------------------------------------------------------------

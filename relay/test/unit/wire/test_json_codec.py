@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import tracemalloc
 from typing import Any
 
@@ -159,9 +160,14 @@ class ObjectTests(TestCase):
             encoded = encode_json(message)
             self.assertEqual(b'"body"' in encoded, depth == 200)
             self.assertEqual(decode_json(encoded), message)
+        depth = 5000 if sys.version_info < (3, 12) else 500_000  # Later versions parse as deeply as the C stack allows.
         self.assertRaises(
-            RemoteProtocolError, decode_json, b'{"kind":"publish","body":%b}' % (b"[" * 5000 + b"]" * 5000)
+            RemoteProtocolError, decode_json, b'{"kind":"publish","body":%b}' % (b"[" * depth + b"]" * depth)
         )
+
+    def test_brackets_in_strings_are_not_deep(self):
+        body = json.dumps(["\\", '"' + "[" * 2000]).encode()
+        self.assertIn(b'"body"', encode_json(Message(kinds.PUBLISH, body=body, codec=kinds.JSON)))
 
     def test_long_arrays_are_not_deep(self) -> None:
         message = Message(kinds.PUBLISH, body=b"[" + b"[],{}," * 2000 + b"1]", codec=kinds.JSON)
