@@ -65,13 +65,14 @@ class ZstdFilter:
 
     def wrap(self, body: bytes) -> bytes:
         """Compress ``body``."""
-        return zstd.compress(body)
+        compressed: bytes = zstd.compress(body)
+        return compressed
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
         decompressor = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
         try:
-            decompressed = decompressor.decompress(body, bytes_max + 1)
+            decompressed: bytes = decompressor.decompress(body, bytes_max + 1)
         except zstd.ZstdError as error:
             raise FilterError(f"zstd: {error}") from None
         if len(decompressed) > bytes_max:

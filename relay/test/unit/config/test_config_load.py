@@ -101,7 +101,7 @@ class FileTests(ConfigCase):
         self.assertEqual(loaded.listeners[0].slow, Slow(policy="disconnect", stalled_s_max=3))
 
     def test_unrepresentable_values_give_clear_errors(self):
-        self.assertEqual(self.load_error("data: 2020-99-99"), "FILE: month must be in 1..12")
+        self.assertRegex(self.load_error("data: 2020-99-99"), r"^FILE: month must be in 1\.\.12(, not 99)?$")
         self.assertIn("FILE: Exceeds the limit", self.load_error(f"data: {'9' * 5000}"))
         self.assertEqual(self.load_error("data: " + "[" * 5000), "FILE: nested too deeply")
         self.assertIn("FILE", self.load_error("data: &a [*a]"))
