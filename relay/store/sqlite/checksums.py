@@ -27,7 +27,7 @@ from relay.store.sqlite.bulk_statements import BulkStatement
 MODULUS: Final = (1 << 31) - 1
 MISSING: Final = -1
 INVALID: Final = -2
-"""Stands in for the checksum of a row whose message is no longer a blob."""
+"""Stands in for the checksum of a row whose message is no longer a blob, or one of whose numbers has become one."""
 PAGE_ROWS: Final = 2000
 """The maximum number of rows that ``scan_page`` reads at a time."""
 PAGE_BYTES: Final = 4 << 20
@@ -126,7 +126,9 @@ def scan_page(connection: sqlite3.Connection, table: CheckedTable, after: Sequen
     key = ", ".join(table.key)
     message = table.message
     where = f"WHERE ({key}) > ({', '.join('?' * len(after))})" if after else ""
-    stored_sql = f"iif(typeof({message}) = 'blob', checksum, {INVALID})"
+    # Since SQLite 3.45, ``json_array`` can take a blob for a number in JSONB, instead of failing.
+    numbers_are_no_blobs = "".join(f" AND typeof({column}) <> 'blob'" for column in table.numbers.split(", "))
+    stored_sql = f"iif(typeof({message}) = 'blob'{numbers_are_no_blobs}, checksum, {INVALID})"
     columns_json, messages = connection.execute(
         f"SELECT json_group_array(json_array(json_array({key}), {stored_sql}, length(CAST({message} AS BLOB)),"
         f" {table.text}, {table.numbers})), CAST(group_concat({message}, '') AS BLOB) FROM (SELECT t.* FROM (SELECT *,"
