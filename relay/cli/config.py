@@ -41,7 +41,8 @@ def check(file: str, as_json: bool, connect: bool) -> int:
     is in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
 
     With --connect, it logs in to Redis, PostgreSQL and brokers, and checks the versions and permissions that the
-    configuration needs of the first two.
+    configuration needs of the first two. It also connects to the URLs of hooks, webhooks and key sets, but sends no
+    request.
     """
     from relay.cli.config_check import examine
 

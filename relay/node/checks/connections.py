@@ -10,17 +10,32 @@ from collections.abc import Awaitable, Iterator
 from functools import partial
 from typing import Any, Final
 
-from twisted.internet.defer import Deferred, gatherResults
+from OpenSSL import SSL
+from twisted.internet.defer import Deferred, gatherResults, succeed
+from twisted.internet.defer import TimeoutError as DeferredTimeoutError
+from twisted.internet.endpoints import connectProtocol
+from twisted.internet.error import ConnectError, ConnectionClosed
+from twisted.internet.interfaces import IHandshakeListener
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.threads import deferToThreadPool
+from twisted.python.failure import Failure
+from zope.interface import implementer
 
 from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, import_broker_module
 from relay.bridges.brokers.reconnect import ReconnectingService
 from relay.config import Config
-from relay.config.bridges import Broker, Route
+from relay.config._server_address import ServerAddress, TlsParameters, parse_http_url
+from relay.config.addresses import format_host_port
+from relay.config.bridges import Bridge, Broker, Route
 from relay.errors import Unavailable
 from relay.node.checks.findings import Findings
+from relay.util.client_tls import CertificateRefused
+from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 
 NODE_ID_BYTES: Final = 6
+DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+HANDSHAKE_TIMEOUT_S: Final = 10.0
 
 Trial = tuple[str, Awaitable[Findings]]
 """The name of a setting, and the attempt to use its server."""
@@ -48,8 +63,16 @@ def _create_trials(config: Config, reactor: IReactor) -> Iterator[Trial]:
     if config.bus is not None:
         yield "bus", _try_broker(config.bus, reactor)
     for number, bridge in enumerate(config.bridges):
-        if bridge.kind != "postgres":
-            yield f"bridges[{number}]", _try_broker(bridge, reactor)
+        trial = _try_postgres(bridge, reactor) if bridge.kind == "postgres" else _try_broker(bridge, reactor)
+        yield f"bridges[{number}]", trial
+
+    endpoints = {"auth.http": config.auth.http, "http_hooks": config.http_hooks, "webhooks": config.webhooks}
+    for setting, entries in endpoints.items():
+        for number, entry in enumerate(entries):
+            yield f"{setting}[{number}].url", _try_url(str(entry.url), reactor)
+    for number, issuer in enumerate(config.auth.jwt):
+        if issuer.jwks_url:
+            yield f"auth.jwt[{number}].jwks_url", _try_url(str(issuer.jwks_url), reactor)
 
 
 async def _try_redis(config: Config, reactor: IReactor) -> Findings:
@@ -59,6 +82,12 @@ async def _try_redis(config: Config, reactor: IReactor) -> Findings:
         return await RedisCheck(config, reactor).run()
     except Unavailable as error:
         return Findings([str(error)])
+
+
+async def _try_postgres(bridge: Bridge, reactor: IReactor) -> Findings:
+    from relay.bridges.brokers.postgres_check import check_postgres  # psycopg is optional
+
+    return Findings(await deferToThreadPool(reactor, reactor.getThreadPool(), check_postgres, bridge))
 
 
 async def _try_broker(broker: Broker, reactor: IReactor) -> Findings:
@@ -80,3 +109,41 @@ async def _try_broker(broker: Broker, reactor: IReactor) -> Findings:
         except BrokerError as error:
             failures.append(f"cannot use {server}: {error}; check the server and the login")
     return Findings(errors=failures) if len(failures) == len(broker.servers) else Findings(warnings=failures)
+
+
+async def _try_url(text: str, reactor: IReactor) -> Findings:
+    """Connect to an HTTP server and verify its certificate. A request could have an effect, so none is sent."""
+    url = parse_http_url(text)
+    tls = TlsParameters() if url.scheme == "https" else None
+    port = url.port or DEFAULT_PORTS[url.scheme]
+    protocol = _Handshake(expects_tls=tls is not None)
+    try:
+        await connectProtocol(dialer_for(reactor, ServerAddress(url.host, port, tls)), protocol)
+        await protocol.finished.addTimeout(HANDSHAKE_TIMEOUT_S, reactor)
+    except (OSError, ValueError, ConnectError, ConnectionClosed, SSL.Error, CertificateRefused) as error:
+        return Findings([f"cannot connect to {format_host_port(url.host, port)}: {error}"])
+    except DeferredTimeoutError:
+        return Findings([f"{format_host_port(url.host, port)} does not answer the TLS handshake; check the URL"])
+    finally:
+        protocol.close()
+    return Findings()
+
+
+@implementer(IHandshakeListener)
+class _Handshake(Protocol):
+    """Fires ``finished`` once the connection is ready for a request, or fails it with the reason why it ended."""
+
+    def __init__(self, expects_tls: bool) -> None:
+        self.finished: Deferred[None] = Deferred() if expects_tls else succeed(None)
+
+    def handshakeCompleted(self) -> None:
+        if not self.finished.called:
+            self.finished.callback(None)
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        if not self.finished.called:
+            self.finished.errback(reason)
+
+    def close(self) -> None:
+        if self.transport is not None:
+            self.transport.loseConnection()
