@@ -6,8 +6,9 @@ Twisted's ``optionsForClientTLS`` is not used. It accepts a certificate for any 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -89,15 +90,10 @@ class _VerifyingCreator:
 
     def _describe_mismatch(self, certificate: x509.Certificate) -> str:
         """Return why the certificate is not for any of the names, or "" if it is."""
-        try:
-            names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        except x509.ExtensionNotFound:
-            return "has no subjectAltName; issue it again with that name as a subjectAltName"
-
-        for pattern in _patterns_of(names):
+        for pattern in _patterns_of(certificate):
             if any(identity.verify(pattern) for identity in self._identities):
                 return ""
-        return "is for another name; connect to a name in its subjectAltName, or issue it again"
+        return "is for another name; connect to that name, or issue it again with this one as a subjectAltName"
 
 
 def _identity_of(name: str) -> DNS_ID | IPAddress_ID:
@@ -109,12 +105,30 @@ def _identity_of(name: str) -> DNS_ID | IPAddress_ID:
         raise ValueError(f"{name!r} is not a host name") from None
 
 
-def _patterns_of(names: x509.SubjectAlternativeName) -> Iterator[DNSPattern | IPAddressPattern]:
-    for address in names.get_values_for_type(x509.IPAddress):
-        yield IPAddressPattern(address)  # type: ignore[arg-type]  # only name constraints hold networks
-    for name in names.get_values_for_type(x509.DNSName):
-        with suppress(CertificateError):  # An invalid entry, such as *.local, matches nothing. The others still count.
-            yield DNSPattern.from_bytes(name.encode())
+def _patterns_of(certificate: x509.Certificate) -> Iterator[DNSPattern | IPAddressPattern]:
+    names: Iterable[x509.GeneralName]
+    try:
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        # Plain ``openssl req`` makes such certificates. Earlier versions accept them, as do curl and Python.
+        names = _common_names(certificate)
+
+    for name in names:
+        if isinstance(name, x509.IPAddress):
+            yield IPAddressPattern(name.value)  # type: ignore[arg-type]  # only name constraints hold networks
+        elif isinstance(name, x509.DNSName):
+            with suppress(CertificateError):  # An invalid entry, such as *.local, matches nothing.
+                yield DNSPattern.from_bytes(name.value.encode())
+
+
+def _common_names(certificate: x509.Certificate) -> Iterator[x509.GeneralName]:
+    for attribute in certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME):
+        name = str(attribute.value)
+        try:
+            yield x509.IPAddress(ip_address(name))
+        except ValueError:
+            if name.isascii():
+                yield x509.DNSName(name)
 
 
 def _describe_distrust(code: int) -> str:

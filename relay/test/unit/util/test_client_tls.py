@@ -94,8 +94,19 @@ class CertificateTests(SynchronousTestCase):
     def test_invalid_entry_matches_nothing(self):
         self.assert_refused(self.creator("db.local"), self.authority.issue("db", address="*.local"), "another name")
 
-    def test_common_name_alone_is_refused(self):
-        self.assert_refused(self.creator(), self.authority.issue("db"), "has no subjectAltName")
+    def test_common_name_counts_without_alternative_names(self):
+        self.assert_accepted(self.creator(), names="")
+
+    def test_common_name_may_be_an_ip_address(self):
+        self.assertEqual(
+            self.send_secret(self.creator("192.0.2.1"), self.authority.issue("192.0.2.1")), (b"secret", "")
+        )
+
+    def test_another_common_name_is_refused(self):
+        self.assert_refused(self.creator(), self.authority.issue("other"), "another name")
+
+    def test_common_name_that_is_no_host_is_refused(self):
+        self.assert_refused(self.creator(), self.authority.issue("Zoë's server"), "another name")
 
     def test_unknown_authority_is_refused(self):
         self.assert_refused(self.creator(), Authority("stranger").issue("db", address="db"), "add its authority")
@@ -108,9 +119,9 @@ class CertificateTests(SynchronousTestCase):
     def test_authority_is_verified_even_if_the_name_is_not(self):
         self.assert_refused(self.creator(verifies_name=False), Authority("stranger").issue("db"), "verify failed")
 
-    def test_client_library_refuses_a_certificate_without_alternative_names(self):
+    def test_client_library_refuses_another_common_name(self):
         creator = tls_options(TlsFiles(ca=str(self.ca)), "db")
-        self.assert_refused(creator, self.authority.issue("other"), "has no subjectAltName")
+        self.assert_refused(creator, self.authority.issue("other"), "another name")
 
     def test_file_without_certificates_is_named(self):
         self.ca.write_text("-----BEGIN CERTIFICATE-----\nbroken\n")
