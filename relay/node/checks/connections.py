@@ -6,7 +6,7 @@ Nothing here sends a message or changes an application's data.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -24,9 +24,11 @@ from zope.interface import implementer
 from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, import_broker_module
 from relay.bridges.brokers.reconnect import ReconnectingService
 from relay.config import Config
+from relay.config._http_hooks import EndpointSettings
 from relay.config._server_address import ServerAddress, TlsParameters, parse_http_url
 from relay.config.addresses import format_host_port
 from relay.config.bridges import Bridge, Broker, Route
+from relay.config.webhooks import Webhook
 from relay.errors import Unavailable
 from relay.node.checks.findings import Findings
 from relay.util.client_tls import CertificateRefused
@@ -66,7 +68,11 @@ def _create_trials(config: Config, reactor: IReactor) -> Iterator[Trial]:
         trial = _try_postgres(bridge, reactor) if bridge.kind == "postgres" else _try_broker(bridge, reactor)
         yield f"bridges[{number}]", trial
 
-    endpoints = {"auth.http": config.auth.http, "http_hooks": config.http_hooks, "webhooks": config.webhooks}
+    endpoints: dict[str, Sequence[EndpointSettings | Webhook]] = {
+        "auth.http": config.auth.http,
+        "http_hooks": config.http_hooks,
+        "webhooks": config.webhooks,
+    }
     for setting, entries in endpoints.items():
         for number, entry in enumerate(entries):
             yield f"{setting}[{number}].url", _try_url(str(entry.url), reactor)
