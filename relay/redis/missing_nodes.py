@@ -22,6 +22,7 @@ class MissingNodes:
         self._expected_count = 0
         self._running_count = 0
         self._lost_s = -math.inf
+        self._waiting_until_s = -math.inf
 
     def record_loss(self, previous_count: int) -> None:
         """Record that one of ``previous_count`` other nodes has gone silent."""
@@ -34,6 +35,12 @@ class MissingNodes:
         if count >= self._expected_count or self._seconds() > self._lost_s + REPORT_S:
             self._expected_count = 0
 
+    def wait_for_return(self, wait_s: float) -> None:
+        """Report no node for ``wait_s``, because it is this one that has been paused or cut off."""
+        self._waiting_until_s = self._seconds() + wait_s
+
     def count(self) -> int:
         """Return the number of missing nodes."""
+        if self._seconds() < self._waiting_until_s:
+            return 0
         return max(0, self._expected_count - self._running_count)

@@ -100,6 +100,7 @@ class RedisPeer:
 
     __slots__ = (
         "chosen_inbox",
+        "has_announced",
         "inbox",
         "last_seen_at",
         "link_generation",
@@ -111,6 +112,7 @@ class RedisPeer:
     )
 
     def __init__(self) -> None:
+        self.has_announced = False
         self.inbox = ""
         self.last_seen_at = 0.0
         self.publisher_generation = 0
@@ -465,9 +467,15 @@ class RedisTransport:
         if node_of(announcement.node) == node_of(self.node):
             return
 
+        if not announcement.inbox:
+            # The peer is shutting down. It may say so twice, and a frame without recipients may have cleared its inbox.
+            self._forget_peer(announcement.node)
+            return
+
         peer = self._touch_peer(announcement.node)
         if peer is None:
             return
+        peer.has_announced = True
         peer.shares_store = announcement.shares_store
         peer.shard_inboxes = announcement.shard_inboxes
         if peer.chosen_inbox and peer.chosen_inbox not in (peer.shard_inboxes or ()):
@@ -475,9 +483,6 @@ class RedisTransport:
         if peer.inbox != announcement.inbox:
             self._unlink(announcement.node, peer.inbox)
             peer.inbox = announcement.inbox
-            if not announcement.inbox:
-                del self._peers[announcement.node]  # the peer is shutting down
-                return
             self._announce()  # so that the peer need not wait for our next heartbeat
         self._link(announcement.node)
 
@@ -496,6 +501,11 @@ class RedisTransport:
             peer = self._peers[node] = RedisPeer()
         peer.last_seen_at = self._clock.seconds()
         return peer
+
+    def _forget_peer(self, node: int) -> None:
+        if node in self._peers:
+            self._unlink(node, self._peers[node].inbox)
+            del self._peers[node]
 
     def _link(self, node: int) -> None:
         peer = self._peers[node]
@@ -526,7 +536,9 @@ class RedisTransport:
     def _poll(self) -> None:
         """Send a heartbeat and drop silent peers. Reconnect if this node has stopped receiving its own heartbeats."""
         now = self._clock.seconds()
-        if now - self._own_heartbeat_at > self._silent_s:
+        is_cut_off = now - self._own_heartbeat_at > self._silent_s
+        if is_cut_off:
+            self.missing_nodes.wait_for_return(self._silent_s)
             for connection in (self._publisher, self._subscription.connection):
                 connection.drop(f"no answer for {self._silent_s:g} s")
 
@@ -535,9 +547,10 @@ class RedisTransport:
         self._announce()
         for node, peer in list(self._peers.items()):
             if now - peer.last_seen_at > self._silent_s:
-                log.warn("node {node} is silent: it has crashed, or Redis does not carry its messages", node=node)
-                self._unlink(node, peer.inbox)
-                del self._peers[node]
+                # A frame on another shard can arrive after its sender's last announcement.
+                if peer.has_announced and not is_cut_off:
+                    log.warn("node {node} is silent: it has crashed, or Redis does not carry its messages", node=node)
+                self._forget_peer(node)
                 self.missing_nodes.record_loss(peer.node_count)
         self.missing_nodes.record_running(len(set(map(node_of, self._peers))))
 

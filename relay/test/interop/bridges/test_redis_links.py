@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import signal
+import time
 
+import msgspec
 from twisted.internet.defer import inlineCallbacks
 from zope.interface.verify import verifyObject
 
 from relay.interfaces import INodeTransport
 from relay.redis.connection import RedisCredentials
+from relay.redis.transport import VERSION, StoreAnnouncement
 from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.scenarios.redis_links import QUEUE_BYTES_MAX, LinksTestCase
 
@@ -46,7 +49,7 @@ class RedisLinkTests(LinksTestCase):
 
     async def test_silent_node_is_logged(self):
         lines = capture_log_lines(self)
-        _, at_survivor = self.node(1, silent_s=1.0)
+        _, at_survivor = self.node(1, silent_s=3.0)
         crashing, _ = self.node(2)
         await self.until(lambda: at_survivor.up)
 
@@ -75,6 +78,22 @@ class RedisLinkTests(LinksTestCase):
         await self.until(lambda: not survivor.discovered_nodes())
         survivor._poll()
         self.assertEqual(survivor.missing_nodes.count(), 0)
+
+    async def test_repeated_notice_of_a_shutdown_is_no_sign_of_life(self):
+        survivor, stopping = await self.start_pair()
+        stopping.stop()
+        await self.until(lambda: not survivor.discovered_nodes())
+        survivor._on_announcement(msgspec.msgpack.encode(StoreAnnouncement(VERSION, 2, "", False, None)))
+        self.assertEqual(list(survivor.discovered_nodes()), [])
+
+    async def test_paused_node_does_not_blame_its_peer(self):
+        lines = capture_log_lines(self)
+        paused, _ = await self.start_pair()
+        time.sleep(1.2)  # noqa: ASYNC251 - this pauses the reactor on purpose
+        paused._poll()
+        self.assertEqual(list(paused.discovered_nodes()), [])
+        self.assertEqual(paused.missing_nodes.count(), 0)
+        self.assertEqual([line for line in lines if "is silent" in line], [])
 
     async def test_stop_does_not_wait_long_for_a_frozen_redis(self):
         _, stopping = await self.start_pair()
