@@ -20,7 +20,8 @@ log = Logger(namespace="relay.node.redis")
 
 ERASED: Final = (
     "the data in Redis was erased, by FLUSHDB or a restart without persistence; give relay its own database "
-    "(redis.database) and set `appendonly yes`, then restart this node to clear the problem"
+    "(redis.database), set `appendonly yes`, and look for NOPERM in Redis's log, which means that its user `default` "
+    "may not replay the append-only file; then restart this node to clear the problem"
 )
 LOST_KEYS: Final = (
     "Redis has lost keys of queues, which the log names; set `maxmemory-policy noeviction`, then restart this node to "
