@@ -5,9 +5,10 @@ from typing import Annotated, Literal
 from msgspec import UNSET, Meta, UnsetType, field
 
 from relay.config._credentials import AuthRole
-from relay.config._http_hooks import EndpointSettings
+from relay.config._http_hooks import EndpointSettings, HttpToken
 from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART
 from relay.config._permit_sections import DeniedChannels, SubscriberPermit
+from relay.config._procedures import MethodAuthenticator, Salting, UriRule
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
 DuplicateDevice = Literal["replace", "refuse"]
@@ -162,7 +163,7 @@ class KeyUser(Section, frozen=True, kw_only=True):
 
 
 class WampUser(Section, frozen=True, kw_only=True):
-    """A WAMP user who logs in with `wampcra`, `scram` or `cryptosign`. See docs/integrations/wamp.md."""
+    """A WAMP user who logs in with `wampcra`, `scram`, `cryptosign` or `ticket`. See docs/integrations/wamp.md."""
 
     name: Annotated[Name, Meta(description="user name (WAMP's authid)")]
     secret: Annotated[
@@ -180,6 +181,11 @@ class WampUser(Section, frozen=True, kw_only=True):
         tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
     ] = ()
     authrole: AuthRole = ""
+    ticket: Annotated[Secret | None, Meta(description="for `ticket`: the ticket itself")] = None
+    salting: Annotated[
+        Salting | None, Meta(description="for `wampcra`: makes `secret` a password from which the key is derived")
+    ] = None
+    listeners: Annotated[tuple[Text, ...], Meta(description="listeners on which the user may log in; empty: all")] = ()
 
 
 class Jwt(Section, frozen=True, kw_only=True):
@@ -327,10 +333,17 @@ class JanusTokens(Section, frozen=True, kw_only=True):
 
 
 class Role(Section, frozen=True, kw_only=True):
-    """The permissions of a role that the authenticator procedure can assign."""
+    """A role: its permissions if an authenticator procedure assigns it, and further checks for all its sessions."""
 
     name: Annotated[Name, Meta(description="role name (WAMP's authrole)")]
     permissions: Annotated[Permit, Meta(description="permissions of sessions with this role")] = EVERYTHING
+    realm: Annotated[str, Meta(description="realm in which the role exists; empty: all")] = ""
+    authorizer: Annotated[
+        str, Meta(description="procedure in the session's realm that must approve each action of this role")
+    ] = ""
+    rules: Annotated[
+        tuple[UriRule, ...], Meta(description="instead of `authorizer`: rules that must allow each action of this role")
+    ] = ()
 
 
 class Procedures(Section, frozen=True, kw_only=True):
@@ -372,6 +385,22 @@ class Procedures(Section, frozen=True, kw_only=True):
             "protocols, and `anonymous` lets it decide about the clients that anonymous access admits"
         ),
     ] = ("ticket", "wampcra", "cryptosign", "scram", "SCRAM-SHA-256")
+    authenticators: Annotated[
+        tuple[MethodAuthenticator, ...],
+        Meta(description="instead of `authenticator`: one procedure for each method of WAMP, and each listener"),
+    ] = ()
+    headers: Annotated[
+        tuple[HttpToken, ...], Meta(description="headers of a WebSocket's request that authenticators receive")
+    ] = ("Authorization", "Cookie", "Origin", "User-Agent")
+
+    @property
+    def has_authenticator(self) -> bool:
+        """Whether any procedure decides about logins."""
+        return bool(self.authenticator or self.authenticators)
+
+    def find_role(self, name: str, realm: str) -> Role | None:
+        """Return the last entry of ``roles`` for the role ``name`` in ``realm``, or None."""
+        return next((role for role in reversed(self.roles) if role.name == name and role.realm in ("", realm)), None)
 
 
 class Auth(Section, frozen=True, kw_only=True):

@@ -89,6 +89,13 @@ class WebSocket(Section, frozen=True, kw_only=True):
     message_bytes_max: Annotated[Positive, Meta(description="largest message, with all its fragments")] = 1_048_576
 
 
+class Directory(Section, frozen=True, kw_only=True):
+    """A directory whose files are served under a path."""
+
+    path: Annotated[str, Meta(description="URL path, such as `/assets`", pattern="^(/[^/?#*%\\s]+)+$")]
+    directory: Annotated[Text, Meta(description="directory with the files"), INPUT_PATH]
+
+
 class Http(Section, frozen=True, kw_only=True):
     """HTTP on a listener."""
 
@@ -105,6 +112,7 @@ class Http(Section, frozen=True, kw_only=True):
         Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
         INPUT_PATH,
     ] = ""
+    directories: Annotated[tuple[Directory, ...], Meta(description="further directories, each under its own path")] = ()
     metrics: Annotated[
         Literal["off", "local", "public"],
         Meta(

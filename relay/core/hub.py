@@ -150,6 +150,7 @@ class Hub:
         "on_delivered",
         "on_identity_changed",
         "on_lifecycle_event",
+        "on_logout",
         "on_refused",
         "on_sent",
         "on_stored",
@@ -239,6 +240,7 @@ class Hub:
         """The services whose state migrates with a session, by a name that is the same on all nodes."""
         self.on_client_left: list[Callable[[Session], None]] = []
         """Called before a session ends, if its client has closed it deliberately."""
+        self.on_logout: list[Callable[[Session], None]] = []
         self.on_identity_changed: list[Callable[[Session, Identity], None]] = []
         """Callbacks that run when a session's identity changes. They receive the session and its previous identity.
 

@@ -205,19 +205,19 @@ class SubprotocolSelector:
     2. Use the spec that matches the query string.
     3. Use the first spec for the path.
 
-    The specs named in ``disabled`` are never selected.
+    The specs named in ``disabled`` are never selected. The protocol ``everywhere`` is accepted on any path.
     """
 
     __slots__ = ("_any_path_specs", "_specs_by_path", "paths", "subprotocols")
 
-    def __init__(self, enabled: Iterable[str], path: str, disabled: Collection[str] = ()) -> None:
+    def __init__(self, enabled: Iterable[str], path: str, disabled: Collection[str] = (), everywhere: str = "") -> None:
         specs = [spec for spec in on_websocket(enabled) if spec.name not in disabled]
         self._specs_by_path = {path: specs}
         for spec in specs:
             if spec.path and spec.path != path:
                 self._specs_by_path.setdefault(spec.path, []).append(spec)
         self.paths = frozenset(self._specs_by_path)
-        self._any_path_specs = [spec for spec in specs if spec.any_path]
+        self._any_path_specs = [spec for spec in specs if spec.any_path or spec.protocol == everywhere]
         self.subprotocols = [subprotocol for spec in specs for subprotocol in spec.subprotocols]
 
     def serves(self, path: str, offered: Iterable[str] = ()) -> bool:

@@ -36,6 +36,20 @@ def routes(directory: str) -> list[Route]:
     return [Route("GET", path, serve) for path in paths]
 
 
+def mounted_routes(path: str, directory: str) -> list[Route]:
+    """Return the routes that serve the directory under ``path``, which has no final slash."""
+
+    async def serve(request: Request) -> Response:
+        return _serve_file(Path(directory), request)
+
+    async def add_slash(request: Request) -> Response:
+        query = f"?{request.query}" if request.query else ""
+        location = f"{quote(path)}/{query}".encode("latin-1")
+        return Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location)])
+
+    return [Route("GET", f"{path}/*", serve), Route("GET", path, add_slash)]
+
+
 def _serve_file(directory: Path, request: Request) -> Response:
     segments = [segment for segment in request.rest.split("/") if segment]
     try:

@@ -16,7 +16,8 @@ from relay.admin.key_sessions import SOURCE, ApiKeySessions, key_session_error, 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
-from relay.core.auth.dynamic import ProcedureCaller, install_authorizer
+from relay.core.auth.cookies import CookieLogins
+from relay.core.auth.dynamic import ProcedureCaller, has_authorizer, install_authorizer
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
@@ -68,6 +69,10 @@ class AuthService(NodeService):
         self._chain = self._build_chain(config)
         self._default_realms = _default_realms(config)
         self._warn_about_plugins(config)
+        self._cookies = CookieLogins(
+            core.hub, core.sessions, self.revocation_sync, lambda identity: self._chain.revalidate(identity)
+        )
+        core.hub.on_logout.append(self._cookies.log_out)
 
         node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._chain.revalidate(identity)
         node[CoreService].sessions.rights.reviewers[SOURCE] = self.api_keys.review
@@ -79,7 +84,7 @@ class AuthService(NodeService):
         if key_identity is not None:
             return key_identity
         try:
-            identity = self._chain.identify(hello, peer, self._default_realms.get(peer.listener, "default"))
+            identity = self._cookies.identify(hello, peer, self._ask_chain)
         except Unauthenticated:
             if looks_like_key(hello.token):
                 raise key_session_error(peer.listener) from None
@@ -94,6 +99,9 @@ class AuthService(NodeService):
             return identity  # A local operator has nothing that could be revoked, and may want to examine the outage.
         pending = self.await_revocations()
         return identity if pending is None else self._recheck_after(pending, identity)
+
+    def _ask_chain(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
+        return self._chain.identify(hello, peer, self._default_realms.get(peer.listener, "default"))
 
     async def _confirm(self, authentication: Awaitable[Identity]) -> Identity:
         identity = await authentication
@@ -110,10 +118,14 @@ class AuthService(NodeService):
         return await self._confirm(self._chain.identify_token(token, realm))
 
     def token_lifetime_s(self) -> float:
-        """Return the longest time for which any token is accepted after it was issued, which may be infinite."""
+        """Return how long any token or cookie is accepted after it was issued. It may be infinite."""
         if any(getattr(plugin, "authenticate", None) for plugin in self._node[CoreService].plugins):
             return math.inf  # A plugin may have tokens of its own.
-        return max((issuer.age_s_max or math.inf for issuer in self._node.config.auth.jwt), default=0)
+        config = self._node.config
+        lifetimes_s = [issuer.age_s_max or math.inf for issuer in config.auth.jwt]
+        listeners = (*config.listeners, *config.standby_listeners)
+        lifetimes_s += [listener.wamp.cookie.lifetime_s for listener in listeners if listener.wamp.cookie is not None]
+        return max(lifetimes_s, default=0)
 
     def startService(self) -> None:
         """Start the thread pool, and accept revocations from other processes."""
@@ -122,6 +134,7 @@ class AuthService(NodeService):
         requests = self._node[CoreService].hub.peer_requests
         if requests is not None:
             self.revocation_sync.serve(requests)
+            self._cookies.serve(requests)
 
     def stopService(self) -> None:
         """Cancel pending authentication requests and stop the thread pool."""
@@ -162,8 +175,7 @@ class AuthService(NodeService):
 
         The hook is installed only once, and reads the current settings each time it runs.
         """
-        procedures = config.auth.procedures
-        if procedures is not None and procedures.authorizer:
+        if has_authorizer(config.auth):
             core = self._node[CoreService]
             install_authorizer(core.hub, core.router)
 

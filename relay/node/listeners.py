@@ -223,6 +223,8 @@ class ListenersService(NodeService, MultiService):
         routes += self._node[FileService].routes()
         if listener.http.files:
             routes += static_directory.routes(listener.http.files)
+        for mount in listener.http.directories:
+            routes += static_directory.mounted_routes(mount.path, mount.directory)
         return routes
 
     def _create_site(self, listener: Listener, extra_routes: Iterable[Route] = ()) -> Site:
@@ -286,12 +288,16 @@ class ListenersService(NodeService, MultiService):
 
 
 def _header_filter(config: Config) -> HeaderFilter:
-    """Return a filter for the headers and cookies that any of the application's endpoints receives."""
+    """Return a filter for the headers and cookies that any authenticator or endpoint of the application reads."""
     endpoints = (*config.auth.http, *config.http_hooks)
-    return HeaderFilter(
-        headers=[name for endpoint in endpoints for name in endpoint.headers],
-        cookies=[name for endpoint in endpoints for name in endpoint.cookies],
-    )
+    headers = [name for endpoint in endpoints for name in endpoint.headers]
+    procedures = config.auth.procedures
+    if procedures is not None and procedures.has_authenticator:
+        headers += procedures.headers
+    cookies = [name for endpoint in endpoints for name in endpoint.cookies]
+    listeners = (*config.listeners, *config.standby_listeners)
+    cookies += [listener.wamp.cookie.name for listener in listeners if listener.wamp.cookie is not None]
+    return HeaderFilter(headers, cookies)
 
 
 def _http_location(config: Config, listener: Listener) -> HttpLocation | None:

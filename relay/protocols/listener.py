@@ -305,6 +305,8 @@ class ListenerService(Service):
         route_settings = ("page", "demo", "console", "openapi", "metrics", "metrics_networks", "api", "events", "files")
         if any(getattr(listener.http, name) != getattr(old.http, name) for name in route_settings):
             return False  # the routes must be rebuilt
+        if listener.http.directories != old.http.directories or listener.wamp.http_bridges != old.wamp.http_bridges:
+            return False
         if listener_context.http is not None and listener.websocket.path != old.websocket.path:
             return False  # the path is embedded in relay.js
 

@@ -316,6 +316,7 @@ class PendingConnection:
         deadline: The timer for the handshake timeout.
         local: Whether the client is on this host.
         http_headers: The request headers that may be forwarded to the application.
+        issued_cookie: The value of the login cookie that was sent to the client, or "".
     """
 
     listener_context: ListenerContext
@@ -330,16 +331,18 @@ class PendingConnection:
     deadline: TimerCall | None = None
     local: bool = attrs.field(init=False)
     http_headers: ForwardedHeaders = attrs.field(default=(), repr=False)
+    issued_cookie: str = attrs.field(default="", repr=False)
 
     def __attrs_post_init__(self) -> None:
         self.local = is_local_client(self.host, None)
 
     def store_headers(self, headers: Headers) -> None:
-        """Store the request headers that the application asks for, unless the request fails the origin check."""
+        """Store the request headers that the application asks for. If the origin check fails, keep only Origin."""
         context = self.listener_context
         self.http_headers = context.header_filter.select(headers)
         if self.http_headers and not passes_origin_check(headers, context.listener.websocket.origins):
-            self.http_headers = ()
+            # The origin is no credential, and an application that checks it must not take the client for a program.
+            self.http_headers = tuple(header for header in self.http_headers if header[0] == b"origin")
 
     def set_proxied_host(self, host: str) -> bool:
         """Count the connection under ``host``, the client address that a proxy reported.

@@ -86,6 +86,7 @@ class Peer(BufferedPeer):
         "fits",
         "fresh",
         "http_headers",
+        "issued_cookie",
         "key",
         "listener",
         "local",
@@ -121,6 +122,7 @@ class Peer(BufferedPeer):
         self.certificate = pending.certificate
         self.key = pending.key
         self.http_headers = pending.http_headers
+        self.issued_cookie = pending.issued_cookie
         self.local = pending.local
         self.loose: Callable[[bytes, str | None], bool | None] | None = None
         self.apart = 0

@@ -24,7 +24,7 @@ from twisted.logger import Logger
 
 from relay.core.fastpath import extension
 from relay.core.sessions.outbox import CONTROL
-from relay.dialects.registry import DialectSpec, SubprotocolSelector, on_websocket
+from relay.dialects.registry import WAMP, DialectSpec, SubprotocolSelector, on_websocket
 from relay.dialects.relay_v1 import WebSocketBinary, WebSocketJson
 from relay.errors import RemoteProtocolError
 from relay.protocols.dialect_output import StreamOutput, WebSocketOutput
@@ -34,7 +34,7 @@ from relay.protocols.listener_context import ListenerContext, PendingConnection,
 from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
 from relay.protocols.tunnel_websocket import TunnelUpgrade, is_tunnel_upgrade
-from relay.protocols.websocket_admission import check_path_and_origin, resolve_client_address
+from relay.protocols.websocket_admission import check_path_and_origin, issue_login_cookie, resolve_client_address
 from relay.wire import kinds, upgrade, websocket
 from relay.wire.handshake import Goodbye, write
 from relay.wire.websocket import Event, WebSocketMachine, server_frame
@@ -218,8 +218,10 @@ class WebSocketAcceptor:
     def configure(self) -> None:
         """Apply the listener's current settings to future connections."""
         listener = self.listener_context.listener
+        path = listener.websocket.path
+        ignores_path = listener.wamp.conventions == "crossbar" and path == "/" and "http" not in listener.protocols
         self.selector = SubprotocolSelector(
-            listener.protocols, listener.websocket.path, disabled_websocket_specs(listener)
+            listener.protocols, path, disabled_websocket_specs(listener), WAMP if ignores_path else ""
         )
         self._compression = listener.websocket.compression
         specs = on_websocket(listener.protocols)
@@ -259,7 +261,8 @@ class WebSocketAcceptor:
                     return error_response(*denial)
 
                 spec, subprotocol = selection
-                transport.write(upgrade.response(request, subprotocol))
+                cookie = issue_login_cookie(pending, spec, request.headers)
+                transport.write(upgrade.response(request, subprotocol, cookie))
                 pending.cancel_handshake_timeout()
                 switch_protocol(transport, build_websocket(pending, transport, spec), data[end:])
                 return b""

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import math
+import secrets
 from collections.abc import Iterable
 
+from relay.dialects.registry import WAMP
+from relay.dialects.spec import DialectSpec
 from relay.http import origin
-from relay.http.client_address import Headers
+from relay.http.client_address import Headers, passes_origin_check
 from relay.protocols.listener_context import PendingConnection
 
 
@@ -29,6 +33,21 @@ def check_path_and_origin(
     if not is_own_page and not origin.is_listed(options.origins, page):
         return 403, f"pages from {page} may not connect here; websocket.origins of the listener names those that may"
     return None
+
+
+def issue_login_cookie(pending: PendingConnection, spec: DialectSpec, headers: Headers) -> str:
+    """Give a WAMP connection a new login cookie, and return the value of Set-Cookie, or "" if it gets none."""
+    listener = pending.listener_context.listener
+    cookie = listener.wamp.cookie
+    # A foreign page must not be able to replace the browser's cookie with one for its own login.
+    if cookie is None or spec.protocol != WAMP or not passes_origin_check(headers, listener.websocket.origins):
+        return ""
+
+    pending.issued_cookie = secrets.token_hex(24)
+    attributes = [f"Max-Age={math.ceil(cookie.lifetime_s)}", "Path=/", "HttpOnly", f"SameSite={cookie.same_site}"]
+    if cookie.secure or pending.secure:
+        attributes.append("Secure")
+    return "; ".join([f"{cookie.name}={pending.issued_cookie}", *attributes])
 
 
 def resolve_client_address(pending: PendingConnection, headers: Headers) -> tuple[int, str] | None:

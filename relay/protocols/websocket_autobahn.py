@@ -23,7 +23,7 @@ from relay.protocols.websocket import (
     build_websocket,
     frames_of,
 )
-from relay.protocols.websocket_admission import check_path_and_origin, resolve_client_address
+from relay.protocols.websocket_admission import check_path_and_origin, issue_login_cookie, resolve_client_address
 from relay.wire import websocket
 from relay.wire.deflate import SharedCompressor
 
@@ -51,7 +51,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.spec: DialectSpec | None = None
         self._compressor: SharedCompressor | None = None  # None if Autobahn compresses for this connection alone
 
-    def onConnect(self, request: Any) -> str | None:
+    def onConnect(self, request: Any) -> tuple[str | None, dict[str, str]]:
         """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
         headers = [(name.encode(), value.encode("latin-1")) for name, value in request.headers.items()]
         offers = self.factory.offers
@@ -76,7 +76,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         if denial is not None:
             raise ConnectionDeny(*denial)
         self.spec, subprotocol = selection
-        return subprotocol or None
+        cookie = issue_login_cookie(self.pending, self.spec, headers)
+        return subprotocol or None, {"Set-Cookie": cookie} if cookie else {}
 
     def onOpen(self) -> None:
         """Hand the connection to a ``WebSocket`` after the handshake."""

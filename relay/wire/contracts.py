@@ -19,6 +19,8 @@ WS_JSON: Final = 5  # JSON_MESSAGE inside one unmasked WebSocket frame
 GRPC: Final = 6  # a length-prefixed gRPC message
 
 
+LOGOUT: Final = "wamp.close.logout"
+"""The text of a goodbye with which a client asks the node to forget its login."""
 DISCLOSE: Final = "wamp.disclose"
 """The metadata key with which a message asks that its sender's identity be shown to WAMP clients.
 

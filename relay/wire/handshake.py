@@ -67,6 +67,28 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
         return masked_repr(self, "token", "password", "info")
 
 
+class WampHello(msgspec.Struct, frozen=True):
+    """What a WAMP client said in its HELLO, and the method that was chosen for it.
+
+    Attributes:
+        realm: The realm under the name that the client used, or "" if it named none.
+        realm_alias: Another name under which WAMP clients know the listener's realm, or "".
+        offers_cookie: Whether to try the client's cookie before ``method``.
+    """
+
+    method: str
+    realm: str = ""
+    realm_alias: str = ""
+    listener_realm: str = ""
+    authid: str = ""
+    authrole: str = ""
+    authextra: dict[str, Any] | None = None
+    offers_cookie: bool = False
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "authextra")
+
+
 class Login(Hello, frozen=True, omit_defaults=True):
     """A handshake request with extra options that cannot be set through relay's own protocol.
 
@@ -76,11 +98,13 @@ class Login(Hello, frozen=True, omit_defaults=True):
         go_on: Take over an existing session of the same user and device instead of replacing it.
         key: The public key that the client authenticated with (``IPeer.key``).
         silence_s: The idle timeout: 0 for none, or None for the default.
+        wamp: The details of a WAMP client's HELLO.
     """
 
     go_on: bool = False
     key: str = ""
     silence_s: float | None = None
+    wamp: WampHello | None = None
 
 
 class Limits(msgspec.Struct, frozen=True):

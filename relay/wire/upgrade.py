@@ -123,13 +123,14 @@ def without_library_origin(head: bytes, origin: str) -> bytes:
     return head.replace(b"\r\nOrigin: %b\r\n" % origin.encode(), b"\r\n")
 
 
-def response(request: Request, protocol: str) -> bytes:
-    """Build the 101 response, with the subprotocol ``protocol`` ('' for none) and no extensions."""
+def response(request: Request, protocol: str, cookie: str = "") -> bytes:
+    """Build the 101 response, with the subprotocol ``protocol`` and a ``cookie`` ('' for none), and no extensions."""
     accept = b64encode(sha1(request.key.encode() + KEY_SUFFIX, usedforsecurity=False).digest())
     protocol_header = b"Sec-WebSocket-Protocol: %s\r\n" % protocol.encode() if protocol else b""
+    cookie_header = b"Set-Cookie: %s\r\n" % cookie.encode() if cookie else b""
     return (
         b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: WebSocket\r\nConnection: Upgrade\r\n"
-        b"%sSec-WebSocket-Accept: %s\r\n\r\n" % (protocol_header, accept)
+        b"%s%sSec-WebSocket-Accept: %s\r\n\r\n" % (protocol_header, cookie_header, accept)
     )
 
 

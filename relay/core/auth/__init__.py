@@ -9,9 +9,11 @@ public_key              users identified by their secure-channel key
 jwt                     JSON Web Tokens
 jwt_keys                the keys that verify them
 callout                 an HTTP webhook that authenticates clients
-wamp                    challenge-response logins for WAMP and MQTT
+wamp                    challenge-response logins for WAMP and MQTT, and WAMP tickets
 dynamic                 Crossbar.io-style dynamic authenticators and authorizers
 principal               checks the credential that a dynamic authenticator returns
+cookies                 remembers the logins of WAMP clients by cookie
+uri_rules               finds the rule of a role that decides about a URI
 grant                   validates an issuer's claims and builds an ``Identity``
 sources                 which configuration entry vouches for an identity
 revocations             the list of revoked tokens and logouts

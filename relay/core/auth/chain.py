@@ -90,7 +90,7 @@ def anonymous_settings_for(config: Config, listener: Listener) -> Anonymous:
 def credential_settings(config: Auth) -> tuple[str, ...]:
     """Return the names of the ``auth`` settings that configure credentials."""
     configured = [name for name in CREDENTIAL_KINDS if getattr(config, name)]
-    if config.procedures is not None and not config.procedures.authenticator:
+    if config.procedures is not None and not config.procedures.has_authenticator:
         configured.remove("procedures")  # an authorizer alone checks no credentials
     return tuple(configured)
 
@@ -190,7 +190,7 @@ class AuthenticatorChain:
         self._chain: list[IAuthenticator] = [plugin for plugin in plugins if getattr(plugin, "authenticate", None)]
         self._plugin_count = len(self._chain)
         has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
-        procedures = config.procedures if config.procedures is not None and config.procedures.authenticator else None
+        procedures = config.procedures if "procedures" in credential_settings(config) else None
         wamp = WampAuthenticator(config.wamp, unix_time, exclusive=procedures is None)
         if config.wamp:
             self._chain.append(wamp)
@@ -366,7 +366,9 @@ class AuthenticatorChain:
         Raises ``Unauthenticated`` if the identity has been revoked, or if the hello asks for a different realm.
         """
         granted_realm = identity.realm or attempt.realm
-        if attempt.hello.realm not in ("", granted_realm):
+        authenticator = self._chain[index]
+        may_redirect = isinstance(authenticator, ProcedureAuthenticator) and authenticator.may_redirect
+        if attempt.hello.realm not in ("", granted_realm) and not may_redirect:
             raise Unauthenticated(
                 f"the credentials are for realm {granted_realm!r}, but the client asked for {attempt.hello.realm!r}"
             )
@@ -374,7 +376,7 @@ class AuthenticatorChain:
         completed = attrs.evolve(
             identity,
             realm=granted_realm,
-            source=self._sources.source_of(self._chain[index], identity, peer),
+            source=self._sources.source_of(authenticator, identity, peer),
             authenticated_at=attempt.began_at,
             plugin_index=index if index < self._plugin_count else None,
         )

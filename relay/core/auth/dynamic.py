@@ -3,12 +3,15 @@
     login ─▶ authenticator(realm, authid, details) ─▶ role, or {role, authid, realm, extra, secret | ticket | …}
     each request ─▶ authorizer(session, uri, action, options) ─▶ bool, or {allow, disclose, cache}
 
+A role may have ``rules`` instead of an authorizer, which the node evaluates itself.
+
 The client that provides these procedures must log in by another configured method. If a procedure does not respond, the
 login or request is rejected.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
@@ -18,11 +21,13 @@ import msgspec
 from zope.interface import implementer
 
 from relay import errors
-from relay.config.auth import EVERYTHING, Auth, Procedures
+from relay.config._procedures import MethodAuthenticator
+from relay.config.auth import EVERYTHING, Auth, Permit, Procedures, Role
 from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.principal import Principal
-from relay.core.auth.wamp import WampAuthenticator, challenge_request, public_key_of
+from relay.core.auth.uri_rules import find_rule
+from relay.core.auth.wamp import TICKET, WampAuthenticator, challenge_request, public_key_of, wamp_hello_of
 from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -31,10 +36,11 @@ from relay.core.wamp.meta_objects import session_details, uri_and_match
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import EXACT, name_of
 from relay.interfaces import IAuthenticator, IPeer
+from relay.util.header_filter import HeaderFilter, forwarded_headers_of
 from relay.wire import kinds
 from relay.wire.audience import authid_of
 from relay.wire.contracts import DISCLOSE
-from relay.wire.handshake import Hello
+from relay.wire.handshake import Hello, WampHello
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -43,7 +49,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 NAME: Final = "procedure"
-TICKET: Final = "ticket"
+GUEST_NAME_BYTES: Final = 12
 ANONYMOUS: Final = "anonymous"
 WAMP_ACTIONS: Final = {"presence": "subscribe", "push": "call", "broadcast": "call"}
 """The actions that are sent to the authorizer under a WAMP name. All other actions keep their relay name."""
@@ -107,73 +113,140 @@ class ProcedureAuthenticator:
         self._settings = settings
         self._caller = caller
         self._passwords = passwords
-        self._roles = {role.name: role.permissions for role in settings.roles}
         self._challenger = WampAuthenticator((), unix_time)
+        self._header_filter = HeaderFilter(settings.headers)
+
+    @property
+    def may_redirect(self) -> bool:
+        """Whether a procedure may put a client into another realm than it asked for."""
+        return bool(self._settings.authenticators)
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
         """Authenticate ``hello`` by calling the procedure.
 
-        Return None unless the hello requests a challenge-response method, or contains a user name and a ticket.
+        Return None unless the hello requests a challenge-response method, or contains a ticket. Except in WAMP, a
+        ticket needs a user name.
         """
         requested = challenge_request(hello)
         if requested is not None:
             method, extra = requested
-            self._check_method(method)
+            self._check_method(method, hello, peer)
             return self._authenticate_by_challenge(hello, peer, method, extra)
 
         ticket = hello.password or hello.token
-        if not hello.user or not ticket:
+        if not ticket or (not hello.user and wamp_hello_of(hello) is None):
             return None
-        self._check_method(TICKET)
+        self._check_method(TICKET, hello, peer)
         return self._authenticate_by_ticket(hello, peer, ticket)
+
+    def decides_about(self, method: str, listener: str) -> bool:
+        """Return whether a procedure is responsible for the logins by ``method`` on a listener."""
+        if self._settings.authenticators:
+            return self._find_entry(method, listener) is not None
+        return method in self._settings.methods
 
     async def authenticate_guest(self, hello: Hello, peer: IPeer) -> Identity:
         """Ask the procedure about a client without credentials."""
-        principal, identity = await self._call_authenticator(hello, peer, {"authmethod": ANONYMOUS, "authextra": {}})
+        self._check_method(ANONYMOUS, hello, peer)
+        principal, identity = await self._call_authenticator(hello, peer, ANONYMOUS, {})
         if principal.expects_credential:
             raise errors.Unauthenticated("the authenticator expects a credential, and the client has sent none")
         return identity
 
-    def _check_method(self, method: str) -> None:
-        if method not in self._settings.methods:
-            raise Declined(f"logins by {method} are not accepted (auth.procedures.methods)")
+    def _find_entry(self, method: str, listener: str) -> MethodAuthenticator | None:
+        for entry in self._settings.authenticators:
+            if entry.method == method and (not entry.listeners or listener in entry.listeners):
+                return entry
+        return None
+
+    def _check_method(self, method: str, hello: Hello, peer: IPeer) -> None:
+        is_wamp_only = bool(self._settings.authenticators)
+        if is_wamp_only and wamp_hello_of(hello) is None:
+            raise Declined("only WAMP clients can log in through auth.procedures.authenticators")
+        if not self.decides_about(method, peer.listener):
+            setting = "authenticators" if is_wamp_only else "methods"
+            raise Declined(f"logins by {method} are not accepted (auth.procedures.{setting})")
 
     async def _authenticate_by_challenge(
         self, hello: Hello, peer: IPeer, method: str, extra: dict[str, Any]
     ) -> Identity:
-        principal, identity = await self._call_authenticator(hello, peer, {"authmethod": method, "authextra": extra})
+        principal, identity = await self._call_authenticator(hello, peer, method, {"authextra": extra})
         credentials = principal.challenge_credentials(identity, public_key_of(extra))
         return await self._challenger.challenge_client(method, credentials, hello.user, extra, peer)
 
     async def _authenticate_by_ticket(self, hello: Hello, peer: IPeer, ticket: str) -> Identity:
-        principal, identity = await self._call_authenticator(hello, peer, {"authmethod": TICKET, "ticket": ticket})
+        principal, identity = await self._call_authenticator(hello, peer, TICKET, {"ticket": ticket})
         if not await principal.accepts_ticket(ticket, self._passwords, peer.address):
             raise errors.Unauthenticated("wrong ticket")
+        if not identity.user:
+            raise errors.Unauthenticated("neither the client nor the authenticator has named an authid")
         return identity
 
     async def _call_authenticator(
-        self, hello: Hello, peer: IPeer, details: dict[str, Any]
+        self, hello: Hello, peer: IPeer, method: str, credentials: dict[str, Any]
     ) -> tuple[Principal, Identity]:
         """Call the authenticator procedure and build an identity from its result."""
-        details["transport"] = {"type": peer.transport, "peer": peer.address}
         settings = self._settings
-        args = [hello.realm or settings.realm, hello.user, details]
+        wamp = wamp_hello_of(hello) or WampHello(method, authid=hello.user)
+        user = hello.user if method == ANONYMOUS else wamp.authid
+        details = self._describe_login(wamp, peer) | credentials
+
+        entry = self._find_entry(method, peer.listener)
+        args: list[Any]
+        if entry is None:
+            args = [wamp.realm or hello.realm or settings.realm, user, details]
+        else:
+            realm = entry.realm or hello.realm or wamp.listener_realm
+            settings = msgspec.structs.replace(settings, authenticator=entry.procedure, realm=realm)
+            if method == ANONYMOUS:
+                user = os.urandom(GUEST_NAME_BYTES).hex()
+            args = [wamp.realm or None, user or None, details]
+
         try:
             response = await self._caller.call(settings, settings.authenticator, args, str | Principal)
         except errors.ApplicationError as error:
             raise errors.Unauthenticated(str(error)) from None
 
         principal = Principal(response) if isinstance(response, str) else response
-        permissions = self._roles.get(principal.role) if self._roles else EVERYTHING
-        if permissions is None:
-            raise errors.Unauthenticated(f"there is no role {principal.role!r} (auth.procedures.roles)")
-
-        user = principal.authid or hello.user
+        if wamp.realm_alias and principal.realm == wamp.realm_alias:
+            principal.realm = wamp.listener_realm
+        if entry is not None:
+            principal.role = principal.role or entry.default_role
+            # The client has chosen whose procedure is asked, so that procedure must not speak for other realms.
+            if not entry.realm and principal.realm and principal.realm != settings.realm:
+                raise errors.Unauthenticated(
+                    f"{entry.procedure} may assign another realm only if it has a fixed `realm`"
+                )
+        grant = Grant(principal.authid or user, principal.realm or hello.realm)
+        permit = self._permit_of(principal.role, grant.realm or wamp.listener_realm)
         try:
-            identity = identity_of(Grant(user, principal.realm or hello.realm), method=NAME, permit=permissions)
+            identity = identity_of(grant, method=NAME, permit=permit)
         except errors.BadName as error:
             raise errors.Unauthenticated(f"{settings.authenticator}: {error}") from None
         return principal, attrs.evolve(identity, authrole=principal.role, extra=principal.extra)
+
+    def _describe_login(self, wamp: WampHello, peer: IPeer) -> dict[str, Any]:
+        """Build the ``details`` that a procedure receives for every method."""
+        headers = self._header_filter.select(forwarded_headers_of(peer))
+        return {
+            "authmethod": wamp.method,
+            "authid": wamp.authid or None,
+            "authrole": wamp.authrole or None,
+            "authextra": wamp.authextra or {},
+            "transport": {
+                "type": peer.transport,
+                "peer": peer.address,
+                "http_headers_received": {name.decode(): value.decode("latin-1") for name, value in headers},
+            },
+        }
+
+    def _permit_of(self, name: str, realm: str) -> Permit:
+        if not self._settings.roles:
+            return EVERYTHING
+        role = self._settings.find_role(name, realm)
+        if role is None:
+            raise errors.Unauthenticated(f"there is no role {name!r} (auth.procedures.roles)")
+        return role.permissions
 
 
 @implementer(IAuthenticator)
@@ -186,25 +259,45 @@ class GuestAuthenticator:
         self.anonymous = anonymous
         self._procedure = procedure
 
-    def authenticate(self, hello: Hello, peer: IPeer) -> Awaitable[Identity] | None:
+    def needs_approval(self, listener: str) -> bool:
+        """Return whether a procedure decides about the guests of a listener."""
+        return self._procedure.decides_about(ANONYMOUS, listener)
+
+    def authenticate(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity | None] | None:
         """Call the procedure, unless the client has credentials or anonymous access is closed to it."""
-        if self.anonymous.authenticate(hello, peer) is None:
-            return None
+        identity: Identity | Awaitable[Identity | None] | None = self.anonymous.authenticate(hello, peer)
+        if identity is None or not self.needs_approval(peer.listener):
+            return identity
         return self._procedure.authenticate_guest(hello, peer)
 
 
 def decides_about_guests(auth: Auth) -> bool:
-    """Return whether clients without credentials need the approval of the authenticator procedure."""
+    """Return whether any clients without credentials need the approval of an authenticator procedure."""
     settings = auth.procedures
-    return settings is not None and bool(settings.authenticator) and ANONYMOUS in settings.methods
+    if settings is None:
+        return False
+    if settings.authenticator:
+        return ANONYMOUS in settings.methods
+    return any(entry.method == ANONYMOUS for entry in settings.authenticators)
 
 
-def authorizer_for(auth: Auth, role: str) -> Procedures | None:
-    """Return the settings of the authorizer that is responsible for sessions with ``role``, or None."""
+def has_authorizer(auth: Auth) -> bool:
+    """Return whether a procedure or rules must approve the requests of any role."""
     settings = auth.procedures
-    if settings is None or not settings.authorizer:
+    if settings is None:
+        return False
+    return bool(settings.authorizer) or any(role.authorizer or role.rules for role in settings.roles)
+
+
+def authorizer_for(auth: Auth, role: str, realm: str) -> Procedures | Role | None:
+    """Return the settings of the authorizer that is responsible for sessions with ``role`` in ``realm``, or None."""
+    settings = auth.procedures
+    if settings is None:
         return None
-    return settings if role in settings.authorized_roles else None
+    entry = settings.find_role(role, realm)
+    if entry is not None and (entry.authorizer or entry.rules):
+        return entry
+    return settings if settings.authorizer and role in settings.authorized_roles else None
 
 
 class AuthorizerQuery(NamedTuple):
@@ -237,13 +330,17 @@ class ProcedureAuthorizer:
         self._cache = WeakKeyDictionary()
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
-        """Authorize ``message`` if the session's role is in ``authorized_roles``. This is a plugin hook."""
-        settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
+        """Authorize ``message`` if the session's role has an authorizer or rules. This is a plugin hook."""
+        settings = authorizer_for(self._hub.config.auth, session.identity.known_as, session.identity.realm)
         if settings is None:
             return None
         queries = [_build_query(request, message) for request in access_requests_of(session, message)]
         if not queries:
             return None
+        if isinstance(settings, Role) and settings.rules:
+            for query in queries:
+                _apply_result(_evaluate_rules(settings, query), query, session, message)
+            return message
 
         cached = self._cached_results(session)
         if not all(query in cached for query in queries):
@@ -257,7 +354,7 @@ class ProcedureAuthorizer:
 
         The request passes unchecked if no authorizer is responsible for the session.
         """
-        settings = authorizer_for(self._hub.config.auth, session.identity.known_as)
+        settings = authorizer_for(self._hub.config.auth, session.identity.known_as, session.identity.realm)
         if settings is not None:
             query = _build_query(request, None)
             _check_result(await self._call_authorizer(settings, session, query), query)
@@ -274,7 +371,7 @@ class ProcedureAuthorizer:
         return results
 
     async def _authorize_all(
-        self, settings: Procedures, session: Session, message: Message, queries: list[AuthorizerQuery]
+        self, settings: Procedures | Role, session: Session, message: Message, queries: list[AuthorizerQuery]
     ) -> Message:
         for query in queries:
             result = await self._call_authorizer(settings, session, query)
@@ -282,8 +379,14 @@ class ProcedureAuthorizer:
         return message
 
     async def _call_authorizer(
-        self, settings: Procedures, session: Session, query: AuthorizerQuery
+        self, settings: Procedures | Role, session: Session, query: AuthorizerQuery
     ) -> AuthorizerResult:
+        if isinstance(settings, Role):
+            if settings.rules:
+                return _evaluate_rules(settings, query)
+            common = self._hub.config.auth.procedures or Procedures()  # A reload may have removed the section.
+            settings = msgspec.structs.replace(common, authorizer=settings.authorizer, realm=session.identity.realm)
+
         cached = self._cached_results(session)
         if query in cached:
             return cached[query]
@@ -324,6 +427,14 @@ def _build_query(request: AccessRequest, message: Message | None) -> AuthorizerQ
     if match != EXACT:
         return AuthorizerQuery(uri, wamp_action, (*options, ("match", match)))
     return AuthorizerQuery(uri, wamp_action, options)
+
+
+def _evaluate_rules(role: Role, query: AuthorizerQuery) -> AuthorizerResult:
+    """Decide by the role's rules. Raises ``Denied`` if they do not allow the action."""
+    rule = find_rule(role.rules, query.uri)
+    if rule is None or query.action not in rule.allow:
+        raise errors.Denied(f"the rules of the role {role.name} do not allow {query.action} of {query.uri}")
+    return AuthorizerResult(allow=True, disclose=query.action in rule.disclose)
 
 
 def _check_result(result: AuthorizerResult, query: AuthorizerQuery) -> None:

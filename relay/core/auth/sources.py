@@ -40,7 +40,7 @@ APPROVED_GUEST: Final = "anonymous-approved"
 """The kind of source for the anonymous clients that an authenticator procedure has approved."""
 JWT: Final = "jwt"
 ANY_ROLE: Final = "procedure"
-"""The source recorded for identities from an authenticator procedure, if the procedure may assign any role."""
+"""The kind of source for identities from an authenticator procedure. It is followed by the role."""
 DIGEST_CHARACTERS: Final = 12
 """The length of the digest in a source name.
 
@@ -98,10 +98,9 @@ class CredentialSources:
         self._by_user: dict[tuple[str, str, str], str] = {}
         self._by_key: dict[str, str] = {}
         self._anonymous: IAuthenticator | None = None
-        self._anonymous_kind = ANONYMOUS
-        roles = () if config.procedures is None else config.procedures.roles
-        listed_roles = {f"{ANY_ROLE}:{role.name}": Entry(role.permissions) for role in roles}
-        self._roles = listed_roles or {ANY_ROLE: Entry(EVERYTHING)}
+        self._guests: GuestAuthenticator | None = None
+        self._procedures = config.procedures
+        self._has_procedure = any(isinstance(authenticator, ProcedureAuthenticator) for authenticator in chain)
         self._has_issuer = any(isinstance(authenticator, JwtAuthenticator) for authenticator in chain)
         for authenticator in chain:
             self._add_sources(config, authenticator)
@@ -112,7 +111,8 @@ class CredentialSources:
         if source is not None:
             return source
         if isinstance(authenticator, AnonymousAuthenticator | GuestAuthenticator) and peer is not None:
-            return sys.intern(f"{self._anonymous_kind}:{'local' if peer.local else 'remote'}:{peer.listener}")
+            locality = "local" if peer.local else "remote"
+            return sys.intern(f"{self._guest_kind(peer.listener)}:{locality}:{peer.listener}")
         if isinstance(authenticator, KeyAuthenticator) and peer is not None:
             return self._by_key[peer.key]
         if isinstance(authenticator, StaticAuthenticator | WampAuthenticator):
@@ -154,15 +154,15 @@ class CredentialSources:
     def _resolve_unlisted_source(self, identity: Identity) -> Entry:
         """Return the entry for a source that is not in the table, or raise ``Unauthenticated``."""
         kind, _, detail = identity.source.partition(":")
-        if kind == ANY_ROLE and ANY_ROLE in self._entries:
-            return self._entries[ANY_ROLE]
+        if kind == ANY_ROLE and self._has_procedure:
+            return self._entry_of_role(detail, identity.realm)
         if kind == JWT and self._has_issuer:
             raise KeyReplaced("the key that signed the token was replaced or removed (auth.jwt)")
-        if kind != self._anonymous_kind:
+        locality, _, listener = detail.partition(":")
+        if kind != self._guest_kind(listener):
             raise Unauthenticated("the credentials were changed or removed in the server's configuration")
 
         # There was no credential to verify, so the login can simply be repeated.
-        locality, _, listener = detail.partition(":")
         origin = cast("IPeer", _AnonymousOrigin(locality == "local", listener))
         claimed_user = identity.owner if kind == ANONYMOUS else ""  # The procedure may have assigned the name.
         hello = Hello(user=claimed_user, realm=identity.realm)
@@ -170,14 +170,20 @@ class CredentialSources:
         if not isinstance(renewed, Identity):
             raise Unauthenticated("anonymous sessions are no longer allowed")
         if kind == APPROVED_GUEST:
-            return self._entry_of_role(identity.authrole)
+            return self._entry_of_role(identity.authrole, identity.realm)
         return Entry(renewed.permissions.permit, authrole=renewed.authrole, guest_authrole=renewed.authrole)
 
-    def _entry_of_role(self, role: str) -> Entry:
-        entry = self._roles.get(f"{ANY_ROLE}:{role}") or self._roles.get(ANY_ROLE)
-        if entry is None:
-            raise Unauthenticated(f"the role {role!r} was removed (auth.procedures.roles)")
-        return entry
+    def _guest_kind(self, listener: str) -> str:
+        """Return the kind of source that the anonymous clients of a listener get."""
+        return APPROVED_GUEST if self._guests is not None and self._guests.needs_approval(listener) else ANONYMOUS
+
+    def _entry_of_role(self, name: str, realm: str) -> Entry:
+        if self._procedures is None or not self._procedures.roles:
+            return Entry(EVERYTHING)
+        role = self._procedures.find_role(name, realm)
+        if role is None:
+            raise Unauthenticated(f"the role {name!r} was removed (auth.procedures.roles)")
+        return Entry(role.permissions)
 
     def _add_sources(self, config: Auth, authenticator: IAuthenticator) -> None:
         name = authenticator.name
@@ -201,7 +207,9 @@ class CredentialSources:
                 self._entries[source] = Entry(user.permissions, user.subscriptions, authrole=user.authrole)
         elif isinstance(authenticator, WampAuthenticator):
             for signer in config.wamp:
-                secrets = str(signer.secret), str(signer.scram), sorted(signer.public_keys)
+                secrets: tuple[object, ...] = str(signer.secret), str(signer.scram), sorted(signer.public_keys)
+                if signer.ticket or signer.listeners:  # Other entries keep the source that earlier versions gave them.
+                    secrets += str(signer.ticket), sorted(signer.listeners)
                 source = source_name(name, signer.realm, signer.name, secrets)
                 self._by_user[name, signer.realm, signer.name] = source
                 self._entries[source] = Entry(signer.permissions, signer.subscriptions, authrole=signer.authrole)
@@ -210,11 +218,9 @@ class CredentialSources:
                 source = source_name(name, holder.realm, holder.name, holder.key)
                 self._by_key[holder.key] = source
                 self._entries[source] = Entry(holder.permissions, holder.subscriptions, authrole=holder.authrole)
-        elif isinstance(authenticator, ProcedureAuthenticator):
-            self._entries |= self._roles
         elif isinstance(authenticator, GuestAuthenticator):
             self._anonymous = authenticator.anonymous
-            self._anonymous_kind = APPROVED_GUEST
+            self._guests = authenticator
         elif isinstance(authenticator, AnonymousAuthenticator):
             self._anonymous = authenticator
         elif isinstance(authenticator, ConfiguredAuthenticator):

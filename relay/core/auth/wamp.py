@@ -1,4 +1,4 @@
-"""Challenge-response authentication for WAMP and MQTT clients, configured in ``auth.wamp``.
+"""Challenge-response authentication for WAMP and MQTT clients, and WAMP tickets, configured in ``auth.wamp``.
 
 Other protocols and other kinds of credentials are left to the next authenticator. Unknown users are challenged like
 known ones, so that the response does not reveal which users exist.
@@ -27,9 +27,10 @@ from relay.dialects.challenge_auth import CRYPTOSIGN, SCRAM, WAMPCRA, AuthChalle
 from relay.dialects.mqtt import scram
 from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
-from relay.wire.handshake import Hello, Login
+from relay.wire.handshake import Hello, Login, WampHello
 
 NAME: Final = "wamp"
+TICKET: Final = "ticket"
 PBKDF2_ITERATIONS: Final = 100_000
 ARGON2_ITERATIONS: Final = 3
 ARGON2_KIB: Final = 65_536
@@ -41,18 +42,20 @@ Extra = dict[str, Any]
 
 @attrs.frozen
 class WampCredentials:
-    """A user's identity and credentials for each challenge method."""
+    """A user's identity and credentials for each method. If ``listeners`` is empty, all of them accept the user."""
 
     identity: Identity
     secret: str = attrs.field(default="", repr=False)
     salted: SaltedPassword | None = None
     scram: ScramPassword | None = None
     keys: frozenset[str] = frozenset()
+    ticket: str = attrs.field(default="", repr=False)
+    listeners: tuple[str, ...] = ()
 
 
 @implementer(IAuthenticator)
 class WampAuthenticator:
-    """Authenticates users with WAMP-CRA, cryptosign or SCRAM.
+    """Authenticates users with WAMP-CRA, cryptosign, SCRAM or a ticket.
 
     Args:
         exclusive: Whether this is the only challenge-response authenticator. If not, unknown users are left to the next
@@ -65,10 +68,11 @@ class WampAuthenticator:
         self._unix_time = unix_time
         self._exclusive = exclusive
         self._decoy_key = os.urandom(16)
-        self._users: dict[str, WampCredentials] = {}
+        self._users: dict[str, list[WampCredentials]] = {}
         for user in users:
             setting = f"auth.wamp, user {user.name!r}"
-            if user.name in self._users:
+            accounts = self._users.setdefault(user.name, [])
+            if any(account.identity.realm == user.realm for account in accounts):
                 raise ConfigError(f"{setting}: the name is given twice")
             check_permit(user.permissions, setting)
             check_configured_patterns(user.subscriptions, setting)
@@ -76,7 +80,7 @@ class WampAuthenticator:
                 check_user(user.name)
             except BadName as error:
                 raise ConfigError(f"{setting}: {error}") from None
-            self._users[user.name] = _load_credentials(user, setting)
+            accounts.append(_load_credentials(user, setting))
 
     @property
     def names(self) -> frozenset[str]:
@@ -84,19 +88,39 @@ class WampAuthenticator:
         return frozenset(self._users)
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Any:
-        """Challenge a client that requested a challenge-response method. Return None for other clients."""
+        """Challenge a client that requested a challenge-response method. Return None for other clients.
+
+        A WAMP client's ticket is checked at once, if its user has one.
+        """
+        wamp = wamp_hello_of(hello)
+        if wamp is not None and wamp.method == TICKET:
+            return self._check_ticket(hello, wamp.authid, peer)
+
         requested = challenge_request(hello)
         if requested is None or not self._users:
             return None
 
         method, extra = requested
-        credentials = self._users.get(hello.user)
+        candidates = self._users.get(hello.user, [])
         if method == CRYPTOSIGN and not hello.user:
             key = public_key_of(extra)
-            credentials = next((candidate for candidate in self._users.values() if key in candidate.keys), None)
+            candidates = [account for account in self._all_accounts() if key in account.keys]
+        credentials = _choose_account(candidates, hello, peer)
         if credentials is None and not self._exclusive:
             return None
         return self.challenge_client(method, credentials, hello.user, extra, peer)
+
+    def _all_accounts(self) -> list[WampCredentials]:
+        return [account for accounts in self._users.values() for account in accounts]
+
+    def _check_ticket(self, hello: Hello, user: str, peer: IPeer) -> Identity | None:
+        account = _choose_account(self._users.get(user, []), hello, peer)
+        if account is None or not account.ticket:
+            return None
+        ticket = hello.password or hello.token
+        if not hmac.compare_digest(account.ticket.encode(), ticket.encode()):
+            raise Unauthenticated("wrong user or ticket")
+        return account.identity
 
     def challenge_client(
         self, method: str, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
@@ -118,7 +142,7 @@ class WampAuthenticator:
 
         Returns None if no real user has a salted password.
         """
-        real_passwords = [credentials.salted for credentials in self._users.values() if credentials.salted is not None]
+        real_passwords = [account.salted for account in self._all_accounts() if account.salted is not None]
         if not real_passwords:
             return None
         salt = hashlib.blake2b(user.encode(), key=self._decoy_key, digest_size=12).digest()
@@ -225,6 +249,20 @@ class WampAuthenticator:
         return credentials.identity
 
 
+def _choose_account(accounts: list[WampCredentials], hello: Hello, peer: IPeer) -> WampCredentials | None:
+    """Return the account that is valid on the client's listener, preferring one in the realm that it asked for."""
+    usable = [account for account in accounts if not account.listeners or peer.listener in account.listeners]
+    wamp = wamp_hello_of(hello)
+    realm = hello.realm or ("" if wamp is None else wamp.listener_realm)
+    in_realm = [account for account in usable if account.identity.realm == realm]
+    return next(iter(in_realm or usable), None)
+
+
+def wamp_hello_of(hello: Hello) -> WampHello | None:
+    """Return the details of a WAMP client's login, or None for any other hello."""
+    return hello.wamp if isinstance(hello, Login) else None
+
+
 def challenge_request(hello: Hello) -> tuple[str, Extra] | None:
     """Return the method and details of a challenge-response login, or None for any other login."""
     # Some protocols pass their client's data on as ``info``, but none of those sends the placeholder.
@@ -245,12 +283,18 @@ def public_key_of(extra: Extra) -> str:
 
 def _load_credentials(user: WampUser, setting: str) -> WampCredentials:
     """Build the credentials of a configured user. Raises ``ConfigError`` if they are missing or invalid."""
-    if user.secret is None and user.scram is None and not user.public_keys:
-        raise ConfigError(f"{setting}: needs secret, scram or public_keys")
+    if user.secret is None and user.scram is None and not user.public_keys and user.ticket is None:
+        raise ConfigError(f"{setting}: needs secret, scram or public_keys, or a ticket")
 
     grant = Grant(user.name, user.realm, subscriptions=user.subscriptions)
     secret = "" if user.secret is None else secret_text(user.secret, f"{setting}.secret")
     salted = challenge_auth.parse_salted_password(secret)
+    if user.salting is not None:
+        if not secret or salted is not None:
+            raise ConfigError(f"{setting}: salting needs a password in secret; remove salting")
+        salting = user.salting
+        key = challenge_auth.salted_key(secret, salting.salt, salting.iterations, salting.keylen)
+        salted = SaltedPassword(salting.iterations, salting.keylen, salting.salt, key)
     identity = identity_of(grant, method=NAME, permit=user.permissions, authrole=user.authrole)
     scram_password = None
     if user.scram is not None:
@@ -262,6 +306,8 @@ def _load_credentials(user: WampUser, setting: str) -> WampCredentials:
         salted=salted,
         scram=scram_password,
         keys=frozenset(key.lower() for key in user.public_keys),
+        ticket="" if user.ticket is None else secret_text(user.ticket, f"{setting}.ticket"),
+        listeners=user.listeners,
     )
 
 

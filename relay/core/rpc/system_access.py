@@ -80,10 +80,18 @@ def check_provider(settings: Procedures | None, session: Session, pattern: str, 
     Args:
         prefix: Restricts ``pattern`` to the names that start with this prefix.
     """
-    if settings is None or session.realm.name != settings.realm or session.identity.method in CONFIGURED_USER_METHODS:
+    if settings is None or session.identity.method in CONFIGURED_USER_METHODS:
         return
-    for uri in filter(None, (settings.authenticator, settings.authorizer)):
+    for uri in _auth_procedures_in(settings, session.realm.name):
         name = to_name(uri)
         is_explicit = name in explicit_patterns(session.identity.permissions, "register", name)
         if matches(pattern, name) and name.startswith(prefix) and not is_explicit:
             raise Denied(f"no permission `register` for {name}, an auth procedure: the permission must name it exactly")
+
+
+def _auth_procedures_in(settings: Procedures, realm: str) -> list[str]:
+    """Return the URIs of the authenticators and authorizers that may be called in ``realm``."""
+    uris = [settings.authenticator, settings.authorizer] if realm == settings.realm else []
+    uris += [entry.procedure for entry in settings.authenticators if entry.realm in ("", realm)]
+    uris += [role.authorizer for role in settings.roles if role.realm in ("", realm)]
+    return [uri for uri in uris if uri]

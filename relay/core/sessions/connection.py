@@ -29,6 +29,7 @@ from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.interfaces import IConnection, IPeer
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
+from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Hello, Login, read, write
 from relay.wire.message import Message, is_loose
 
@@ -397,6 +398,9 @@ class Connection(TimerEntry):
                 goodbye = read(message, Goodbye)
             except errors.BadBody:
                 goodbye = Goodbye(kinds.NORMAL)
+            if goodbye.text == LOGOUT:
+                for callback in self._admission.hub.on_logout:
+                    callback(session)
             # The client's earlier frames are handled first. Losing the connection meanwhile must not publish its will.
             if _is_final(goodbye):
                 self._admission.sessions.discard_will(session)

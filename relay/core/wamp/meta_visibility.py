@@ -21,7 +21,8 @@ class Viewer:
         self.session = session
         self.realm = session.realm
         self._is_monitor = is_explicitly_allowed(session.identity.permissions, action, name.removeprefix("$"), "wamp.")
-        self._has_authorizer = authorizer_for(session.hub.config.auth, session.identity.known_as) is not None
+        authorizer = authorizer_for(session.hub.config.auth, session.identity.known_as, session.identity.realm)
+        self._has_authorizer = authorizer is not None
 
     def sees_members(self, target: Channel | Procedure) -> bool:
         """Return whether it may know who subscribes to a channel, or provides a procedure."""

@@ -16,12 +16,13 @@ from relay.dialects.wamp.features import roles
 from relay.dialects.wamp.messages import Authenticate, Hello, HelloDetails
 from relay.dialects.wamp.uris import wamp_id_of
 from relay.wire.audience import authid_of
-from relay.wire.handshake import Login, Resume, Welcome
+from relay.wire.handshake import Login, Resume, WampHello, Welcome
 
 if TYPE_CHECKING:
     from relay.config import Listener
 
 TICKET: Final = "ticket"
+COOKIE: Final = "cookie"
 SIGNED: Final = (WAMPCRA, CRYPTOSIGN, SCRAM)
 METHODS: Final = (ANONYMOUS, TICKET, *SIGNED)
 TUTORIAL_REALM: Final = "realm1"
@@ -92,10 +93,11 @@ def _announced_features(details: HelloDetails, role: str) -> frozenset[str]:
 class Handshake:
     """The state of one client's handshake. ``realm`` is the realm that the client requested."""
 
-    __slots__ = ("_listener", "challenge", "client", "hello", "method", "realm")
+    __slots__ = ("_listener", "_offers_cookie", "challenge", "client", "hello", "method", "realm")
 
     def __init__(self, listener: Listener) -> None:
         self._listener = listener
+        self._offers_cookie = False
         self.hello: Hello | None = None
         self.client = ClientFeatures()
         self.challenge: AuthChallenge | None = None
@@ -107,16 +109,20 @@ class Handshake:
         if not hello.details.roles:
             raise HandshakeAborted(errors.PROTOCOL_VIOLATION, "HELLO needs at least one role")
         offered = hello.details.authmethods or [ANONYMOUS]
-        self.method = next((method for method in offered if method in METHODS), "")
+        accepted = self._listener.wamp.methods or METHODS
+        self.method = next((method for method in offered if method in accepted), "")
+        self._offers_cookie = COOKIE in offered and self._listener.wamp.cookie is not None
+        if not self.method and self._offers_cookie:
+            self.method = COOKIE
         if not self.method:
             raise HandshakeAborted(
-                errors.NO_AUTH_METHOD, f"none of the methods {', '.join(offered)}; there are {', '.join(METHODS)}"
+                errors.NO_AUTH_METHOD, f"none of the methods {', '.join(offered)}; there are {', '.join(accepted)}"
             )
 
         self.hello = hello
         self.client = features_of(hello.details)
         self.realm = self._check_realm(hello.realm or "")
-        if self.method == TICKET:
+        if self.method == TICKET and not self._offers_cookie:
             return None
 
         details = hello.details
@@ -139,15 +145,16 @@ class Handshake:
         if self.challenge is not None:
             extra = extra | self.challenge.welcome
 
+        by_cookie = self._offers_cookie and identity.method == COOKIE
         details: dict[str, Any] = {}
         if extra or self.challenge is not None:
             details["authextra"] = extra
         return details | {
-            "realm": self.realm or welcome.realm,
+            "realm": self.realm if self._is_alias(self.realm, welcome.realm) else welcome.realm,
             "authid": authid_of(welcome.user, welcome.session),
             "authrole": identity.known_as,
-            "authmethod": self.method,
-            "authprovider": PROVIDER,
+            "authmethod": COOKIE if by_cookie else self.method,
+            "authprovider": COOKIE if by_cookie else PROVIDER,
             "roles": roles(),
         }
 
@@ -157,11 +164,16 @@ class Handshake:
         If the requested realm is empty, the realm comes from the listener or from the client's credentials.
         """
         realms = self._listener.wamp.realms or (self._listener.realm, TUTORIAL_REALM)
-        if requested and requested not in realms and self.method == ANONYMOUS:
+        is_checked = bool(requested) or self._listener.wamp.conventions == "crossbar"
+        if is_checked and requested not in realms and self.method == ANONYMOUS:
             raise HandshakeAborted(
                 errors.NO_SUCH_REALM, f"there is no realm {requested!r}; there are {', '.join(realms)}"
             )
         return requested
+
+    def _is_alias(self, name: str, realm: str) -> bool:
+        """Return whether ``name`` is WAMP's other name for ``realm``."""
+        return name == TUTORIAL_REALM and realm == self._listener.realm and not self._listener.wamp.realms
 
     def _build_login(self, user: str = "", password: str = "", token: str = "", info: object = None) -> Login:
         listener = self._listener
@@ -173,7 +185,17 @@ class Handshake:
             if wamp_id_of(session) == details.resume_session:
                 resume = Resume(session, secret)
 
-        is_default_alias = self.realm == TUTORIAL_REALM and not listener.wamp.realms
+        is_default_alias = self._is_alias(self.realm, listener.realm)
+        wamp = WampHello(
+            method=self.method,
+            realm=self.realm,
+            realm_alias=TUTORIAL_REALM if self._is_alias(TUTORIAL_REALM, listener.realm) else "",
+            listener_realm=listener.realm,
+            authid=details.authid or "",
+            authrole=details.authrole or "",
+            authextra=details.authextra,
+            offers_cookie=self._offers_cookie,
+        )
         return Login(
             realm="" if is_default_alias or self.realm == listener.realm else self.realm,
             user=user,
@@ -183,4 +205,5 @@ class Handshake:
             client=details.agent or "WAMP",
             features=("resume",) if details.resumable else (),
             resume=resume,
+            wamp=wamp,
         )

@@ -26,6 +26,7 @@ from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import wamp_id_of
 from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError
 from relay.wire import kinds
+from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
 from relay.wire.message import Fields, Message
 
@@ -175,7 +176,10 @@ class WampProtocol(DialectProtocol):
 
     def _handle_goodbye(self, message: m.Goodbye) -> Requested:
         self.state = CLOSED
-        self.write_message(codes.GOODBYE, {}, "wamp.close.goodbye_and_out")
+        is_standard = self.setting.listener.wamp.conventions == "standard"
+        self.write_message(codes.GOODBYE, {}, "wamp.close.goodbye_and_out" if is_standard else CLOSE_URIS[kinds.NORMAL])
+        if message.reason == LOGOUT:
+            return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text=LOGOUT)),)
         return (write(kinds.GOODBYE, {"reason": kinds.NORMAL}),)
 
     # --- to the client --------------------------------------------------------------------------------------------

@@ -62,7 +62,7 @@ class GetEvents(msgspec.Struct):
 
     subscription: int
     limit: int = 10
-    reverse: bool = False
+    reverse: bool | None = None
     topic: str = ""
     from_time: datetime | None = None
     after_time: datetime | None = None
@@ -174,11 +174,14 @@ class SessionProcedures:
         since = max(_to_unix_ms(arguments.from_time, 0), _to_unix_ms(arguments.after_time, -1) + 1)
         until = min(_to_unix_ms(arguments.until_time, math.inf), _to_unix_ms(arguments.before_time, math.inf) - 1)
         limit = max(1, arguments.limit)
+        is_newest_first = arguments.reverse
+        if is_newest_first is None:
+            is_newest_first = self.wamp.setting.listener.wamp.conventions == "crossbar"
         options = HistoryOptions(
             after=after,
             before=before if before < OFFSETS else 0,
             since_time=int(since),
-            backwards=arguments.reverse,
+            backwards=is_newest_first,
             limit=limit if until == math.inf else SCAN_MAX,
             fresh=True,  # WAMP has no way to mark a page as stale.
         )
@@ -212,6 +215,7 @@ class SessionProcedures:
                 "subscription": events.entry.id,
                 "publication": encoded.publication,
                 "details": {"topic": events.topic},
+                **({"topic": events.topic} if self.wamp.setting.listener.wamp.conventions == "crossbar" else {}),
                 "args": Raw(args or b"[]"),
                 "kwargs": Raw(kwargs or b"{}"),
             }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import combinations
 from typing import Any
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
@@ -62,6 +63,44 @@ def check_authentication(config: Config) -> Iterator[str]:
     chain = partial(AuthenticatorChain, listeners=config.listeners, factories=factories, hook_format=hook_format)
     yield from errors_from("", chain, config.auth, unused, unused, unused, (), lambda: 0.0)
     yield from _check_http_hooks(config)
+    yield from _check_procedures(config)
+    yield from _check_listener_names(config)
+
+
+def _check_procedures(config: Config) -> Iterator[str]:
+    """Reject settings in which one authenticator or authorizer would hide another."""
+    procedures = config.auth.procedures
+    if procedures is None:
+        return
+    if procedures.authenticator and procedures.authenticators:
+        yield "auth.procedures: set either authenticator or authenticators"
+    for first, second in combinations(procedures.authenticators, 2):
+        is_general = not (first.listeners and second.listeners)
+        if first.method == second.method and (is_general or set(first.listeners) & set(second.listeners)):
+            yield f"auth.procedures.authenticators: two entries decide about {first.method}; separate their listeners"
+
+    general_roles = {role.name for role in procedures.roles if not role.realm}
+    for role in procedures.roles:
+        if role.realm and role.name in general_roles:
+            yield f"auth.procedures.roles, {role.name!r}: is also given for all realms; name a realm in each entry"
+        is_listed = procedures.authorizer and role.name in procedures.authorized_roles
+        if sum(map(bool, (role.authorizer, role.rules, is_listed))) > 1:
+            yield f"auth.procedures.roles, {role.name!r}: use only one of authorizer, rules and authorized_roles"
+        for rule in role.rules:
+            if (rule.match == "wildcard") != (".." in rule.uri):
+                yield f"auth.procedures.roles, {role.name!r}: {rule.uri!r} needs both `match: wildcard` and `..`"
+
+
+def _check_listener_names(config: Config) -> Iterator[str]:
+    labels = [listener.label for listener in (*config.listeners, *config.standby_listeners)]
+    authenticators = () if config.auth.procedures is None else config.auth.procedures.authenticators
+    names_by_setting = {
+        "auth.wamp": [name for user in config.auth.wamp for name in user.listeners],
+        "auth.procedures.authenticators": [name for entry in authenticators for name in entry.listeners],
+    }
+    for setting, names in names_by_setting.items():
+        for name in sorted(set(names).difference(labels)):
+            yield f"{setting}: there is no listener {name!r}; use one of {', '.join(labels)}"
 
 
 def _check_http_hooks(config: Config) -> Iterator[str]:
@@ -85,7 +124,9 @@ def access_warnings(config: Config) -> Iterator[str]:
 
     forwards_headers = any(endpoint.headers or endpoint.cookies for endpoint in (*config.auth.http, *config.http_hooks))
     for index, listener in enumerate(config.listeners):
-        if forwards_headers and any(map(matches_any_site, listener.websocket.origins)):
+        if (forwards_headers or listener.wamp.cookie is not None) and any(
+            map(matches_any_site, listener.websocket.origins)
+        ):
             yield (
                 f"listeners[{index}].websocket.origins allows every site, but cookies and headers are forwarded only "
                 "for origins that it names; add your application's origin"

@@ -23,7 +23,7 @@ from relay.protocols.tls import context_of
 from relay.util.extras import install_hint
 from relay.wire.names import check_name
 
-BUILTIN_PATHS: Final = ("/", "/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
+BUILTIN_PATHS: Final = ("/healthz", "/readyz", "/metrics", "/relay.js", "/relay-queues.js")
 """The paths that the HTTP server itself uses. They cannot be used as the WebSocket path."""
 
 
@@ -181,6 +181,11 @@ def _check_http(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.http: has no effect without http in {path}.protocols"
     if listener.http.files and not Path(listener.http.files).is_dir():
         yield f"{path}.http.files: there is no directory {listener.http.files}"
+    for mount in listener.http.directories:
+        if not Path(mount.directory).is_dir():
+            yield f"{path}.http.directories: there is no directory {mount.directory}"
+        if _is_builtin_path(mount.path):
+            yield f"{path}.http.directories: {mount.path} is used by relay; choose another path"
     if {"http", "websocket"} <= set(listener.protocols) and _is_builtin_path(listener.websocket.path):
         yield f"{path}.websocket.path: {listener.websocket.path} is used by http; choose another path, such as /ws"
     if listener.proxies != Proxies() and not {"http", "websocket", ADMIN, GRPC, PROXY} & set(listener.protocols):
@@ -189,7 +194,7 @@ def _check_http(listener: Listener, path: str) -> Iterator[str]:
         yield f"{path}.http.demo: the demo app needs the browser client; remove {path}.http.page"
     if listener.http.metrics_networks and listener.http.metrics != "local":
         yield f"{path}.http.metrics_networks: has no effect with metrics: {listener.http.metrics}; use metrics: local"
-    if listener.http.files and ADMIN in listener.protocols:
+    if (listener.http.files or listener.http.directories) and ADMIN in listener.protocols:
         yield f"{path}.http.files: an admin listener serves no files; use a listener with http"
 
 

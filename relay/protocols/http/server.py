@@ -191,12 +191,14 @@ class HttpServer:
 
     def _find_uncached(self, request: Request) -> Route:
         listener_context = self._listener_context
-        if listener_context.websockets is not None and request.path in listener_context.websockets.selector.paths:
+        is_upgrade = b"websocket" in request.all(b"upgrade").lower()
+        websockets = listener_context.websockets
+        # A WebSocket at the root shares its path with the index page.
+        if websockets is not None and request.path in websockets.selector.paths and (is_upgrade or request.path != "/"):
             return self._upgrade
 
         route = self._site.find(request)
-        upgrade = request.get(b"upgrade")
-        if upgrade is not None and b"websocket" in upgrade.lower():
+        if is_upgrade:
             self._report_unserved_upgrade(request, route)
         return route
 

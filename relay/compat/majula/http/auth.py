@@ -86,7 +86,7 @@ class ApiAccess:
             return self._keys.identify_caller(request)
 
         # Requests without a session would bypass an external authorizer or HTTP hooks, so they then get no permissions.
-        authorizer = authorizer_for(config.auth, anonymous.authrole or "anonymous")
+        authorizer = authorizer_for(config.auth, anonymous.authrole or "anonymous", listener.realm)
         permit = Permit() if config.http_hooks or authorizer else anonymous.permissions
         return Caller(
             name="a program",

@@ -87,7 +87,7 @@ def _describe_shadowing(earlier: _Authenticator, later: _Authenticator) -> str:
         return f"decides about every login; {reorder}"
     if earlier.kind == ANONYMOUS and (later.kind == "key" or _uses_headers(second)):
         return f"accepts clients that send no token or password; {reorder}"
-    if isinstance(first, Procedures) and "ticket" in first.methods and later.kind == "static":
+    if isinstance(first, Procedures) and first.authenticator and "ticket" in first.methods and later.kind == "static":
         return f"decides about every password; {reorder}"
     if isinstance(first, Jwt) and isinstance(second, Jwt) and _takes_tokens_of(first, second):
         return "has the same key and decides about its tokens; give each entry its own key, issuer or token_kind"
@@ -143,7 +143,7 @@ def _guest_warnings(config: Config) -> Iterator[str]:
     for listener in open_listeners:
         is_public = auth.allow_anonymous if listener.anonymous is None else listener.anonymous.access == "public"
         settings = anonymous_settings_for(config, listener)
-        has_authorizer = authorizer_for(auth, settings.authrole or ANONYMOUS) is not None
+        has_authorizer = authorizer_for(auth, settings.authrole or ANONYMOUS, listener.realm) is not None
         if is_public and settings.permissions == EVERYTHING and not has_authorizer:
             unguarded.append(listener.label)
     if unguarded:

@@ -19,6 +19,20 @@ def role_warnings(config: Config) -> Iterator[str]:
     if procedures is not None:
         yield from _authorizer_warnings(config, procedures)
         yield from _permission_warnings(config, procedures)
+        yield from _own_check_warnings(config, procedures)
+
+
+def _own_check_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
+    """Warn about the authorizers and rules of roles that nobody has."""
+    if _application_assigns_roles(config, procedures):
+        return
+    known_roles = _configured_roles(config, procedures)
+    for role in procedures.roles:
+        if (role.authorizer or role.rules) and role.name not in known_roles:
+            yield (
+                f"auth.procedures.roles: no credential has the role {role.name!r}, so its authorizer or rules apply to "
+                f"nobody; set `authrole: {role.name}` on the credentials that they must check"
+            )
 
 
 def _authorizer_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
@@ -61,7 +75,7 @@ def _find_similar_role(role: str, candidates: set[str]) -> str:
 def _application_assigns_roles(config: Config, procedures: Procedures) -> bool:
     """Return whether a login can bring a role that the configuration does not mention."""
     return (
-        bool(procedures.authenticator and not procedures.roles)
+        bool(procedures.has_authenticator and not procedures.roles)
         or any(issuer.authrole_claim for issuer in config.auth.jwt)
         or any(webhook.format == "relay" for webhook in config.auth.http)
     )
@@ -69,7 +83,7 @@ def _application_assigns_roles(config: Config, procedures: Procedures) -> bool:
 
 def _configured_roles(config: Config, procedures: Procedures) -> set[str]:
     """Return the roles that the configuration gives to clients."""
-    roles = {role.name for role in procedures.roles} if procedures.authenticator else set()
+    roles = {role.name for role in procedures.roles} if procedures.has_authenticator else set()
     has_redis_users = bool(external_credential_setting(config))
     for path, section in walk_sections(config):
         role = getattr(section, "authrole", None)
@@ -97,7 +111,7 @@ def _configured_roles(config: Config, procedures: Procedures) -> set[str]:
 def _permission_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
     """Warn about the permissions of roles, which apply only to logins by the authenticator procedure."""
     restricted = [role.name for role in procedures.roles if role.permissions != EVERYTHING]
-    if not procedures.authenticator:
+    if not procedures.has_authenticator:
         for name in restricted:
             yield (
                 f"auth.procedures.roles: the permissions of {name!r} apply to nobody, because there is no "

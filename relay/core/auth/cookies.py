@@ -1,0 +1,215 @@
+"""Lets a WAMP client log in again with the cookie that it received when it last connected.
+
+A cookie is sent in the response to the WebSocket upgrade, before the client has logged in, so it cannot contain the
+login. Every connection gets a new random one instead, and the process remembers the identity once the login succeeds.
+A cookie that somebody has planted in a browser is therefore never tied to that browser's login.
+
+A process that does not know a cookie asks the others. All the cookies that descend from one login share its token ID,
+time and expiry, so that a logout or revocation ends them together.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import os
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Final
+
+import attrs
+import msgspec
+from twisted.internet.defer import Deferred, DeferredList
+from twisted.logger import Logger
+
+from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.wamp import TICKET, wamp_hello_of
+from relay.core.identity import Identity
+from relay.core.sessions.identity_record import IdentityRecord
+from relay.dialects.challenge_auth import AuthChallenge, is_token
+from relay.errors import AuthUnavailable, RelayError, Unauthenticated
+from relay.util.header_filter import forwarded_headers_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from relay.config.wamp import LoginCookie
+    from relay.core.auth.revocation_sync import RevocationSync
+    from relay.core.auth.verification import Identify
+    from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
+    from relay.core.sessions.manager import SessionManager
+    from relay.core.sessions.session import Session
+    from relay.interfaces import IPeer
+    from relay.wire.handshake import Hello, WampHello
+
+NAME: Final = "cookie"
+TOKEN_PREFIX: Final = "cookie:"
+LOOK_UP: Final = "cookies.look_up"
+LOOK_UP_S: Final = 2.0
+COOKIES_MAX: Final = 100_000
+"""The most cookies that a process remembers. The client of a forgotten one has to log in by another method."""
+REVOKED_S_MIN: Final = 60
+"""How long a logout is kept if its cookies have expired, so that it still reaches the sessions on other nodes."""
+
+log = Logger(namespace="relay.core.auth.authentication")
+
+
+class CookieLogins:
+    """Remembers logins by cookie, on the listeners that have ``wamp.cookie``.
+
+    Args:
+        revalidate: Checks an earlier identity against the revocations and the configuration.
+    """
+
+    def __init__(
+        self,
+        hub: Hub,
+        sessions: SessionManager,
+        revocations: RevocationSync,
+        revalidate: Callable[[Identity], Identity],
+    ) -> None:
+        self._hub = hub
+        self._sessions = sessions
+        self._revocations = revocations
+        self._revalidate = revalidate
+        self._identities: dict[str, Identity] = {}
+        self._pending = 0
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Answer the other processes' questions about cookies."""
+        requests.register(LOOK_UP, str, self._record_of)
+
+    def identify(self, hello: Hello, peer: IPeer, authenticate: Identify) -> Identity | Awaitable[Identity]:
+        """Log the client in by its cookie if it offers that method, and otherwise with ``authenticate``."""
+        wamp = wamp_hello_of(hello)
+        settings = None if wamp is None else self._settings_for(peer)
+        if wamp is None or settings is None:
+            return authenticate(hello, peer)
+        if self._pending >= self._hub.config.auth.pending_max:
+            raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
+        return self._identify(hello, wamp, peer, settings, authenticate)
+
+    def log_out(self, session: Session) -> None:
+        """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
+        if session.identity.token_id.startswith(TOKEN_PREFIX):
+            Deferred.fromCoroutine(self._revoke(session))
+
+    def _settings_for(self, peer: IPeer) -> LoginCookie | None:
+        listeners = (*self._hub.config.listeners, *self._hub.config.standby_listeners)
+        return next((listener.wamp.cookie for listener in listeners if listener.label == peer.listener), None)
+
+    async def _identify(
+        self, hello: Hello, wamp: WampHello, peer: IPeer, settings: LoginCookie, authenticate: Identify
+    ) -> Identity:
+        self._pending += 1
+        try:
+            identity = await self._recall(hello, wamp, peer, settings) if wamp.offers_cookie else None
+            if identity is None:
+                result = authenticate(await _with_credentials(hello, wamp, peer), peer)
+                identity = result if isinstance(result, Identity) else await result
+        finally:
+            self._pending -= 1
+        return self._remember(identity, wamp, peer, settings)
+
+    async def _recall(self, hello: Hello, wamp: WampHello, peer: IPeer, settings: LoginCookie) -> Identity | None:
+        """Return the identity of the client's cookie, or None if it has none that is valid for this login."""
+        cookie = _presented_cookie(peer, settings.name)
+        if not cookie:
+            return None
+        key = _key_of(cookie, peer)
+        identity = self._identities.get(key) or await self._ask_other_processes(key)
+        if identity is None:
+            return None
+        # If the lifetime was shortened, logouts are no longer kept until the original expiry.
+        expires_at = min(identity.valid_until or 0, (identity.authenticated_at or 0) + settings.lifetime_s)
+        if expires_at <= self._hub.unix_time():
+            return None
+
+        requested_realm = hello.realm or (wamp.listener_realm if wamp.realm else "")
+        if requested_realm not in ("", identity.realm) or wamp.authid not in ("", identity.user):
+            return None
+        try:
+            return attrs.evolve(self._revalidate(identity), method=NAME)
+        except Unauthenticated:
+            return None  # The client may still log in by its next method.
+
+    async def _ask_other_processes(self, key: str) -> Identity | None:
+        requests = self._hub.peer_requests
+        if requests is None:
+            return None
+        calls = [requests.call(process, LOOK_UP, key, IdentityRecord | None, LOOK_UP_S) for process in requests.peers()]
+        # A process that does not answer counts as one that does not know the cookie.
+        results = await DeferredList(calls, consumeErrors=True)
+        return next((record.identity() for succeeded, record in results if succeeded and record is not None), None)
+
+    def _record_of(self, key: str) -> IdentityRecord | None:
+        identity = self._identities.get(key)
+        return None if identity is None else IdentityRecord.of(identity)
+
+    def _remember(self, identity: Identity, wamp: WampHello, peer: IPeer, settings: LoginCookie) -> Identity:
+        """Tie the connection's new cookie to ``identity``. Return the identity with the login's token ID."""
+        cookie = getattr(peer, "issued_cookie", "")  # A plugin's transport has no such attribute.
+        if not cookie:
+            return identity
+        if identity.method != NAME:
+            # A token has an ID and a lifetime of its own, which a cookie must not escape.
+            is_token_login = identity.token_id or identity.issued_at is not None
+            if is_token_login or wamp.method == "anonymous" or not identity.user:
+                return identity
+            valid_until = min(self._hub.unix_time() + settings.lifetime_s, identity.expires_at or math.inf)
+            identity = attrs.evolve(identity, token_id=TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until)
+
+        if len(self._identities) >= COOKIES_MAX:
+            del self._identities[next(iter(self._identities))]
+        self._identities[_key_of(cookie, peer)] = identity
+        return identity
+
+    async def _revoke(self, session: Session) -> None:
+        identity = session.identity
+        until = math.ceil(max(identity.valid_until or 0, self._hub.unix_time() + REVOKED_S_MIN))
+        revocation = Revocation(realm=identity.realm, token=identity.token_id, until=until)
+        for other in self._revocations.sessions_of(revocation.key):
+            if other is not session:
+                self._sessions.rights.close(other, "the user has logged out")
+
+        try:
+            try:
+                await self._revocations.store(revocation)
+            finally:
+                failures = await self._revocations.confirm(revocation)
+        except RelayError as error:
+            # The list may be full, in which case the revocation does not apply here either.
+            self._identities = {
+                key: kept for key, kept in self._identities.items() if kept.token_id != revocation.token
+            }
+            log.error("the logout of {user} may be incomplete: {error}", user=identity.user, error=str(error))
+            return
+        if failures:
+            log.warn("the logout of {user} has not reached every node yet", user=identity.user)
+
+
+async def _with_credentials(hello: Hello, wamp: WampHello, peer: IPeer) -> Hello:
+    """Return the hello for the client's next method. A ticket is requested only now that the cookie has failed."""
+    if wamp.method == NAME:
+        raise Unauthenticated("there is no valid cookie; log in by another method")
+    if wamp.method != TICKET or not wamp.offers_cookie:
+        return hello
+    ticket = str(await peer.challenge(AuthChallenge(TICKET, {})))
+    if is_token(ticket):
+        return msgspec.structs.replace(hello, token=ticket)
+    return msgspec.structs.replace(hello, user=wamp.authid, password=ticket)
+
+
+def _presented_cookie(peer: IPeer, name: str) -> str:
+    """Return the value of a cookie. A request that has failed the origin check has none."""
+    header = dict(forwarded_headers_of(peer)).get(b"cookie", b"").decode("latin-1")
+    for cookie in header.split(";"):
+        cookie_name, _, value = cookie.strip().partition("=")
+        if cookie_name == name:
+            return value
+    return ""
+
+
+def _key_of(cookie: str, peer: IPeer) -> str:
+    """Return the key of a cookie on the client's listener. It does not reveal the cookie to other processes."""
+    return hashlib.sha256(repr((peer.listener, cookie)).encode()).hexdigest()
