@@ -74,6 +74,8 @@ class BuiltinIntegration(Integration):
     """The argument of ``relay config import`` that selects ``import_config``, or "" if there is no importer."""
     self_authenticating_protocols: tuple[str, ...] = ()
     """The protocols that check credentials of their own, and so never admit an anonymous client."""
+    extended_protocols: tuple[str, ...] = ()
+    """The built-in protocols whose listeners this integration adds to, as if they were its own."""
     channel_separator = ""
     """The character that this system's clients write between the segments of a channel, if it is not a dot."""
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
+from relay.compat.base import BuiltinIntegration, Integration
+
 if TYPE_CHECKING:
-    from relay.compat.base import BuiltinIntegration, Integration
     from relay.config import Config, Listener
 
-_PACKAGES: Final = ("centrifuge", "due", "teleport", "cable", "fabrica", "majula")
+_PACKAGES: Final = ("centrifuge", "due", "teleport", "cable", "fabrica", "majula", "crossbar")
 """The order decides which protocol gets a WebSocket that several could serve, and in which order services start."""
 
 BUILTIN_INTEGRATIONS: Final[tuple[BuiltinIntegration, ...]] = tuple(
@@ -30,4 +31,7 @@ def integrations_for(config: Config) -> list[Integration]:
 
 def is_enabled_on(integration: Integration, listener: Listener) -> bool:
     """Return whether the listener enables one of the integration's protocols."""
-    return any(spec.protocol in listener.protocols for spec in integration.dialects)
+    protocols = [spec.protocol for spec in integration.dialects]
+    if isinstance(integration, BuiltinIntegration):
+        protocols += integration.extended_protocols
+    return any(protocol in listener.protocols for protocol in protocols)

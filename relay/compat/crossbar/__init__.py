@@ -1,0 +1,1 @@
+"""Support for applications that move from Crossbar.io: its configuration, HTTP bridge and components."""

@@ -1,0 +1,232 @@
+"""Crossbar's HTTP publisher and caller, which let a program publish or call with one POST request.
+
+A signed request has the query parameters ``key``, ``timestamp``, ``seq``, ``nonce`` and ``signature``. The signature is
+the HMAC-SHA256 of the first four and the body, in URL-safe base64.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import os
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from http import HTTPStatus
+from ipaddress import ip_address, ip_network
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import parse_qsl
+
+import msgspec
+from msgspec import Raw
+
+from relay import errors
+from relay.core.auth.grant import check_permit, secret_text
+from relay.core.authorization import authorize_async
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.core.sessions.internal_session import SEQ, InternalSession
+from relay.dialects.wamp import errors as wamp_errors
+from relay.dialects.wamp import payload
+from relay.dialects.wamp.broker import audience_of, history_id_of
+from relay.dialects.wamp.messages import ID_MAX, PublishOptions
+from relay.dialects.wamp.uris import name_of
+from relay.http import origin
+from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
+from relay.http.site import Route
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.config import Listener
+    from relay.config.wamp import HttpBridge
+    from relay.core.hub import Hub
+    from relay.core.router import Router
+    from relay.core.sessions.session import Session
+
+T = TypeVar("T")
+
+METHOD: Final = "http-bridge"
+SIGNED_PARAMETERS: Final = ("key", "timestamp", "seq", "nonce")
+TIMESTAMP_FORMAT: Final = "%Y-%m-%dT%H:%M:%S.%fZ"
+ID_BYTES: Final = 7
+
+
+class _Publication(msgspec.Struct):
+    topic: str
+    args: Raw = Raw(b"")
+    kwargs: Raw = Raw(b"")
+    options: PublishOptions | None = None
+
+
+class _Call(msgspec.Struct):
+    procedure: str
+    args: Raw = Raw(b"")
+    kwargs: Raw = Raw(b"")
+
+
+def check_bridges(listener: Listener, path: str) -> Iterator[str]:
+    """Yield a message for each problem in the listener's ``wamp.http_bridges``."""
+    setting = f"{path}.wamp.http_bridges"
+    if not {"http", "wamp"} <= set(listener.protocols):
+        yield f"{setting}: needs http and wamp in {path}.protocols"
+
+    used_paths = {listener.websocket.path, "/healthz", "/readyz", "/metrics"}
+    for index, bridge in enumerate(listener.wamp.http_bridges):
+        if bridge.path in used_paths or bridge.path.startswith("/api/"):
+            yield f"{setting}[{index}].path: {bridge.path} is already in use; choose another path"
+        used_paths.add(bridge.path)
+        if bool(bridge.key) != (bridge.secret is not None):
+            yield f"{setting}[{index}]: signed requests need both key and secret"
+        try:
+            check_permit(bridge.permissions, "permissions")
+            for network in bridge.allow:
+                ip_network(network, strict=False)
+        except (errors.ConfigError, ValueError) as error:
+            yield f"{setting}[{index}]: {error}"
+
+
+class HttpBridgeEndpoint:
+    """Serves one entry of ``wamp.http_bridges``."""
+
+    def __init__(self, settings: HttpBridge, hub: Hub, router: Router) -> None:
+        self._settings = settings
+        self._hub = hub
+        self._router = router
+        self._secret = "" if settings.secret is None else secret_text(settings.secret, "wamp.http_bridges")
+        self._networks = [ip_network(network, strict=False) for network in settings.allow]
+        permissions = permissions_for(settings.permissions, "")
+        self._identity = Identity("", settings.realm, permissions, METHOD, authrole=settings.authrole)
+
+    def routes(self) -> list[Route]:
+        """Return the routes for requests, and for a browser's preflight request."""
+        limits = RouteLimits(body_bytes_max=self._settings.body_bytes_max, answer_s=None)  # A call has a deadline.
+        path = self._settings.path
+        routes = [Route(method, path, self._serve, limits, _render_refusal) for method in ("POST", "PUT")]
+        return [*routes, Route("OPTIONS", path, self._serve_preflight, limits, _render_refusal)]
+
+    async def _serve_preflight(self, request: Request) -> Response:
+        allowed = [
+            (b"Access-Control-Allow-Methods", b"POST, PUT"),
+            (b"Access-Control-Allow-Headers", request.all(b"access-control-request-headers")),
+        ]
+        return Response(headers=[*self._check_origin(request), *allowed])
+
+    async def _serve(self, request: Request) -> Response:
+        cors_headers = self._check_origin(request)
+        self._check_connection(request)
+        if request.media_type not in (b"", b"application/json"):
+            raise HttpError(HTTPStatus.BAD_REQUEST, "the Content-Type must be application/json")
+        body = await request.read()
+        if self._secret:
+            self._check_signature(request.query, body)
+
+        try:
+            if self._settings.kind == "publisher":
+                result = await self._publish(_decode(body, _Publication))
+            else:
+                result = await self._call(_decode(body, _Call))
+        except errors.RelayError as error:
+            result = _describe_error(error)  # Crossbar's clients expect WAMP's errors with the status 200.
+        return Response(msgspec.json.encode(result), headers=[JSON, NO_STORE, *cors_headers])
+
+    def _check_origin(self, request: Request) -> Headers:
+        """Refuse a page that may not use the bridge, and return the headers that let any other read the response."""
+        page = request.all(b"origin")
+        if not origin.allows(self._settings.origins, page.decode("latin-1"), request.all(b"host").decode("latin-1")):
+            raise HttpError(HTTPStatus.FORBIDDEN, "pages from this origin may not use this path; add it to origins")
+        return [(b"Access-Control-Allow-Origin", page), (b"Vary", b"Origin")] if page else []
+
+    def _check_connection(self, request: Request) -> None:
+        if self._settings.tls_required and not request.client.secure:
+            raise HttpError(HTTPStatus.BAD_REQUEST, "this path accepts requests only over TLS")
+        if not self._networks:
+            return
+        address = request.caller.address
+        if not address or not any(ip_address(address) in network for network in self._networks):
+            raise HttpError(HTTPStatus.BAD_REQUEST, "this path accepts no requests from your address")
+
+    def _check_signature(self, query: str, body: bytes) -> None:
+        parameters = dict(parse_qsl(query))
+        for name in (*SIGNED_PARAMETERS, "signature"):
+            if name not in parameters:
+                raise HttpError(HTTPStatus.BAD_REQUEST, f"the request must be signed, but has no parameter {name}")
+        try:
+            signed_at = datetime.strptime(parameters["timestamp"], TIMESTAMP_FORMAT).replace(tzinfo=UTC)
+            int(parameters["seq"])
+            int(parameters["nonce"])
+        except ValueError:
+            text = "seq and nonce must be integers, and timestamp must look like 2026-05-01T12:00:00.000Z"
+            raise HttpError(HTTPStatus.BAD_REQUEST, text) from None
+
+        age_s_max = self._settings.timestamp_age_s_max
+        if age_s_max and abs(self._hub.unix_time() - signed_at.timestamp()) > age_s_max:
+            raise HttpError(HTTPStatus.BAD_REQUEST, f"the timestamp is more than {age_s_max:g} s off; check your clock")
+
+        signed = "".join(parameters[name] for name in SIGNED_PARAMETERS).encode() + body
+        expected = base64.urlsafe_b64encode(hmac.digest(self._secret.encode(), signed, "sha256"))
+        is_genuine = hmac.compare_digest(expected, parameters["signature"].encode())
+        if not is_genuine or parameters["key"] != self._settings.key:
+            raise HttpError(HTTPStatus.UNAUTHORIZED, "wrong key or signature")
+
+    async def _publish(self, publication: _Publication) -> dict[str, Any]:
+        name = name_of(publication.topic)
+        body, codec = _pack(publication)
+        options = publication.options or PublishOptions()
+        publication_id = int.from_bytes(os.urandom(ID_BYTES)) % ID_MAX or 1
+        fields: dict[int, Any] = {kinds.MESSAGE_ID: publication_id.to_bytes(ID_BYTES)}
+        audience = audience_of(options)
+        if audience is not None:
+            fields[kinds.AUDIENCE] = audience
+
+        session = InternalSession(self._hub, self._identity)
+        await authorize_async(session, "publish", "channel", name)
+        message = Message(kinds.PUBLISH, name, body, codec, kinds.RETAINED if options.retain else 0, SEQ, fields)
+        reply = await _request(session, self._router.channels.publish, message)
+        return {"id": history_id_of(reply) or publication_id}
+
+    async def _call(self, call: _Call) -> dict[str, Any]:
+        name = name_of(call.procedure)
+        body, codec = _pack(call)
+        session = InternalSession(self._hub, self._identity)
+        await authorize_async(session, "call", "procedure", name)
+        message = Message(kinds.PULL, name, body, codec, seq=SEQ)
+        reply = await _request(session, self._router.procedures.route_call, message)
+
+        args, kwargs = payload.unpack(self._hub.prepare_for_handler(reply))
+        if not kwargs:
+            return {"args": Raw(b"[null]" if args in payload.NOTHING else args)}
+        return {"kwargs": Raw(kwargs)} if args in payload.NOTHING else {"args": Raw(args), "kwargs": Raw(kwargs)}
+
+
+async def _request(session: InternalSession, handle: Callable[[Session, Message], object], message: Message) -> Message:
+    session.act_for(None)  # The realm may have been created while the authorizer decided.
+    result = session.request(handle, message)
+    return result if isinstance(result, Message) else await result
+
+
+def _decode(body: bytes, type_: type[T]) -> T:
+    try:
+        body.decode()  # The arguments are passed on without being decoded.
+        return msgspec.json.decode(body, type=type_)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is invalid: {error}") from None
+
+
+def _pack(request: _Publication | _Call) -> tuple[bytes, int]:
+    try:
+        return payload.pack(bytes(request.args), bytes(request.kwargs))
+    except msgspec.DecodeError as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is invalid: {error}") from None
+
+
+def _describe_error(error: errors.RelayError) -> dict[str, Any]:
+    """Return a callee's own error, or WAMP's name for one of relay's."""
+    data = error.data if isinstance(error, errors.ApplicationError) else None
+    if isinstance(data, dict) and isinstance(data.get("error"), str):
+        return {"error": data["error"], "args": data.get("args", []), "kwargs": data.get("kwargs", {})}
+    return {"error": wamp_errors.uri_for(error.code), "args": [str(error)], "kwargs": {}}
+
+
+def _render_refusal(error: HttpError) -> Response:
+    body = msgspec.json.encode({"error": error.message, "args": [], "kwargs": {}})
+    return Response(body, error.status, [JSON, NO_STORE, *error.headers])

@@ -1,0 +1,83 @@
+"""Converts the configuration of Crossbar.io, for ``relay config import crossbar``.
+
+Whatever cannot be converted is left out or closed, so that even an incomplete result gives nobody more access.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from relay.compat.crossbar.import_components import ComponentImporter
+from relay.compat.crossbar.import_logins import Logins
+from relay.compat.crossbar.import_roles import Realms
+from relay.compat.crossbar.import_source import Section
+from relay.compat.crossbar.import_transports import TransportImporter
+from relay.config.imports.defaults import (
+    NO_CALL_LIMITS,
+    NO_CHANNEL_LIMITS,
+    NO_CONNECTION_LIMITS,
+    differing_defaults,
+)
+from relay.config.imports.go_syntax import read_go_file
+from relay.config.imports.source_file import Json
+from relay.errors import ConfigError
+
+_ORIGINAL_DEFAULTS: Final = {**NO_CONNECTION_LIMITS, **NO_CHANNEL_LIMITS, **NO_CALL_LIMITS}
+
+
+def convert(path: str) -> tuple[Json, list[str]]:
+    """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``."""
+    tree = read_go_file(path, is_typed=False)
+    notes: list[str] = []
+    try:
+        settings = _convert_node(Section(tree, "", notes), Path(path).resolve().parent)
+    except ConfigError as error:
+        raise ConfigError("\n".join([f"{path}: {error}", *notes])) from None
+    notes += differing_defaults("Crossbar", _ORIGINAL_DEFAULTS, settings)
+    return settings, list(dict.fromkeys(notes))
+
+
+def _convert_node(node: Section, directory: Path) -> Json:
+    if node.take("version", 1) != 2:
+        raise ConfigError("version: only the format 2 can be converted; run `crossbar upgrade` first")
+    node.take("controller", {})  # It concerns Crossbar's own processes.
+    workers = [(worker.require("type"), worker) for worker in node.items("workers")]
+    node.finish()
+    router = next((worker for kind, worker in workers if kind == "router"), None)
+    if router is None:
+        raise ConfigError("workers: there is no router to convert")
+
+    realms = Realms(router.items("realms"))
+    logins = Logins(realms)
+    listeners = _convert_transports(router, directory, realms, logins)
+    components = ComponentImporter(directory, realms, logins, listeners)
+    components.add_router_components(router)
+    router.take("options", {})
+    router.finish("connections", "manhole")
+
+    for kind, worker in workers:
+        if kind == "container":
+            components.add_container(worker)
+        elif kind == "guest":
+            components.add_guest(worker)
+        elif kind == "router" and worker is not router:
+            worker.refuse("only the first router is converted; import this one from a file of its own")
+        elif kind != "router":
+            worker.refuse(f"a worker of the type {kind!r} is not converted")
+
+    settings: Json = {"listeners": [*listeners, *components.listeners()], "auth": logins.setting()}
+    if not settings["listeners"]:
+        raise ConfigError(f"{router.key}.transports: none can be converted")
+    if realms.channels:
+        settings["channels"] = realms.channels
+    return settings
+
+
+def _convert_transports(router: Section, directory: Path, realms: Realms, logins: Logins) -> list[Json]:
+    listeners = []
+    for number, transport in enumerate(router.items("transports"), 1):
+        listener = TransportImporter(f"transport-{number}", directory, realms, logins).convert(transport)
+        if listener is not None:
+            listeners.append(listener)
+    return listeners

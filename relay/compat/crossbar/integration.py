@@ -1,0 +1,46 @@
+"""Declares what the support for Crossbar.io adds to a node. Its clients use the built-in protocol ``wamp``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from relay.compat.base import BuiltinIntegration
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from relay.config import Listener
+    from relay.http.site import Route
+    from relay.node.service import NodeServices
+
+
+class CrossbarIntegration(BuiltinIntegration):
+    """The importer of Crossbar's configuration, and its HTTP publisher and caller."""
+
+    importer_name = "crossbar"
+    extended_protocols = ("wamp",)
+
+    def check_listener(self, listener: Listener, path: str) -> Iterable[str]:
+        if not listener.wamp.http_bridges:
+            return ()
+        from relay.compat.crossbar.http_bridge import check_bridges
+
+        return check_bridges(listener, path)
+
+    def http_routes(self, node: NodeServices, listener: Listener) -> Iterable[Route]:
+        if not listener.wamp.http_bridges:
+            return ()
+        from relay.compat.crossbar.http_bridge import HttpBridgeEndpoint
+        from relay.node.core import CoreService
+
+        core = node[CoreService]
+        endpoints = [HttpBridgeEndpoint(bridge, core.hub, core.router) for bridge in listener.wamp.http_bridges]
+        return [route for endpoint in endpoints for route in endpoint.routes()]
+
+    def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
+        from relay.compat.crossbar.importer import convert
+
+        return convert(path)
+
+
+INTEGRATION: Final = CrossbarIntegration()
