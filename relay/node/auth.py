@@ -143,8 +143,9 @@ class AuthService(NodeService):
         self._threads.stop()
 
     def tick(self, now_s: float) -> None:
-        """Maintain the list of revocations."""
+        """Maintain the lists of revocations and cookies."""
         self.revocation_sync.poll(now_s)
+        self._cookies.remove_expired(now_s)
 
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""

@@ -235,6 +235,11 @@ class AuthenticatorChain:
         issuers = [authenticator for authenticator in self._chain if isinstance(authenticator, JwtAuthenticator)]
         for index, issuer in enumerate(issuers):
             issuer.later_issuers = issuers[index + 1 :]
+        for index, authenticator in enumerate(self._chain):
+            if isinstance(authenticator, ProcedureAuthenticator):
+                authenticator.precedes_token_verifiers = any(
+                    isinstance(later, JwtAuthenticator | CallOutAuthenticator) for later in self._chain[index + 1 :]
+                )
 
     @property
     def methods(self) -> tuple[str, ...]:

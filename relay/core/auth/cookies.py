@@ -48,6 +48,7 @@ LOOK_UP: Final = "cookies.look_up"
 LOOK_UP_S: Final = 2.0
 COOKIES_MAX: Final = 100_000
 """The most cookies that a process remembers. The client of a forgotten one has to log in by another method."""
+SWEEP_S: Final = 600.0
 REVOKED_S_MIN: Final = 60
 """How long a logout is kept if its cookies have expired, so that it still reaches the sessions on other nodes."""
 
@@ -74,6 +75,7 @@ class CookieLogins:
         self._revalidate = revalidate
         self._identities: dict[str, Identity] = {}
         self._pending = 0
+        self._next_sweep_s = 0.0
 
     def serve(self, requests: PeerRequests) -> None:
         """Answer the other processes' questions about cookies."""
@@ -93,6 +95,14 @@ class CookieLogins:
         """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
         if session.identity.token_id.startswith(TOKEN_PREFIX):
             Deferred.fromCoroutine(self._revoke(session))
+
+    def remove_expired(self, now_s: float) -> None:
+        """Forget the cookies that have expired, if ``SWEEP_S`` have passed since that was last done."""
+        if now_s < self._next_sweep_s:
+            return
+        self._next_sweep_s = now_s + SWEEP_S
+        now = self._hub.unix_time()
+        self._identities = {key: kept for key, kept in self._identities.items() if (kept.valid_until or 0) > now}
 
     def _settings_for(self, peer: IPeer) -> LoginCookie | None:
         listeners = (*self._hub.config.listeners, *self._hub.config.standby_listeners)
@@ -164,10 +174,31 @@ class CookieLogins:
         self._identities[_key_of(cookie, peer)] = identity
         return identity
 
+    def _revocation_of(self, identity: Identity) -> Revocation:
+        """Return the entry that ends a login.
+
+        Logouts must not use up the space in which operators revoke tokens. Once half of it is taken, a logout therefore
+        ends all of its user's logins, which takes one entry however often the user logs out.
+        """
+        revocations = self._revocations.revocations
+        now = self._hub.unix_time()
+        if revocations.token_count < self._hub.config.auth.revocations_max // 2:
+            until = max(identity.valid_until or 0, now + REVOKED_S_MIN)
+            return Revocation(realm=identity.realm, token=identity.token_id, until=math.ceil(until))
+
+        listeners = (*self._hub.config.listeners, *self._hub.config.standby_listeners)
+        lifetimes_s = [listener.wamp.cookie.lifetime_s for listener in listeners if listener.wamp.cookie is not None]
+        return Revocation(
+            realm=identity.realm,
+            user=identity.owner,
+            is_logout=True,
+            revoked_at=revocations.revocation_time(),
+            until=math.ceil(now + max([REVOKED_S_MIN, *lifetimes_s])),
+        )
+
     async def _revoke(self, session: Session) -> None:
         identity = session.identity
-        until = math.ceil(max(identity.valid_until or 0, self._hub.unix_time() + REVOKED_S_MIN))
-        revocation = Revocation(realm=identity.realm, token=identity.token_id, until=until)
+        revocation = self._revocation_of(identity)
         for other in self._revocations.sessions_of(revocation.key):
             if other is not session:
                 self._sessions.rights.close(other, "the user has logged out")
@@ -180,7 +211,7 @@ class CookieLogins:
         except RelayError as error:
             # The list may be full, in which case the revocation does not apply here either.
             self._identities = {
-                key: kept for key, kept in self._identities.items() if kept.token_id != revocation.token
+                key: kept for key, kept in self._identities.items() if kept.token_id != identity.token_id
             }
             log.error("the logout of {user} may be incomplete: {error}", user=identity.user, error=str(error))
             return

@@ -115,6 +115,8 @@ class ProcedureAuthenticator:
         self._passwords = passwords
         self._challenger = WampAuthenticator((), unix_time)
         self._header_filter = HeaderFilter(settings.headers)
+        self.precedes_token_verifiers = False
+        """Whether a JWT issuer or an auth webhook comes later in the chain."""
 
     @property
     def may_redirect(self) -> bool:
@@ -134,10 +136,16 @@ class ProcedureAuthenticator:
             return self._authenticate_by_challenge(hello, peer, method, extra)
 
         ticket = hello.password or hello.token
-        if not ticket or (not hello.user and wamp_hello_of(hello) is None):
+        if not ticket or (not hello.user and not self._takes_ticket_without_user(hello)):
             return None
         self._check_method(TICKET, hello, peer)
         return self._authenticate_by_ticket(hello, peer, ticket)
+
+    def _takes_ticket_without_user(self, hello: Hello) -> bool:
+        if wamp_hello_of(hello) is None:
+            return False
+        # Up to version 0.4, such tickets passed ``authenticator`` by, whatever its place in ``auth.order``.
+        return bool(self._settings.authenticators) or not self.precedes_token_verifiers
 
     def decides_about(self, method: str, listener: str) -> bool:
         """Return whether a procedure is responsible for the logins by ``method`` on a listener."""

@@ -89,6 +89,11 @@ class Revocations:
     def __iter__(self) -> Iterator[Revocation]:
         return iter(self._entries.values())
 
+    @property
+    def token_count(self) -> int:
+        """The number of entries that revoke a single token."""
+        return self._token_count
+
     def get(self, key: Key) -> Revocation | None:
         """Return the entry with this key, or None."""
         return self._entries.get(key)

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 from urllib.parse import urlencode
 
+import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.crossbar import ACTIONS, WebSocketClient, endpoint, import_router, role, rule
@@ -378,6 +379,20 @@ class OwnNodeCookieTests(NodeCase):
         time.sleep(0.02)
         self.assertIsNone(self.connect(Cookie=cookie).log_in(["cookie"]).details)
 
+    def test_logouts_leave_room_for_revoked_tokens(self):
+        self.node = NodeProcess({"api": {"this_machine": "admin"}})
+        self.addCleanup(self.node.close)
+        self.auth["revocations_max"] = 2
+        self.configure(self.node)
+        self.node.start()
+        for _ in range(3):
+            first = self.user("ann")
+            second = self.connect(Cookie=first.cookie).log_in(["cookie"])
+            second.send(GOODBYE, {}, "wamp.close.logout")
+            self.assertEqual(first.receive()[0], GOODBYE)
+            self.assertIsNone(self.connect(Cookie=first.cookie).log_in(["cookie"]).details)
+        self.assertEqual(self.post("/api/v1/token.revoke", token="stolen")[0], 200)
+
     def test_login_and_logout_reach_another_node(self):
         cluster = ClusterProcesses(2)
         self.addCleanup(cluster.close)
@@ -396,6 +411,25 @@ class OwnNodeCookieTests(NodeCase):
         self.second.send(GOODBYE, {}, "wamp.close.logout")
         self.assertEqual(first.receive()[0], GOODBYE)
         self.assertIsNone(self.connect(Cookie=first.cookie).log_in(["cookie"]).details)
+
+
+class OrderTests(NodeCase):
+    def setUp(self):
+        secret = "a secret that is long enough for any use"
+        self.token = jwt.encode({"sub": "bob", "exp": time.time() + 3600}, secret)
+        auth = {
+            "order": ["procedure", "jwt"],
+            "jwt": [{"algorithms": ["HS256"], "secret": secret}],
+            "wamp": [{"name": "service", "secret": secret}],
+            "procedures": {"authenticator": "app.login"},
+        }
+        self.node = NodeProcess({"auth": auth})
+        self.addCleanup(self.node.close)
+        self.node.start()
+
+    def test_token_passes_an_earlier_authenticator_procedure_by(self):
+        client = self.connect().log_in(["ticket"], "bob", self.token, "default")
+        self.assertEqual(client.details["authid"], "bob")
 
 
 class HttpBridgeTests(NodeCase):
