@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import io
 import os
+import stat
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -190,11 +191,15 @@ The record's header already carries the time and the level.
 
 
 class LogFile:
-    """An append-only log file that is reopened if it is renamed or removed, for example by logrotate."""
+    """An append-only log file that is reopened if it is renamed or removed, for example by logrotate.
+
+    If the file has to be created again, it gets the mode of its predecessor.
+    """
 
     def __init__(self, path: str) -> None:
         """Open the file, or raise ``ConfigError``."""
         self._path = Path(path).absolute()  # twistd changes its directory later
+        self._mode: int | None = None
         try:
             self._file = self._open()
         except OSError as error:
@@ -203,7 +208,7 @@ class LogFile:
     def write(self, text: str) -> None:
         """Append ``text``. May raise ``OSError``."""
         if self._was_rotated():
-            self._file.close()
+            self.close()
             self._file = self._open()
         # The file is unbuffered, so data from a failed write is not retried later.
         data = text.encode("utf-8", "backslashreplace")
@@ -212,11 +217,28 @@ class LogFile:
             data = data[written:]
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the file, and remember its mode."""
+        if self._file.closed:
+            return
+        status = os.fstat(self._file.fileno())
+        if stat.S_ISREG(status.st_mode):
+            self._mode = stat.S_IMODE(status.st_mode)
         self._file.close()
 
     def _open(self) -> io.FileIO:
+        if self._mode is not None:
+            self._create(self._mode)
         return open(self._path, "ab", buffering=0)
+
+    def _create(self, mode: int) -> None:
+        try:
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        except FileExistsError:
+            return  # Whoever created it, such as logrotate, has chosen its mode.
+        try:
+            os.fchmod(descriptor, mode)  # twistd has changed the umask since the first file was opened.
+        finally:
+            os.close(descriptor)
 
     def _was_rotated(self) -> bool:
         if self._file.closed:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import sys
 from pathlib import Path
 from typing import Any
@@ -201,6 +202,24 @@ class WriterTests(SynchronousTestCase):
         observer(event(log_format="new"))
         self.assertIn("old", Path(f"{path}.1").read_text())
         self.assertTrue(path.read_text().endswith(": new\n"))
+
+    def test_reopened_file_keeps_its_mode(self):
+        path = self.path()
+        observer = self.observer(Log(file=str(path)))
+        path.chmod(0o644)
+        self.addCleanup(os.umask, os.umask(0o077))  # as twistd does when it becomes a daemon
+        path.rename(f"{path}.1")
+        observer(event(log_format="new"))
+        self.assertEqual(path.stat().st_mode & 0o777, 0o644)
+
+    def test_file_that_logrotate_created_keeps_its_own_mode(self):
+        path = self.path()
+        observer = self.observer(Log(file=str(path)))
+        path.chmod(0o644)
+        path.rename(f"{path}.1")
+        path.touch(0o600)
+        observer(event(log_format="new"))
+        self.assertEqual(path.stat().st_mode & 0o777, 0o600)
 
     def test_file_that_cannot_be_opened(self):
         path = self.path() / "there" / "log"
