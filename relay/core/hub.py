@@ -53,6 +53,8 @@ from relay.wire.filters import unwrap
 from relay.wire.message import Fields, Message, latest_key, place_of
 
 if TYPE_CHECKING:
+    from twisted.internet.defer import Deferred
+
     from relay.core.authorization import ExternalAuthorizer
     from relay.core.identity import Identity
     from relay.core.internode.interfaces import MigratingService
@@ -246,8 +248,8 @@ class Hub:
 
         Services use them to revoke whatever the session may no longer use.
         """
-        self.system_channels: dict[str, Callable[[Session, bool], None]] = {}
-        """Subscription handlers for the built-in ``$`` channels.
+        self.system_channels: dict[str, Callable[[Session, bool], Deferred[Any] | None]] = {}
+        """Subscription handlers for the built-in ``$`` channels. If one returns a Deferred, the reply waits for it.
 
         A handler receives True to subscribe a session and False to unsubscribe it. It may raise ``Denied``.
         """

@@ -37,6 +37,7 @@ from relay.core.internode.outbound import EMPTY_TALLY, NOT_CONNECTED, make_reply
 from relay.core.queues.queues import Queues
 from relay.core.realm_limits import charge_deliveries
 from relay.core.rpc.procedures import ProcedureRouter
+from relay.core.rpc.takeover import RemoteTakeover
 from relay.wire import internode, kinds
 from relay.wire.handshake import SubscribeOptions, read
 from relay.wire.internode import Target
@@ -67,6 +68,7 @@ class Router:
         self.last_values = self.histories.last_values
         self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots, self.sequencer)
         self.procedures = ProcedureRouter(hub, random)
+        self.takeover = RemoteTakeover(hub, self.procedures)
         self.queues = Queues(hub, self.channels.publish_in_realm, self.sequencer)
         self._store_backlogs = self.sequencer.backlogs
         self.subscribe_with_token: Callable[[Session, Message, str], None] | None = None
@@ -83,7 +85,7 @@ class Router:
             kinds.HISTORY: HistoryRequestHandler(hub, self.histories, read_slots).history,
             kinds.LAST_VALUES: LastValueRequestHandler(hub, read_slots, self.last_values).handle,
             kinds.PRESENCE: self.presence.handle_query,
-            kinds.REGISTER: self.procedures.register,
+            kinds.REGISTER: self._register,
             kinds.UNREGISTER: self.procedures.unregister,
             **dict.fromkeys(self.queues.handlers, self.queues.handle),
         }
@@ -305,6 +307,14 @@ class Router:
         else:
             prefix = message.get(kinds.BEYOND, "")
             self.channels.subscribe(session, message.name, options, message.seq, prefix=prefix, fields=message.fields)
+
+    def _register(self, session: Session, message: Message) -> None:
+        if not self.takeover.is_needed(session, message):
+            self.procedures.register(session, message)
+            return
+        self.procedures.check_registration(session, message)  # A request that is refused must not remove anybody.
+        revoked = self.takeover.revoke_providers(session, message)
+        self.suspend(session, message, revoked, self.with_error_replies(self.procedures.register))
 
     def with_error_replies(self, handle: FrameHandler) -> FrameHandler:
         """Wrap ``handle`` for use outside ``route``, so that errors become replies and ``after_message`` still runs."""

@@ -102,7 +102,7 @@ class CoreService(NodeService):
         self.application = Application(self.node_api, config.handlers, reactor, hub.metrics)
         self.application.use(self.plugins)
         hub.add_local_providers(self.application.providers(), self.application.unknown())
-        meta_api.add_procedures(hub, self.router)
+        self._wamp_meta = meta_api.add_procedures(hub, self.router)
 
         statistics = {
             "retained messages/count": lambda: self.router.last_values.count,
@@ -135,6 +135,9 @@ class CoreService(NodeService):
         super().startService()
         self.hub.start()
         self.hub.clock_watch.start()
+        if self.hub.peer_requests is not None:
+            self.router.takeover.serve(self.hub.peer_requests)
+            self._wamp_meta.serve(self.hub.peer_requests)
         stores = self.hub.stores
         if stores.queues is not None:
             self.router.queues.open(stores.queues(), self._queues_opened)

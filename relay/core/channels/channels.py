@@ -224,8 +224,7 @@ class Channels:
             self._presence.users.subscribe(session, name, seq, self.join)
             return
         if name in self._hub.system_channels:
-            self._hub.system_channels[name](session, True)
-            self._hub.send_reply(session, seq)
+            self._subscribe_to_system_channel(session, name, seq)
             return
 
         fields = fields or {}
@@ -273,6 +272,17 @@ class Channels:
             session, name, options, seq, policy, bool(wants_recovery), prefix, grant, result_fields
         )
         self.grants.set(session, name, grant)
+
+    def _subscribe_to_system_channel(self, session: Session, name: str, seq: int) -> None:
+        def reply(_: object = None) -> None:
+            if not session.ended:
+                self._hub.send_reply(session, seq)
+
+        effective = self._hub.system_channels[name](session, True)
+        if effective is None:
+            reply()
+        else:
+            effective.addCallback(reply)
 
     def confirm(self, session: Session, name: str, approval: HookResponse) -> None:
         """Apply a hook's approval to a pending subscription. Raises ``LimitExceeded`` if its info is too large."""

@@ -4,6 +4,7 @@ procedures       registers providers and routes calls
 load_balancing   chooses among a procedure's providers
 sticky_routes    routes calls by label or bound key
 rival_providers  removes duplicate providers after a network partition
+takeover         replaces the providers on other nodes, for ``force_reregister``
 pending_calls    tracks calls until they are answered
 remote_calls     calls between nodes
 system_access    access control for the server's ``$`` procedures

@@ -369,6 +369,22 @@ class ProcedureRouter:
 
     def register(self, session: Session, message: Message) -> None:
         """Handle a request to register a procedure."""
+        options = self.check_registration(session, message)
+        name = message.name
+        prefix = message.get(kinds.BEYOND, "")
+        if message.get(kinds.TAKE_OVER):
+            self.revoke_providers(session.realm, procedure_key(name, prefix))
+
+        self.add_provider(session, name, prefix, options)
+        if self._hub.remote_nodes is None:
+            self._hub.send_reply(session, message.seq)
+        else:
+            self.pending_registrations[session] += 1
+            confirm = partial(_confirm_registration, self, session, message, procedure_key(name, prefix))
+            self._hub.remote_nodes.when_announced(confirm)
+
+    def check_registration(self, session: Session, message: Message) -> RegisterOptions:
+        """Return a register request's options. Raise ``RelayError`` if it is invalid, forbidden or over a limit."""
         name = message.name
         options = read(message, RegisterOptions)
         names.check_pattern(name)
@@ -391,24 +407,18 @@ class ProcedureRouter:
             raise errors.Conflict(f"{name} is a procedure of the node itself")
         if procedure_key(name, prefix) in session.registrations:
             raise errors.Conflict(f"this session has registered {name} already")
-
-        taken_over = session.realm.procedures.get(procedure_key(name, prefix)) if message.get(kinds.TAKE_OVER) else None
-        if taken_over is not None:
-            for provider in list(taken_over.providers):
-                self.revoke(provider.session, taken_over.key, TAKEN_OVER)
-        is_pattern = names.is_pattern(name)
-        if is_pattern and session.registered_patterns >= limits.patterns_max:
+        if names.is_pattern(name) and session.registered_patterns >= limits.patterns_max:
             raise errors.LimitExceeded(
                 f"at most {limits.patterns_max} registered patterns per session (limits.patterns_max)"
             )
+        return options
 
-        self.add_provider(session, name, prefix, options)
-        if self._hub.remote_nodes is None:
-            self._hub.send_reply(session, message.seq)
-        else:
-            self.pending_registrations[session] += 1
-            confirm = partial(_confirm_registration, self, session, message, procedure_key(name, prefix))
-            self._hub.remote_nodes.when_announced(confirm)
+    def revoke_providers(self, realm: Realm, key: str) -> None:
+        """Revoke this process's registrations of a procedure, because another provider takes it over."""
+        procedure = realm.procedures.get(key)
+        if procedure is not None:
+            for provider in list(procedure.providers):
+                self.revoke(provider.session, key, TAKEN_OVER)
 
     def revoke(self, session: Session, key: str, reason: str) -> bool:
         """Remove a registration and notify its client.

@@ -1,6 +1,11 @@
 """The WAMP meta API, through which clients inspect a realm's sessions, subscriptions and registrations.
 
-meta_api       the meta procedures, such as ``wamp.session.list``
-meta_events    the meta events, such as ``wamp.session.on_join``
-meta_objects   converts relay's objects to their WAMP representations
+meta_api         the meta procedures, such as ``wamp.session.list``
+meta_directory   collects the facts for those procedures from all processes
+meta_events      the meta events, such as ``wamp.session.on_join``
+meta_feeds       carries the changes behind those events between processes
+meta_objects     converts relay's objects to their WAMP representations
+meta_visibility  decides what a client may see
+
+Processes exchange unfiltered facts. The client's own process filters them, exactly as it filters its own.
 """

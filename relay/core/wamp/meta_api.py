@@ -1,6 +1,6 @@
 """The WAMP meta procedures: ``wamp.session.*``, ``wamp.registration.*`` and ``wamp.subscription.*``.
 
-Results cover all clients of this node, whichever protocol they use. Queries need the ordinary ``call`` permission. To
+Results cover the clients of all nodes, whichever protocol they use. Queries need the ordinary ``call`` permission. To
 kill a session, or to remove a callee or subscriber, the caller needs a permission pattern that starts with ``wamp.``.
 The pattern ``**`` is not enough, because it is commonly granted to every client. Queries show only what
 the caller may see (``relay.core.wamp.meta_visibility``).
@@ -8,25 +8,23 @@ the caller may see (``relay.core.wamp.meta_visibility``).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, Literal
 
+import attrs
 import msgspec
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay import errors
+from relay.config.types import WHOLE_MAX
 from relay.core.authorization import authorize, is_explicitly_allowed
-from relay.core.realm import procedure_key
+from relay.core.wamp.meta_directory import Kill, MetaDirectory, Removal
 from relay.core.wamp.meta_events import MetaEventPublisher
-from relay.core.wamp.meta_objects import (
-    Answer,
-    MetaObject,
-    object_details,
-    registrations,
-    session_details,
-    sessions_of,
-    subscriptions,
-)
+from relay.core.wamp.meta_objects import Answer, Kind, ObjectSummary, object_details, session_details
 from relay.core.wamp.meta_visibility import Viewer
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.errors import ERROR
@@ -34,19 +32,26 @@ from relay.dialects.wamp.match_table import PREFIX, WILDCARD, build_entry
 from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds, names
-from relay.wire.audience import authid_of
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
+    from twisted.python.failure import Failure
+
     from relay.core.hub import Hub
-    from relay.core.realm import Realm
+    from relay.core.internode.interfaces import PeerRequests
     from relay.core.router import Router
     from relay.core.sessions.session import Session
+
+log = Logger()
 
 NAMESPACE: Final = "$wamp"
 KILL: Final = "$wamp.session.kill"
 REMOVE: Final = ("$wamp.registration.remove_callee", "$wamp.subscription.remove_subscriber")
 MATCH_POLICIES: Final = (EXACT, PREFIX, WILDCARD)
+NO_ID: Final = -1
+"""An ID that no session, subscription or registration has."""
+
+Handler = Callable[..., Awaitable[Answer]]
 
 
 class _WampError(errors.ApplicationError):
@@ -67,15 +72,41 @@ def check_access(session: Session, name: str) -> None:
         )
 
 
+@attrs.frozen
+class MetaCall:
+    """A call of the meta procedure ``name``."""
+
+    session: Session
+    name: str
+
+    @property
+    def realm(self) -> str:
+        """The caller's realm."""
+        return self.session.realm.name
+
+    def viewer(self) -> Viewer:
+        """Return what the caller may see now. Call this after waiting, because its login may have changed meanwhile."""
+        check_access(self.session, self.name)
+        return Viewer(self.session, "call", self.name)
+
+
 @implementer(ILocalProvider)
 class MetaProcedure:
-    """Serves one meta procedure by calling ``answer`` with the caller's ``Viewer`` and the WAMP arguments."""
+    """Serves one meta procedure by calling ``handler`` with the ``MetaCall`` and the WAMP arguments."""
 
-    def __init__(self, answer: Callable[..., Answer]) -> None:
-        self._answer = answer
+    def __init__(self, handler: Handler) -> None:
+        self._handler = handler
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Decode the WAMP arguments, run the procedure, and reply with its result as JSON."""
+
+        def failed(failure: Failure) -> None:
+            log.failure("the meta procedure {name} failed", failure, name=message.name)
+            answer.fail(errors.InternalError())
+
+        Deferred.fromCoroutine(self._run(session, message, answer)).addErrback(failed)
+
+    async def _run(self, session: Session, message: Message, answer: IResponder) -> None:
         try:
             args, kwargs = payload.unpack(message)
             values = msgspec.json.decode(args or b"[]")
@@ -83,7 +114,7 @@ class MetaProcedure:
             text = ": ".join(str(options[key]) for key in ("reason", "message") if options.get(key))
             keywords = {"text": text} if options else {}
 
-            result = self._answer(Viewer(session, "call", message.name), *values, **keywords)
+            result = await self._handler(MetaCall(session, message.name), *values, **keywords)
             answer.reply(msgspec.json.encode(result), kinds.JSON)
         except errors.RelayError as error:
             answer.fail(error)
@@ -95,130 +126,179 @@ class MetaProcedure:
         raise errors.Unsupported("this procedure answers calls only; it cannot be pushed to")
 
 
-def add_procedures(hub: Hub, router: Router) -> None:
+@attrs.frozen
+class MetaApi:
+    """The parts of the meta API that other processes use."""
+
+    directory: MetaDirectory
+    events: MetaEventPublisher
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Answer the requests of the other processes."""
+        self.directory.serve(requests)
+        self.events.serve(requests)
+
+
+def add_procedures(hub: Hub, router: Router) -> MetaApi:
     """Register the meta procedures, their access check and the meta event topics."""
     hub.system_procedure_guards[NAMESPACE] = check_access
-    handlers: dict[str, Callable[..., Answer]] = {
-        "session.count": lambda caller, roles=None: len(_visible_sessions(caller, roles)),
-        "session.list": lambda caller, roles=None: [
-            wamp_id_of(session.id) for session in _visible_sessions(caller, roles)
-        ],
-        "session.get": _get_session,
-        "session.kill": lambda caller, id_, text="": kill(caller, [session_of(caller.realm, id_)], text),
-        "session.kill_by_authid": lambda caller, authid, text="": kill(
-            caller,
-            [session for session in caller.realm.sessions if authid_of(session.user, session.id) == authid],
-            text,
-        ),
-        "session.kill_by_authrole": lambda caller, role, text="": kill(caller, sessions_of(caller.realm, [role]), text),
-        "session.kill_all": lambda caller, text="": kill(caller, list(caller.realm.sessions), text),
-    }
-
-    def revoke_procedure(session: Session, meta_object: MetaObject, text: str) -> bool:
-        return router.procedures.revoke(session, procedure_key(meta_object.target.name, meta_object.prefix), text)
-
-    def revoke_topic(session: Session, meta_object: MetaObject, text: str) -> bool:
-        reason = errors.Denied(text or "the subscription was revoked")
-        return router.channels.revoke(session, meta_object.target.name, reason, meta_object.prefix)
-
-    handlers |= _object_procedures("registration", registrations, "callee", revoke_procedure)
-    handlers |= _object_procedures("subscription", subscriptions, "subscriber", revoke_topic)
+    directory = MetaDirectory(hub, router)
+    handlers = _SessionProcedures(directory).by_name()
+    handlers |= _ObjectProcedures(directory, "registration").by_name("callee")
+    handlers |= _ObjectProcedures(directory, "subscription").by_name("subscriber")
     for name, handler in handlers.items():
         hub.local_providers[f"{NAMESPACE}.{name}"] = MetaProcedure(handler)
-    MetaEventPublisher(hub)
+    return MetaApi(directory, MetaEventPublisher(hub))
 
 
-def _object_procedures(
-    kind: str,
-    objects_of: Callable[[Realm], dict[int, MetaObject]],
-    members_name: str,
-    revoke: Callable[[Session, MetaObject, str], bool],
-) -> dict[str, Callable[..., Answer]]:
-    def visible_objects(caller: Viewer) -> list[MetaObject]:
-        return [candidate for candidate in objects_of(caller.realm).values() if caller.sees_target(candidate.target)]
+class _SessionProcedures:
+    """Implements ``wamp.session.*``."""
 
-    def find_object(caller: Viewer, id_: int) -> MetaObject | None:
-        meta_object = objects_of(caller.realm).get(id_)
-        return meta_object if meta_object is not None and caller.sees_target(meta_object.target) else None
+    def __init__(self, directory: MetaDirectory) -> None:
+        self._directory = directory
 
-    def require_found(meta_object: MetaObject | None) -> MetaObject:
-        if meta_object is None:
-            raise _WampError(f"no_such_{kind}")
-        return meta_object
-
-    def members(caller: Viewer, id_: int) -> list[Session]:
-        meta_object = require_found(find_object(caller, id_))
-        if not caller.sees_members(meta_object.target):
-            raise errors.Denied(f"no permission `presence` for channel {meta_object.target.name}")
-        return meta_object.sessions
-
-    def list_ids(caller: Viewer) -> Answer:
-        meta_objects = visible_objects(caller)
+    def by_name(self) -> dict[str, Handler]:
         return {
-            policy: [meta_object.id for meta_object in meta_objects if meta_object.match == policy]
-            for policy in MATCH_POLICIES
+            "session.count": self._count,
+            "session.list": self._list_ids,
+            "session.get": self._describe,
+            "session.kill": self._kill_one,
+            "session.kill_by_authid": partial(self._kill_matching, "authid"),
+            "session.kill_by_authrole": partial(self._kill_matching, "authrole"),
+            "session.kill_all": self._kill_all,
         }
 
-    def lookup(caller: Viewer, uri: str, options: dict[str, str] | None = None) -> Answer:
-        id_ = wamp_id_of(f"{(options or {}).get('match', EXACT)} {uri}")
-        return None if find_object(caller, id_) is None else id_
+    async def _count(self, call: MetaCall, roles: Iterable[str] | None = None) -> int:
+        return len(await self._list_ids(call, roles))
 
-    def match(caller: Viewer, uri: str) -> Answer:
+    async def _list_ids(self, call: MetaCall, roles: Iterable[str] | None = None) -> list[int]:
+        role_set = None if roles is None else set(roles)
+        sessions = await self._directory.list_sessions(call.realm)
+        viewer = call.viewer()
+        with_role = (session for session in sessions if role_set is None or session.role in role_set)
+        return _without_repeats(session.id for session in with_role if viewer.sees_session(session.id, session.name))
+
+    async def _describe(self, call: MetaCall, id_: object) -> Answer:
+        if id_ == wamp_id_of(call.session.id):
+            return session_details(call.session, is_own=True)
+        session = await self._directory.describe_session(call.realm, _as_id(id_))
+        viewer = call.viewer()
+        if session is None:
+            raise _WampError("no_such_session")
+        if not viewer.sees_session(session.id, session.name) and not viewer.sees_as_member(session.channels):
+            raise _WampError("no_such_session")
+        return msgspec.Raw(session.details)
+
+    async def _kill_one(self, call: MetaCall, id_: object, text: str = "") -> int:
+        if id_ == wamp_id_of(call.session.id):
+            return 0
+        request = Kill(call.realm, "session", _as_id(id_), _as_text(text), call.session.id)
+        if not await self._directory.kill_sessions(request):
+            raise _WampError("no_such_session")
+        return 1
+
+    async def _kill_matching(
+        self, by: Literal["authid", "authrole"], call: MetaCall, value: object, text: str = ""
+    ) -> int:
+        if not isinstance(value, str):
+            return 0
+        return await self._directory.kill_sessions(Kill(call.realm, by, value, _as_text(text), call.session.id))
+
+    async def _kill_all(self, call: MetaCall, text: str = "") -> int:
+        return await self._directory.kill_sessions(Kill(call.realm, "all", "", _as_text(text), call.session.id))
+
+
+class _ObjectProcedures:
+    """Implements ``wamp.subscription.*`` or ``wamp.registration.*``."""
+
+    def __init__(self, directory: MetaDirectory, kind: Kind) -> None:
+        self._directory = directory
+        self._kind: Kind = kind
+
+    def by_name(self, member: str) -> dict[str, Handler]:
+        kind = self._kind
+        return {
+            f"{kind}.list": self._list_ids,
+            f"{kind}.lookup": self._look_up,
+            f"{kind}.match": self._match,
+            f"{kind}.get": self._describe,
+            f"{kind}.list_{member}s": self._list_members,
+            f"{kind}.count_{member}s": self._count_members,
+            f"{kind}.remove_{member}": self._remove_member,
+        }
+
+    async def _visible_parts(self, call: MetaCall, id_: int | None = None) -> list[ObjectSummary]:
+        parts = await self._directory.list_objects(call.realm, self._kind, id_)
+        viewer = call.viewer()
+        return [part for part in parts if viewer.sees_target(self._kind, part.target_name)]
+
+    def _require_member_access(self, call: MetaCall, target_names: set[str]) -> None:
+        """Raise an error unless the object exists, and the caller may see its members."""
+        viewer = call.viewer()
+        if not target_names or not all(viewer.sees_target(self._kind, name) for name in target_names):
+            raise _WampError(f"no_such_{self._kind}")
+        for name in target_names:
+            if not viewer.sees_members(self._kind, name):
+                raise errors.Denied(f"no permission `presence` for channel {name}")
+
+    async def _list_ids(self, call: MetaCall) -> Answer:
+        parts = await self._visible_parts(call)
+        return {
+            policy: _without_repeats(part.id for part in parts if part.match == policy) for policy in MATCH_POLICIES
+        }
+
+    async def _look_up(self, call: MetaCall, uri: str, options: dict[str, str] | None = None) -> int | None:
+        id_ = wamp_id_of(f"{(options or {}).get('match', EXACT)} {uri}")
+        return id_ if await self._visible_parts(call, id_) else None
+
+    async def _match(self, call: MetaCall, uri: str) -> Answer:
         name = names.to_name(uri)
-        matching = [
-            candidate
-            for candidate in visible_objects(caller)
-            if build_entry(candidate.uri, candidate.match).matches(name)
-        ]
+        parts = await self._visible_parts(call)
+        matching = [part for part in parts if build_entry(part.uri, part.match).matches(name)]
         # Exact matches come first, then prefixes (longest first), then wildcards.
-        matching.sort(key=lambda candidate: (MATCH_POLICIES.index(candidate.match), -len(candidate.uri)))
-        ids = [candidate.id for candidate in matching]
+        matching.sort(key=lambda part: (MATCH_POLICIES.index(part.match), -len(part.uri)))
+        ids = _without_repeats(part.id for part in matching)
         if not ids:
             return None
-        return ids if kind == "subscription" else ids[0]
+        return ids if self._kind == "subscription" else ids[0]
 
-    def remove(caller: Viewer, id_: int, session: int, text: str = "") -> Answer:
-        meta_object = require_found(objects_of(caller.realm).get(id_))
-        member = next((candidate for candidate in meta_object.sessions if wamp_id_of(candidate.id) == session), None)
-        if member is None:
-            raise _WampError("no_such_session")
-        return revoke(member, meta_object, text)
+    async def _describe(self, call: MetaCall, id_: object) -> Answer:
+        parts = await self._visible_parts(call, _as_id(id_))
+        if not parts:
+            raise _WampError(f"no_such_{self._kind}")
+        return object_details(min(parts, key=attrgetter("created_ms")))
 
-    return {
-        f"{kind}.list": list_ids,
-        f"{kind}.lookup": lookup,
-        f"{kind}.match": match,
-        f"{kind}.get": lambda caller, id_: object_details(require_found(find_object(caller, id_))),
-        f"{kind}.list_{members_name}s": lambda caller, id_: [
-            wamp_id_of(candidate.id) for candidate in members(caller, id_)
-        ],
-        f"{kind}.count_{members_name}s": lambda caller, id_: len(members(caller, id_)),
-        f"{kind}.remove_{members_name}": remove,
-    }
+    async def _list_members(self, call: MetaCall, id_: object) -> list[int]:
+        members = await self._directory.list_members(call.realm, self._kind, _as_id(id_))
+        self._require_member_access(call, {member.target_name for member in members})
+        return _without_repeats(member.id for member in members)
 
+    async def _count_members(self, call: MetaCall, id_: object) -> int:
+        parts = await self._directory.list_objects(call.realm, self._kind, _as_id(id_))
+        self._require_member_access(call, {part.target_name for part in parts})
+        return sum(part.member_count for part in parts)
 
-def _visible_sessions(caller: Viewer, roles: Iterable[str] | None) -> list[Session]:
-    return list(filter(caller.sees_session, sessions_of(caller.realm, roles)))
-
-
-def _get_session(caller: Viewer, id_: int) -> Answer:
-    session = session_of(caller.realm, id_)
-    if not caller.sees_session(session) and not caller.sees_as_member(session):
-        raise _WampError("no_such_session")
-    return session_details(session, is_own=session is caller.session)
+    async def _remove_member(self, call: MetaCall, id_: object, session: object, text: str = "") -> bool:
+        request = Removal(call.realm, self._kind, _as_id(id_), _as_id(session), _as_text(text))
+        was_removed = await self._directory.remove_member(request)
+        if was_removed is not None:
+            return was_removed
+        exists = await self._directory.list_objects(call.realm, self._kind, request.id)
+        raise _WampError("no_such_session" if exists else f"no_such_{self._kind}")
 
 
-def session_of(realm: Realm, id_: int) -> Session:
-    """Return the session with this WAMP ID, or raise ``no_such_session``."""
-    for session in realm.sessions:
-        if wamp_id_of(session.id) == id_:
-            return session
-    raise _WampError("no_such_session")
+def _as_id(value: object) -> int:
+    """Return a client's argument as an ID that can be sent to other processes, or ``NO_ID`` if it cannot be one."""
+    if isinstance(value, int | float) and 0 <= value <= WHOLE_MAX + 1 and value == int(value):
+        return int(value)
+    return NO_ID
 
 
-def kill(caller: Viewer, sessions: Iterable[Session], text: str) -> int:
-    """Close ``sessions``, except the caller's, and return how many were closed."""
-    others = [session for session in sessions if session is not caller.session]
-    for session in others:
-        session.close(kinds.KICKED, text)
-    return len(others)
+def _as_text(value: object) -> str:
+    if not isinstance(value, str):
+        raise TypeError("the reason must be a string")
+    return value
+
+
+def _without_repeats(ids: Iterable[int]) -> list[int]:
+    return list(dict.fromkeys(ids))

@@ -1,9 +1,10 @@
 """Publishes WAMP meta events, such as ``wamp.session.on_join``.
 
-    Hub.watch ─▶ events are buffered until the next reactor iteration ─▶ delivered to subscribers in order
+    changes in this process ──┬─▶ buffered until the next reactor iteration ─▶ delivered to subscribers in order
+    changes in other ones ────┘
 
 Because of the buffering, a client gets the reply to its request before any event that the request caused. The events
-cover all clients of this node, whichever protocol they use. They cost nothing while there are no subscribers.
+cover the clients of all nodes, whichever protocol they use. They cost nothing while no node has subscribers.
 """
 
 from __future__ import annotations
@@ -12,11 +13,22 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from twisted.logger import Logger
 
 from relay.core.authorization import require
-from relay.core.realm import Channel, Procedure
+from relay.core.realm import Channel, Procedure, procedure_key
 from relay.core.sessions.rights import notify_revoked
-from relay.core.wamp.meta_objects import meta_object_of, object_details, session_details
+from relay.core.wamp.meta_feeds import FeedReader, FeedServer
+from relay.core.wamp.meta_objects import (
+    Change,
+    Kind,
+    ObjectChange,
+    SessionChange,
+    meta_object_of,
+    object_details,
+    session_details,
+    summarize_object,
+)
 from relay.core.wamp.meta_visibility import Viewer
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import wamp_id_of
@@ -26,9 +38,17 @@ from relay.wire.audience import authid_of
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
+    from twisted.internet.defer import Deferred
+
     from relay.core.hub import Hub
     from relay.core.identity import Identity
+    from relay.core.internode.interfaces import PeerRequests
     from relay.core.sessions.session import Session
+
+log = Logger()
+
+REVIEW_S: Final = 1.0
+"""How often a process with subscribers looks for other processes whose changes it does not read yet."""
 
 ON_JOIN: Final = "$wamp.session.on_join"
 ON_LEAVE: Final = "$wamp.session.on_leave"
@@ -53,11 +73,21 @@ class MetaEventPublisher:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self._subscribers: dict[str, dict[Session, None]] = {topic: {} for topic in TOPICS}
-        self._waiting: list[tuple[str, Session, list[Any], Channel | Procedure | None]] = []
+        self._subscribers: dict[str, dict[Session, bool]] = {topic: {} for topic in TOPICS}
+        """Each topic's subscribers, and whether their subscription has been confirmed."""
+        self._waiting: list[tuple[str, str, bytes, Change]] = []
+        self._feeds = FeedServer(hub, self._update_observer)
+        self._readers: dict[str, FeedReader] = {}
+        self._is_review_scheduled = False
         for topic in self._subscribers:
             hub.system_channels[topic] = partial(self._subscribe, topic)
         hub.on_identity_changed.append(self._recheck)
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Let the other processes read this one's changes."""
+        self._feeds.serve(requests)
+
+    # --- subscribers ------------------------------------------------------------------------------------------------
 
     def _recheck(self, session: Session, before: Identity) -> None:
         """End any of the session's meta topic subscriptions that its new identity does not allow."""
@@ -65,83 +95,182 @@ class MetaEventPublisher:
             if session not in subscribers:
                 continue
             try:
-                self._subscribe(topic, session, True)
+                _require_permission(session, topic)
             except Denied as error:
                 del subscribers[session]
                 notify_revoked(session, kinds.UNSUBSCRIBE, topic, error)
                 self._update_observer()
 
-    def _subscribe(self, topic: str, session: Session, enabled: bool) -> None:
+    def _subscribe(self, topic: str, session: Session, enabled: bool) -> Deferred[Any] | None:
         """Subscribe a session to a meta topic, or unsubscribe it. Raises ``Denied``."""
-        if enabled:
-            require(session.identity.permissions, "subscribe", "channel", topic[1:])
-            self._subscribers[topic][session] = None
-        else:
-            self._subscribers[topic].pop(session, None)
+        subscribers = self._subscribers[topic]
+        if not enabled:
+            subscribers.pop(session, None)
+            self._update_observer()
+            return None
+
+        _require_permission(session, topic)
+        requests = self._hub.peer_requests
+        subscribers.setdefault(session, requests is None)
         self._update_observer()
+        if requests is None:
+            return None
+
+        def confirm(_: object) -> None:
+            if session in subscribers:
+                subscribers[session] = True
+
+        return self._start_reading(requests, session.realm.name).when_open().addCallback(confirm)
 
     def _update_observer(self) -> None:
-        """Observe the hub only while there are subscribers."""
-        self._hub.realm_observer = self if any(self._subscribers.values()) else None
+        """Observe the hub only while there are subscribers, here or in another process."""
+        is_needed = self._feeds.has_feeds or any(self._subscribers.values())
+        self._hub.realm_observer = self if is_needed else None
+
+    # --- the changes in other processes -----------------------------------------------------------------------------
+
+    def _start_reading(self, requests: PeerRequests, realm: str) -> FeedReader:
+        reader = self._readers.get(realm)
+        if reader is None:
+            reader = self._readers[realm] = FeedReader(self._hub, requests, realm, partial(self._remote_change, realm))
+            reader.open_feeds()
+        self._schedule_review()
+        return reader
+
+    def _schedule_review(self) -> None:
+        if self._readers and not self._is_review_scheduled:
+            self._is_review_scheduled = True
+            self._hub.wheel.call_later(REVIEW_S, self._review_readers)
+
+    def _review_readers(self) -> None:
+        """Stop reading the realms that have no subscribers left, and read the others from new processes too."""
+        self._is_review_scheduled = False
+        for subscribers in self._subscribers.values():
+            for migrated in [session for session in subscribers if session.ended]:
+                del subscribers[migrated]
+        self._update_observer()
+
+        realms = {session.realm.name for subscribers in self._subscribers.values() for session in subscribers}
+        for realm in self._readers.keys() - realms:
+            self._readers.pop(realm).stop()
+        for reader in self._readers.values():
+            reader.open_feeds()
+        self._schedule_review()
+
+    def _remote_change(self, realm: str, change: Change) -> None:
+        if isinstance(change, SessionChange):
+            self._queue_session_event(realm, change)
+        else:
+            is_only_member = change.is_only_member and not self._has_local_members(realm, change)
+            self._queue_object_events(realm, change, is_only_member)
+
+    def _has_local_members(self, realm_name: str, change: ObjectChange) -> bool:
+        realm = self._hub.realms.get(realm_name)
+        if realm is None:
+            return False
+        if change.kind == "registration":
+            return procedure_key(change.target_name, change.prefix) in realm.procedures
+        channel = realm.channels.get(change.target_name)
+        return channel is not None and _has_other_members(None, channel, change.prefix)
+
+    # --- the changes in this process --------------------------------------------------------------------------------
 
     def session(self, session: Session, started: bool) -> None:
         """Emit ``on_join`` or ``on_leave`` for a session that starts or ends."""
+        id_ = wamp_id_of(session.id)
         if started:
-            self._queue_event(ON_JOIN, session, [session_details(session)])
+            arguments = [session_details(session)]
+        else:
+            arguments = [id_, authid_of(session.user, session.id), session.identity.known_as]
+            for subscribers in self._subscribers.values():
+                subscribers.pop(session, None)
+            self._update_observer()
+
+        try:
+            encoded = msgspec.json.encode(arguments)
+        except (TypeError, ValueError):
+            # A plugin can put anything into ``Identity.extra``, and the session must start nevertheless.
+            log.failure("the details of {session!r} cannot be sent as a meta event", session=session)
             return
-        authid = authid_of(session.user, session.id)
-        self._queue_event(ON_LEAVE, session, [wamp_id_of(session.id), authid, session.identity.known_as])
-        for subscribers in self._subscribers.values():
-            subscribers.pop(session, None)
-        self._update_observer()
+        change = SessionChange(id_, started, session.user or session.id, encoded)
+        self._feeds.add(session.realm.name, change)
+        self._queue_session_event(session.realm.name, change)
 
     def interest(self, session: Session, target: Channel | Procedure, prefix: str, started: bool) -> None:
         """Emit the events for a subscription or registration that is added or removed."""
-        kind = SUBSCRIPTION if isinstance(target, Channel) else REGISTRATION
+        kind: Kind = "subscription" if isinstance(target, Channel) else "registration"
         meta_object = meta_object_of(target, prefix)
-        id_ = wamp_id_of(session.id)
-        object_event, member_event = EVENT_NAMES[kind, started]
-        is_only_member = not _is_shared(session, target, prefix)
+        is_only_member = not _has_other_members(session, target, prefix)
+        change = ObjectChange(
+            session=wamp_id_of(session.id),
+            has_started=started,
+            kind=kind,
+            id=meta_object.id,
+            target_name=target.name,
+            prefix=prefix,
+            is_only_member=is_only_member,
+            summary=summarize_object(meta_object) if is_only_member and started else None,
+        )
+        realm = session.realm.name
+        self._feeds.add(realm, change)
 
-        if is_only_member and started:
-            self._queue_event(kind + object_event, session, [id_, object_details(meta_object)], target)
-        self._queue_event(kind + member_event, session, [id_, meta_object.id], target)
-        if is_only_member and not started:
-            self._queue_event(kind + object_event, session, [id_, meta_object.id], target)
+        reader = self._readers.get(realm)
+        has_remote_members = reader is not None and reader.has_object(kind, change.id)
+        self._queue_object_events(realm, change, is_only_member and not has_remote_members)
 
-    def _queue_event(
-        self, topic: str, session: Session, args: list[Any], target: Channel | Procedure | None = None
-    ) -> None:
+    # --- delivery ---------------------------------------------------------------------------------------------------
+
+    def _queue_session_event(self, realm: str, change: SessionChange) -> None:
+        self._queue_event(realm, ON_JOIN if change.has_started else ON_LEAVE, change.arguments, change)
+
+    def _queue_object_events(self, realm: str, change: ObjectChange, is_only_member: bool) -> None:
+        topic_prefix = SUBSCRIPTION if change.kind == "subscription" else REGISTRATION
+        object_event, member_event = EVENT_NAMES[topic_prefix, change.has_started]
+        ids = msgspec.json.encode([change.session, change.id])
+
+        if is_only_member and change.summary is not None:
+            arguments = msgspec.json.encode([change.session, object_details(change.summary)])
+            self._queue_event(realm, topic_prefix + object_event, arguments, change)
+        self._queue_event(realm, topic_prefix + member_event, ids, change)
+        if is_only_member and not change.has_started:
+            self._queue_event(realm, topic_prefix + object_event, ids, change)
+
+    def _queue_event(self, realm: str, topic: str, arguments: bytes, change: Change) -> None:
         if self._subscribers[topic]:
             if not self._waiting:
                 self._hub.clock.callLater(0, self._send)
-            self._waiting.append((topic, session, args, target))
+            self._waiting.append((realm, topic, arguments, change))
 
     def _send(self) -> None:
-        """Deliver the buffered events. A session does not receive its own join or leave event."""
+        """Deliver the buffered events."""
         waiting = self._waiting
         self._waiting = []
-        for topic, session, args, target in waiting:
-            body, codec = payload.pack(msgspec.json.encode(args), b"")
-            excluded = session if topic in (ON_JOIN, ON_LEAVE) else None
+        for realm, topic, arguments, change in waiting:
+            body, codec = payload.pack(arguments, b"")
             receivers = [
                 subscriber
-                for subscriber in self._subscribers[topic]
-                if _may_receive(subscriber, topic, session, target)
+                for subscriber, is_confirmed in self._subscribers[topic].items()
+                if is_confirmed and _may_receive(subscriber, realm, topic, change)
             ]
-            self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers, excluded)
+            self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers)
 
 
-def _may_receive(subscriber: Session, topic: str, session: Session, target: Channel | Procedure | None) -> bool:
-    """Return whether ``subscriber`` may know that ``session`` joined or left ``target``, or else the realm."""
-    if subscriber.realm is not session.realm:
+def _require_permission(session: Session, topic: str) -> None:
+    require(session.identity.permissions, "subscribe", "channel", topic[1:])
+
+
+def _may_receive(subscriber: Session, realm: str, topic: str, change: Change) -> bool:
+    """Return whether ``subscriber`` may know of a change. It does not receive its own join or leave event."""
+    if subscriber.realm.name != realm:
         return False
     viewer = Viewer(subscriber, "subscribe", topic)
-    return viewer.sees_session(session) if target is None else viewer.sees_members(target)
+    if isinstance(change, ObjectChange):
+        return viewer.sees_members(change.kind, change.target_name)
+    return change.session != wamp_id_of(subscriber.id) and viewer.sees_session(change.session, change.name)
 
 
-def _is_shared(session: Session, target: Channel | Procedure, prefix: str) -> bool:
-    """Return whether any other session shares this subscription or registration."""
+def _has_other_members(session: Session | None, target: Channel | Procedure, prefix: str) -> bool:
+    """Return whether any session in this process but ``session`` has this subscription or registration."""
     if isinstance(target, Procedure):
         return any(provider.session is not session for provider in target.providers)
     return any(

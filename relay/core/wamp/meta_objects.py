@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 
@@ -24,6 +23,59 @@ INVOKE: Final = {policy: word for word, policy in POLICIES.items()}
 
 Answer = Any
 """Any JSON-compatible value."""
+Kind = Literal["subscription", "registration"]
+
+
+class ObjectSummary(msgspec.Struct, frozen=True):
+    """The part of a subscription or registration that is in one process.
+
+    Attributes:
+        target_name: The channel or procedure, by which permissions are checked.
+        invoke: The invocation policy of a registration, or "".
+    """
+
+    id: int
+    match: str
+    uri: str
+    target_name: str
+    created_ms: int
+    invoke: str
+    member_count: int
+
+
+class SessionChange(msgspec.Struct, frozen=True, tag="session"):
+    """A session has started or ended.
+
+    Attributes:
+        name: What a ``presence`` permission must cover: the session's user, or else its ID in relay.
+        arguments: The arguments of the meta event, as JSON.
+    """
+
+    session: int
+    has_started: bool
+    name: str
+    arguments: bytes
+
+
+class ObjectChange(msgspec.Struct, frozen=True, tag="object"):
+    """A session has joined or left a subscription or registration.
+
+    Attributes:
+        is_only_member: Whether the object has no other members.
+        summary: The object, if the session is its first member.
+    """
+
+    session: int
+    has_started: bool
+    kind: Kind
+    id: int
+    target_name: str
+    prefix: str
+    is_only_member: bool
+    summary: ObjectSummary | None
+
+
+Change = SessionChange | ObjectChange
 
 
 class MetaObject(msgspec.Struct):
@@ -75,24 +127,37 @@ def subscriptions(realm: Realm) -> dict[int, MetaObject]:
     return by_id
 
 
-def object_details(meta_object: MetaObject) -> Answer:
-    """Return the details of a subscription or registration, as its ``get`` meta procedure reports them."""
+def summarize_object(meta_object: MetaObject) -> ObjectSummary:
+    """Describe a subscription or registration of this process."""
     target = meta_object.target
-    extra = {}
     if isinstance(target, Procedure):
-        since_ms = min((provider.since_ms for provider in target.providers), default=0)
-        extra = {"invoke": INVOKE.get(target.policy, target.policy)}
+        invoke = INVOKE.get(target.policy, target.policy)
+        times_ms = [provider.since_ms for provider in target.providers]
     else:
-        since_ms = min(
-            (member.since for member in target.members.values() if meta_object.prefix in member.prefixes), default=0
-        )
-    return {
-        "id": meta_object.id,
-        "created": format_iso_time(since_ms),
-        "uri": meta_object.uri,
-        "match": meta_object.match,
-        **extra,
+        invoke = ""
+        times_ms = [member.since for member in target.members.values() if meta_object.prefix in member.prefixes]
+    return ObjectSummary(
+        id=meta_object.id,
+        match=meta_object.match,
+        uri=meta_object.uri,
+        target_name=target.name,
+        created_ms=min(times_ms, default=0),
+        invoke=invoke,
+        member_count=len(times_ms),
+    )
+
+
+def object_details(summary: ObjectSummary) -> Answer:
+    """Return the details of a subscription or registration, as its ``get`` meta procedure reports them."""
+    details = {
+        "id": summary.id,
+        "created": format_iso_time(summary.created_ms),
+        "uri": summary.uri,
+        "match": summary.match,
     }
+    if summary.invoke:
+        details["invoke"] = summary.invoke
+    return details
 
 
 def session_details(session: Session, *, is_own: bool = False) -> Answer:
@@ -109,12 +174,6 @@ def session_details(session: Session, *, is_own: bool = False) -> Answer:
         "authextra": extra or {},
         "transport": {"type": session.peer.transport if session.peer is not None else "detached"},
     }
-
-
-def sessions_of(realm: Realm, roles: Iterable[str] | None = None) -> list[Session]:
-    """Return a realm's sessions, optionally only those with one of ``roles``."""
-    role_set = None if roles is None else set(roles)
-    return [session for session in realm.sessions if role_set is None or session.identity.known_as in role_set]
 
 
 def uri_and_match(name: str, prefix: str) -> tuple[str, str]:

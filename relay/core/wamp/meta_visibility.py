@@ -2,47 +2,52 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from relay.core.auth.dynamic import authorizer_for
 from relay.core.authorization import is_explicitly_allowed, session_may
 from relay.core.channel_access import may_see_members
-from relay.core.realm import Channel, Procedure
+from relay.dialects.wamp.uris import wamp_id_of
 
 if TYPE_CHECKING:
     from relay.core.permissions import Action
     from relay.core.sessions.session import Session
+    from relay.core.wamp.meta_objects import Kind
 
 
 class Viewer:
-    """A session that calls the meta procedure ``name``, or subscribes to the meta topic ``name``."""
+    """A session that calls the meta procedure ``name``, or subscribes to the meta topic ``name``.
+
+    Its methods take names instead of objects, so that the same rules apply to what is in other processes.
+    """
 
     def __init__(self, session: Session, action: Action, name: str) -> None:
         self.session = session
-        self.realm = session.realm
+        self._own_id = wamp_id_of(session.id)
         self._is_monitor = is_explicitly_allowed(session.identity.permissions, action, name.removeprefix("$"), "wamp.")
         authorizer = authorizer_for(session.hub.config.auth, session.identity.known_as, session.identity.realm)
         self._has_authorizer = authorizer is not None
 
-    def sees_members(self, target: Channel | Procedure) -> bool:
+    def sees_members(self, kind: Kind, name: str) -> bool:
         """Return whether it may know who subscribes to a channel, or provides a procedure."""
-        if isinstance(target, Procedure):
+        if kind == "registration":
             return True
         # The authorizer has approved only the meta procedure or topic, and the session's own subscriptions.
-        if self._has_authorizer and not self._is_monitor and target.name not in self.session.subscriptions:
+        if self._has_authorizer and not self._is_monitor and name not in self.session.subscriptions:
             return False
-        return may_see_members(self.session, target.name, is_monitor=self._is_monitor)
+        return may_see_members(self.session, name, is_monitor=self._is_monitor)
 
-    def sees_target(self, target: Channel | Procedure) -> bool:
+    def sees_target(self, kind: Kind, name: str) -> bool:
         """Return whether it may know that a channel or procedure is in use."""
-        return target.name in self.session.subscriptions or self.sees_members(target)
+        return name in self.session.subscriptions or self.sees_members(kind, name)
 
-    def sees_session(self, other: Session) -> bool:
-        """Return whether it may know that ``other`` is online."""
-        if other is self.session or self._is_monitor:
+    def sees_session(self, id_: int, name: str) -> bool:
+        """Return whether it may know that a session is online. ``name`` is its user, or else its ID in relay."""
+        if self._is_monitor or id_ == self._own_id:
             return True
-        return session_may(self.session, "presence", "user", other.user or other.id)
+        return session_may(self.session, "presence", "user", name)
 
-    def sees_as_member(self, other: Session) -> bool:
-        """Return whether ``other`` is in a member list that it may read."""
-        return any(self.sees_members(subscription.channel) for subscription in other.subscriptions.values())
+    def sees_as_member(self, channels: Iterable[str]) -> bool:
+        """Return whether a subscriber of ``channels`` is in a member list that it may read."""
+        return any(self.sees_members("subscription", channel) for channel in channels)
