@@ -1,27 +1,65 @@
-"""A Twisted application with a web page of its own and an embedded relay node: twistd -ny embedded.tac"""
+"""A Twisted application with a web site of its own and an embedded relay node: twistd -ny embedded.tac
 
-import hashlib
+One list of users guards both the console and the clients' port, and the site publishes the orders that it takes.
+"""
+
 import os
 import secrets
 
 from twisted.application import internet, service
-from twisted.logger import ILogObserver, LogPublisher, textFileLogObserver
-from twisted.web.resource import Resource
+from twisted.cred.checkers import InMemoryUsernamePasswordDatabaseDontUse
+from twisted.cred.portal import IRealm, Portal
+from twisted.logger import ILogObserver, Logger, LogPublisher, textFileLogObserver
+from twisted.web.guard import BasicCredentialFactory, HTTPAuthSessionWrapper
+from twisted.web.resource import IResource, Resource
 from twisted.web.server import Site
 from twisted.web.static import Data
+from zope.interface import implementer
 
 from relay.admin import AdminResource
 from relay.config import Config, Listener
-from relay.config.api import Api, ApiKey
-from relay.service import RelayService
+from relay.config.auth import Anonymous, Auth, Permit
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.service import IIdentity, PortalAuthenticator, RelayService
 
 WEB_PORT = int(os.environ.get("WEB_PORT", "8080"))
 CLIENT_PORT = int(os.environ.get("CLIENT_PORT", "8000"))
+CONSOLE_ROLES = {"ann": "operate", "bob": "read"}
+STAFF = Permit(subscribe=("orders",))
 
-# A new console key for each run. A real application keeps the hash that `relay key api` prints in its configuration.
-key = secrets.token_urlsafe(24)
-print(f"Open http://127.0.0.1:{WEB_PORT}/relay/ and sign in with {key}", flush=True)
-operator = ApiKey(name="operator", hash=f"sha256${hashlib.sha256(key.encode()).hexdigest()}", role="admin")
+log = Logger()
+
+
+@implementer(IRealm)
+class ShopRealm:
+    """Gives a user the console on the web site, and an identity in relay."""
+
+    def requestAvatar(self, avatar_id, mind, *interfaces):
+        user = avatar_id.decode()
+        if IResource in interfaces:
+            return IResource, AdminResource(relay, user=user, role=CONSOLE_ROLES[user]), lambda: None
+        if IIdentity in interfaces:
+            return IIdentity, Identity(user, "default", permissions_for(STAFF, user), "portal"), lambda: None
+        raise NotImplementedError(interfaces)
+
+
+class OrderPage(Resource):
+    """Takes an order, and tells the staff about it."""
+
+    def render_POST(self, request):
+        published = relay.publish("orders", {"item": request.content.read(100).decode(errors="replace")})
+        published.addErrback(lambda failure: log.failure("the staff was not told about an order", failure))
+        return b"Thank you!\n"
+
+
+# A new password for each run. A real application has a checker for its own database.
+password = secrets.token_urlsafe(12)
+print(f"Open http://127.0.0.1:{WEB_PORT}/relay/ and sign in as ann or bob with {password}", flush=True)
+users = InMemoryUsernamePasswordDatabaseDontUse()
+for name in CONSOLE_ROLES:
+    users.addUser(name.encode(), password.encode())
+portal = Portal(ShopRealm(), [users])
 
 application = service.Application("shop")
 
@@ -29,14 +67,16 @@ relay = RelayService(
     Config(
         data="relay-data",
         listeners=(Listener(name="clients", address=f"tcp:{CLIENT_PORT}:interface=127.0.0.1"),),
-        api=Api(keys=(operator,)),
+        auth=Auth(anonymous=Anonymous(enabled=False)),
     )
 )
+relay.add_plugin(PortalAuthenticator(portal))
 relay.setServiceParent(application)
 
 root = Resource()
 root.putChild(b"", Data(b'<h1>Shop</h1><a href="relay/">Messaging console</a>', "text/html"))
-root.putChild(b"relay", AdminResource(relay))
+root.putChild(b"order", OrderPage())
+root.putChild(b"relay", HTTPAuthSessionWrapper(portal, [BasicCredentialFactory(b"shop")]))
 internet.TCPServer(WEB_PORT, Site(root), interface="127.0.0.1").setServiceParent(application)
 
 # The application decides where log events go: here, to its own file and to the console's log page.

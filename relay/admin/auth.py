@@ -10,6 +10,7 @@ A request is identified by one of the following:
 - A JSON Web Token, which is verified in the same way as a client's token. The ``role_claim`` setting of ``auth.jwt``
   names the claim that holds the role.
 - A client certificate whose common name is in ``api.certificates``.
+- The login of the application's own site, if that has given ``AdminResource`` a role. Nothing else counts then.
 - The request's source address. A request from this host needs no credentials if ``api.this_machine`` grants it a role.
 
 To slow down attempts to guess a key, the 401 response to an invalid key is delayed by one second. The number of
@@ -54,8 +55,8 @@ from relay.core.identity import Identity
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, permissions_for
 from relay.errors import Expired, RelayError, Unauthenticated, Unavailable
-from relay.http.message import HttpError, Request
-from relay.http.origin import same_host
+from relay.http.message import HttpError, Request, SiteLogin
+from relay.http.origin import allows, same_host
 from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.trace_context import fields_of_headers
 
@@ -240,8 +241,10 @@ class ApiKeyAuthenticator:
         """Return an expiring key for ``caller`` to store.
 
         If the caller authenticated with a temporary key or a token, return that same credential, so that logging in
-        again cannot extend its lifetime.
+        again cannot extend its lifetime. For a site's login, return "", because a key would outlast its logout.
         """
+        if request.client.site_login is not None:
+            return ""
         _, credential = _split_authorization(request.get(b"authorization") or b"")
         is_temporary = _hash_of_bytes(credential) in self._issued or credential.count(b".") == TOKEN_DOTS
         return credential.decode("latin-1") if is_temporary else self.issue_key(caller)
@@ -426,6 +429,10 @@ class ApiKeyAuthenticator:
         Raises:
             HttpError: If authentication fails. For an invalid key, the error is delayed.
         """
+        site_login = request.client.site_login
+        if site_login is not None:
+            return self._identify_by_site_login(site_login, request)
+
         cached = request.head_cache.authenticated
         if cached is not None:
             callers_when_cached, cached_caller = cached
@@ -498,6 +505,23 @@ class ApiKeyAuthenticator:
             name_permissions=identity.permissions,
             token=token,
             expires_at=identity.expires_at if until is None else until,
+        )
+
+    def _identify_by_site_login(self, login: SiteLogin, request: Request) -> Caller:
+        """Identify the user of the application's site, whose browser also sends the login for other sites' pages."""
+        origin = request.all(b"origin").decode("latin-1")
+        host = request.all(b"host").decode("latin-1")
+        if is_cross_origin(request) or not allows((), origin, host):
+            reason = "the site's login is not accepted from a page of another origin; a proxy must keep the Host header"
+            self._on_rejected(request.caller.address, reason)
+            raise HttpError(HTTPStatus.FORBIDDEN, reason)
+
+        return Caller(
+            name=f"{login.user} (site login)",
+            address=request.caller.address,
+            realm=login.realm,
+            permissions=PERMISSIONS[login.role],
+            expires_at=self._wall() + self._config.login_s,  # The site checks a stream only when it begins.
         )
 
     def _identify_by_certificate(self, request: Request) -> Caller | None:

@@ -66,11 +66,15 @@ SECURITY: Final[Headers] = [
 
 WEBSOCKET: Final = b'const WEBSOCKET = "./ws";'
 """The line of relay.js that holds the WebSocket URL. The URL is relative, because a proxy may add a path prefix."""
+SITE_LOGIN: Final = b"export const SITE_LOGIN = false;"
+"""The line of the console's api.js that says whether it uses the login of the application's site."""
 
 
-def read_static_file(name: str, websocket: str) -> bytes:
-    """Read a static file from the package, substituting the listener's WebSocket path."""
+def read_static_file(name: str, websocket: str, has_site_login: bool = False) -> bytes:
+    """Read a static file from the package, substituting the listener's WebSocket path and the way to sign in."""
     content = (_PACKAGE / name).read_bytes()
+    if has_site_login:
+        content = content.replace(SITE_LOGIN, SITE_LOGIN.replace(b"false", b"true"))
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
 
 
@@ -112,10 +116,12 @@ def metrics_handler(settings: Http, keys: ApiKeyAuthenticator, serve: Handler) -
 
     async def restricted(request: Request) -> Response:
         client = request.caller
-        if client.local or (networks is not None and client.address and networks.admits(client.address)):
+        has_site_login = request.client.site_login is not None
+        is_trusted = client.local or (networks is not None and client.address and networks.admits(client.address))
+        if is_trusted and not has_site_login:
             return await serve(request)
 
-        if request.get(b"authorization") is None:
+        if request.get(b"authorization") is None and not has_site_login:
             message = (
                 "only available to clients on this machine that request localhost without a proxy; send an API key "
                 "with the read permission, or add your network to http.metrics_networks"
@@ -150,6 +156,7 @@ def build_site(
     ready: Callable[[Collection[str]], tuple[int, object]],
     api: Iterable[Route] = (),
     websocket: str = "/ws",
+    has_site_login: bool = False,
 ) -> Site:
     """Build the site for one listener. ``pages`` is from ``pages_of``; ``websocket`` is its WebSocket path."""
     routes = [Route("GET", "/healthz", json_handler(healthy)), Route("GET", "/readyz", readiness_handler(ready))]
@@ -159,5 +166,6 @@ def build_site(
     for path, (name, content_type) in STATIC.items():
         group, _, _ = name.rpartition("/")
         if group in pages or (pages and path == "icon.svg"):
-            routes.append(Route("GET", f"/{path}", file(read_static_file(name, websocket), content_type, SECURITY)))
+            content = read_static_file(name, websocket, has_site_login)
+            routes.append(Route("GET", f"/{path}", file(content, content_type, SECURITY)))
     return Site([*routes, *api])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
 from relay.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -39,6 +41,27 @@ class Integration:
 
     dialects: Sequence[DialectSpec] = ()
     """The wire protocols, with one spec for each encoding."""
+    settings_type: type[msgspec.Struct] | None = None
+    """The ``msgspec.Struct`` that describes the plugin's entry in ``protocol_settings``, or None if it has none."""
+
+    def read_settings(self, config: Config) -> Any:
+        """Return the plugin's entry in ``protocol_settings`` as a ``settings_type``, or None if there is no such type.
+
+        Raises:
+            ConfigError: If the entry is invalid. relay has ruled that out before it calls the other methods.
+        """
+        if self.settings_type is None:
+            return None
+        protocol = self.dialects[0].protocol
+        entry = config.protocol_settings.get(protocol, {})
+        known = self.settings_type.__struct_encode_fields__
+        for name in entry:
+            if name not in known:
+                raise ConfigError(f"protocol_settings.{protocol}: there is no setting {name!r}; use {', '.join(known)}")
+        try:
+            return msgspec.convert(entry, self.settings_type)
+        except msgspec.ValidationError as error:
+            raise ConfigError(f"protocol_settings.{protocol}: {error}") from None
 
     def check(self, config: Config) -> Iterable[str]:
         """Yield a message for each problem in ``config``. Any message prevents a start or a reload."""

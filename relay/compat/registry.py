@@ -23,10 +23,14 @@ PLUGIN_INTEGRATIONS: Final[dict[str, Integration]] = {}
 
 def integrations_for(config: Config) -> list[Integration]:
     """Return the built-in integrations, followed by those of the plugins whose protocols ``config`` uses."""
+    return [*BUILTIN_INTEGRATIONS, *plugins_for(config).values()]
+
+
+def plugins_for(config: Config) -> dict[str, Integration]:
+    """Return the integrations of the plugins whose protocols ``config`` uses, by protocol."""
     listeners = (*config.listeners, *config.standby_listeners)
     used_protocols = {protocol for listener in listeners for protocol in listener.protocols}
-    plugins = [plugin for protocol, plugin in PLUGIN_INTEGRATIONS.items() if protocol in used_protocols]
-    return [*BUILTIN_INTEGRATIONS, *plugins]
+    return {protocol: plugin for protocol, plugin in PLUGIN_INTEGRATIONS.items() if protocol in used_protocols}
 
 
 def is_enabled_on(integration: Integration, listener: Listener) -> bool:

@@ -3,7 +3,7 @@
 A listener's subsections are defined in ``relay.config.listener`` and re-exported here for compatibility.
 """
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -185,6 +185,11 @@ class Config(Section, frozen=True, kw_only=True):
         tuple[HttpHook, ...], Meta(description="URLs that approve subscriptions and publications, and answer calls")
     ] = ()
     handlers: Handlers = Handlers()
+    protocol_settings: Annotated[
+        dict[str, dict[str, Any]],
+        Meta(description="settings of protocol plugins, by protocol; see docs/guides/custom-protocols.md"),
+        LIVE,
+    ] = msgspec.field(default_factory=dict)
     direct: Annotated[Direct, LIVE] = Direct()
     proxy: Annotated[Proxy, LIVE] = Proxy()
     files: Annotated[FileStore | None, Meta(description="store files for offline users")] = None

@@ -49,8 +49,9 @@ Secret = str | SecretRef
 
 @functools.cache
 def _secret_settings(section: type) -> list[str]:
-    """Return the settings of the type ``Secret``, and any free-form ``options``, such as ``sasl.password``."""
-    return [name for name, hint in get_type_hints(section).items() if SecretRef in get_args(hint) or name == "options"]
+    """Return the settings of the type ``Secret``, and any free-form ones, which may hold a ``sasl.password``."""
+    free_form = ("options", "protocol_settings")
+    return [name for name, hint in get_type_hints(section).items() if SecretRef in get_args(hint) or name in free_form]
 
 
 class Sent(NamedTuple):

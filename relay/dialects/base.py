@@ -47,6 +47,8 @@ class ListenerSettings(Protocol):
     timing: Timing
     common: dict[str, Any]
     """State shared by all connections of a protocol, across listeners, keyed by protocol name."""
+    protocol_settings: dict[str, Any]
+    """The current settings of each protocol plugin, as its ``Integration.settings_type``, keyed by protocol name."""
 
     def random_bytes(self, size: int) -> bytes:
         """Return ``size`` cryptographically random bytes."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 from twisted.internet.interfaces import IAddress
 
+from relay.config.api import Role
 from relay.http import client_address
 
 if TYPE_CHECKING:
@@ -46,12 +47,21 @@ class RouteLimits(msgspec.Struct, frozen=True):
     answer_s: float | None = 30.0
 
 
+class SiteLogin(msgspec.Struct, frozen=True):
+    """A user whom the application's own site has authenticated, with the role and realm that it grants in the API."""
+
+    user: str
+    role: Role
+    realm: str
+
+
 class HttpPeer(msgspec.Struct, frozen=True):
     """The remote end of an HTTP connection.
 
     Attributes:
         host: The IP address, or "" for a Unix socket.
         certificate: The common name of the verified client certificate, if any.
+        site_login: The login of the application's own site, for a request to an ``AdminResource`` that accepts it.
     """
 
     address: IAddress | None = None
@@ -59,6 +69,7 @@ class HttpPeer(msgspec.Struct, frozen=True):
     secure: bool = False
     listener: str = ""
     certificate: str = ""
+    site_login: SiteLogin | None = None
 
     @property
     def realm(self) -> str:

@@ -50,7 +50,7 @@ class RouteResource(Resource):
         super().__init__()  # type: ignore[no-untyped-call]  # Twisted's is untyped
         self._routes = routes
         self._clock = clock
-        self._peer_of = peer_of or _connection_peer
+        self._peer_of = peer_of or connection_peer
 
     def render(self, web_request: Any) -> int:
         """Start the route's handler, which is cancelled if the client disconnects."""
@@ -179,7 +179,8 @@ def _body_of(web_request: Any, length: int, bytes_max: int) -> RequestBody:
     return body
 
 
-def _connection_peer(web_request: Any) -> HttpPeer:
+def connection_peer(web_request: Any) -> HttpPeer:
+    """Describe the client of a ``twisted.web`` request by the address of its connection."""
     address = web_request.getClientAddress()
     # An empty host means a Unix socket, which is local. A client of any other kind of transport must not be.
     host = "" if isinstance(address, UNIXAddress) else getattr(address, "host", "0.0.0.0")

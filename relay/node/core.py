@@ -13,7 +13,7 @@ import os
 import random
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
 
@@ -46,6 +46,8 @@ from relay.util.version import installed_version
 if TYPE_CHECKING:
     from twisted.web.iweb import IAgent
 
+    from relay.util.http_agent import PersistentAgent
+
 NODE_ID_BYTES: Final = 8
 NODE_ID_FILE: Final = "node.id"
 INCARNATION_BYTES: Final = 3
@@ -67,14 +69,14 @@ class CoreService(NodeService):
         config = node.config
         reactor = node.reactor
         self._reactor = reactor
-        self._agent: IAgent | None = None
+        self._agent: PersistentAgent | None = None
         self._runnable_s = math.inf  # The work of starting up does not count as saturation.
         self._next_tick_at: float | None = None
         self._are_queues_open = False
         self._heap = HeapTrimmer(load_trim_function())
 
         self.node_id = node_id(Path(config.data))
-        self.plugins = load_plugins(config.handlers)
+        self.plugins = load_plugins(config.handlers, node.host_plugins)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
         self._flush_scheduler = Scheduler(reactor)  # Sending does not share its time with the hub's bulk work.
         self.flusher = Flusher(
@@ -160,8 +162,8 @@ class CoreService(NodeService):
         reachability = self.hub.reachability
         return None if reachability is None else reachability.announce_departure()
 
-    def stopService(self) -> None:
-        """Stop the timers, and flush the final writes of sessions and plugins to the stores."""
+    def stopService(self) -> Deferred[Any] | None:
+        """Stop the timers, flush the final writes of sessions and plugins, and close idle HTTP client connections."""
         super().stopService()
         self.router.presence.users.stop()
         self.hub.fan_out.stop()
@@ -172,6 +174,7 @@ class CoreService(NodeService):
         self.router.last_values.submit()
         self.sessions.persistence.submit()
         self.router.queues.registry.flush()
+        return None if self._agent is None else self._agent.close()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the new limits, rules and schedules."""

@@ -4,34 +4,43 @@ from __future__ import annotations
 
 import os
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.application.service import IService, MultiService
 from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.internet.task import LoopingCall
+from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
+from relay.admin.dispatcher import Caller
+from relay.admin.handlers.router_requests import RouterRequester
 from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder, prefix_with_source
 from relay.config.loader.load import follow_secrets, load, review
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.types import Sent
+from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import protocols
-from relay.errors import ConfigError
+from relay.errors import ConfigError, Unavailable
 from relay.http.site import Route, rejecting_route
 from relay.node.admin import AdminService
+from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
 from relay.node.checks.preflight import with_port_overrides
 from relay.node.checks.warnings import log_guard_warnings
+from relay.node.core import CoreService
 from relay.node.deployment import choose_deployment
 from relay.node.listeners import ListenersService
 from relay.node.process.logs import LogLevelFilter
 from relay.node.reloading import plan_node_reload, reject_emptied_file
 from relay.node.service import TICK_S, NodeServices
+from relay.protocols.open_connections import OpenConnections
+from relay.wire import kinds
+from relay.wire.events import Event, compose
+from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from twisted.logger import LogEvent
@@ -55,6 +64,8 @@ class RelayService(MultiService):
     Args:
         config: The configuration. Use ``from_file`` to read it from a file.
         reactor: The reactor to run on. The default is the global one.
+        on_fatal: Called once, in the reactor's thread, with an error that has stopped the node: its disk has failed,
+            its cluster has refused it, or a plugin could not start. Without it, the first two end the process.
 
     Attributes:
         path: The configuration file, or None.
@@ -65,7 +76,9 @@ class RelayService(MultiService):
             port is in use. In that case, call ``stopService`` to release whatever was already opened.
     """
 
-    def __init__(self, config: Config, reactor: Any = None) -> None:
+    def __init__(
+        self, config: Config, reactor: Any = None, *, on_fatal: Callable[[BaseException], object] | None = None
+    ) -> None:
         MultiService.__init__(self)
         config = self._checked(config)
         self.config = config
@@ -77,14 +90,25 @@ class RelayService(MultiService):
         self._levels = LogLevelFilter(config.log)
         self._ticker: LoopingCall | None = None
         self._early_log: deque[LogEvent] = deque(maxlen=config.api.log_lines_max)
+        self._plugins: list[object] = []
+        self._on_fatal = on_fatal
+        self._open_connections: OpenConnections | None = OpenConnections()
         self._failed = False
+        self._has_halted = False
         self._stopping: Deferred[Any] | None = None
 
     @classmethod
-    def from_file(cls, path: str | os.PathLike[str], reactor: Any = None) -> RelayService:
+    def from_file(
+        cls,
+        path: str | os.PathLike[str],
+        reactor: Any = None,
+        *,
+        on_fatal: Callable[[BaseException], object] | None = None,
+    ) -> RelayService:
         """Create a service from a YAML, JSON, TOML or XML file and the ``RELAY_…`` environment variables."""
         path = os.path.abspath(path)
         service = cls(load(path, os.environ), reactor)
+        service._on_fatal = on_fatal  # A subclass's constructor may not take this argument.
         service.path = path
         return service
 
@@ -128,6 +152,57 @@ class RelayService(MultiService):
             self._early_log.append(event)
         else:
             self.parts[AdminService].log_buffer(event)
+
+    # --- the application's use of the node --------------------------------------------------------------------------
+
+    def add_plugin(self, plugin: object) -> None:
+        """Add a plugin object, whose hooks run after those of the configured plugins.
+
+        Raises:
+            RuntimeError: If the node has already been created, by starting it or by looking up one of its parts.
+        """
+        if self.parts is not None:
+            raise RuntimeError("the node has already been created; add plugins before you start it or use its parts")
+        self._plugins.append(plugin)
+
+    def publish(self, channel: str, value: Any = b"", *, realm: str = "default", **options: Any) -> Deferred[int]:
+        """Publish ``value`` with all permissions. ``options`` are those of ``INode.publish``.
+
+        Returns:
+            A Deferred that fires with the number of sessions reached on this node, or fails with a ``RelayError``.
+        """
+        return Deferred.fromCoroutine(self._publish(channel, value, realm, options))
+
+    async def _publish(self, channel: str, value: Any, realm: str, options: dict[str, Any]) -> int:
+        reached: int = await self._running_core().node_api.publish(channel, value, realm=realm, **options)
+        return reached
+
+    def call(
+        self, name: str, value: Any = b"", *, realm: str = "default", codec: str | None = None, **options: Any
+    ) -> Deferred[Event]:
+        """Call a procedure on any node, with all permissions.
+
+        ``options`` are the message's fields, such as ``deadline_ms``, ``metadata``, or the ``user`` to call.
+
+        Returns:
+            A Deferred that fires with the reply, whose ``value`` is the result, or fails with a ``RelayError``.
+            Cancelling it cancels the call.
+        """
+        return Deferred.fromCoroutine(self._call(name, value, realm, codec, options))
+
+    async def _call(self, name: str, value: Any, realm: str, codec: str | None, options: dict[str, Any]) -> Event:
+        core = self._running_core()
+        request = compose(kinds.PULL, name, value, options, codec)
+        request.seq = SEQ
+        caller = Caller(name="the application", realm=realm)
+        result = RouterRequester(core.hub).request(caller, core.router.procedures.route_call, request)
+        reply = result if isinstance(result, Message) else await result
+        return Event(core.hub.prepare_for_handler(reply))
+
+    def _running_core(self) -> CoreService:
+        if self.parts is None or not self.parts.running or self._failed:
+            raise Unavailable("the relay service is not running; use it after it has started", outcome="not_done")
+        return self.parts[CoreService]
 
     # --- starting and stopping --------------------------------------------------------------------------------------
 
@@ -173,6 +248,11 @@ class RelayService(MultiService):
         self._ticker = None
         if ticker is not None and ticker.running:
             ticker.stop()
+
+        # Sessions have had their goodbye. This leaves idle HTTP connections, and those that have not logged in.
+        if self._open_connections is not None and self._open_connections.abort():
+            # An aborted connection is lost in the next iteration, and its session needs the stores until then.
+            return deferLater(self.reactor, 0, MultiService.stopService, self)
         return maybeDeferred(MultiService.stopService, self)
 
     def _checked(self, config: Config) -> Config:
@@ -204,6 +284,9 @@ class RelayService(MultiService):
                 levels=self._levels,
                 plugin_failed=self._plugin_failed,
                 without_config_file=self._has_defaults_only(),
+                host_plugins=self._plugins,
+                on_fatal=None if self._on_fatal is None else self._fail_from_any_thread,
+                open_connections=self._open_connections,
             )
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
             self.parts = parts
@@ -230,6 +313,31 @@ class RelayService(MultiService):
         # An orderly stop would accept new clients for another ``timing.unready_s``.
         self._build()[ListenersService].stop_accepting()
         self.stopService()
+        self._report_fatal(ConfigError("a plugin failed to start; the log has the reason"))
+
+    def _fail_from_any_thread(self, error: BaseException) -> None:
+        self._failed = True
+        self.reactor.callFromThread(self._halt, error)
+
+    def _halt(self, error: BaseException) -> None:
+        """Stop without draining, because the node's state can no longer be trusted or passed on."""
+        if self._has_halted:
+            return  # Several threads may notice the same failure.
+        self._has_halted = True
+        log.critical("the node must stop: {error}", error=f"{type(error).__name__}: {error}")
+
+        if self.parts is not None:
+            self.parts[ListenersService].stop_accepting()
+            self.parts[AdmissionService].disconnect_all("the node has failed")
+        if self._stopping is None:
+            self._stopping = self._stop()
+        self._report_fatal(error)
+
+    def _report_fatal(self, error: BaseException) -> None:
+        on_fatal = self._on_fatal
+        self._on_fatal = None
+        if on_fatal is not None:
+            on_fatal(error)
 
     # --- reloading --------------------------------------------------------------------------------------------------
 
@@ -258,7 +366,10 @@ class RelayService(MultiService):
         return plan.applied, plan.pending
 
     def reload(self) -> tuple[list[str], list[str]]:
-        """Apply the configuration file and return what ``changes`` does. On ``ConfigError``, nothing changes."""
+        """Apply the configuration file and return the settings that changed and those that need a restart.
+
+        On ``ConfigError``, nothing changes.
+        """
         if self._stopping is not None:
             raise ConfigError("the service has been stopped, so there is nothing to reload")
         parts = self._build()

@@ -71,7 +71,8 @@ class ListenersService(NodeService, MultiService):
         self._fd_monitor = FdExhaustionMonitor(node.reactor)
         self.listening: dict[str, ListenerService] = {}
         self._grpc = LazyGrpcService(node)
-        self._embedded_site: Site | None = None
+        self._embedded_sites: dict[bool, Site] = {}
+        """The routes of ``AdminResource``, by whether it accepts the login of the application's site."""
         self.start_errors: dict[str, str] = {}
         """The error for each configured listener that failed to start, by label."""
         self.control = ListenerControl(node, self)
@@ -204,6 +205,9 @@ class ListenersService(NodeService, MultiService):
 
         refusals = self._node[AdminService].refusals
         context.common = self._node[AdmissionService].protocol_state
+        context.protocol_settings = self._node[AdmissionService].protocol_settings
+        if listener.transport == "stream":
+            context.open_connections = self._node.open_connections
         context.on_refused = refusals.origin_recorder(listener.label)
         context.on_dropped = refusals.message
         context.prove_address = self._node[DirectPathService].address_proofs.issue
@@ -227,7 +231,9 @@ class ListenersService(NodeService, MultiService):
             routes += static_directory.mounted_routes(mount.path, mount.directory)
         return routes
 
-    def _create_site(self, listener: Listener, extra_routes: Iterable[Route] = ()) -> Site:
+    def _create_site(
+        self, listener: Listener, extra_routes: Iterable[Route] = (), has_site_login: bool = False
+    ) -> Site:
         """Return a listener's pages, metrics, health checks and HTTP API, together with ``extra_routes``."""
         admin = self._node[AdminService]
         http = listener.http
@@ -241,13 +247,16 @@ class ListenersService(NodeService, MultiService):
             self._readiness_response,
             routes,
             listener.websocket.path,
+            has_site_login,
         )
 
     def admin_route(self, request: Request) -> Route:
         """Return the route for a request to an ``AdminResource`` in an application's own site."""
-        if self._embedded_site is None:
-            self._embedded_site = self._create_site(Listener(address=EXTERNAL, protocols=(ADMIN,)))
-        return self._embedded_site.find(request)
+        has_site_login = request.client.site_login is not None
+        if has_site_login not in self._embedded_sites:
+            listener = Listener(address=EXTERNAL, protocols=(ADMIN,))
+            self._embedded_sites[has_site_login] = self._create_site(listener, has_site_login=has_site_login)
+        return self._embedded_sites[has_site_login].find(request)
 
     def _create_admin_server(self, context: ListenerContext) -> HttpAcceptor:
         # Imported lazily: twisted.web's server adds to the start-up time, and only an admin listener needs it.

@@ -3,6 +3,7 @@
 1. Discovered plugins, sorted by name: objects in ``relay.plugins`` that provide ``IPlugin`` and ``IRelayPlugin``.
 2. The ``module:attribute`` entries of ``handlers.plugins``. Each is an object, or a class to instantiate. The
    module may be in the configuration file's directory.
+3. The objects that an embedding application has passed to ``RelayService.add_plugin``.
 
 If a discovered module cannot be imported, the error is logged and the module is skipped. If a module listed in the
 configuration cannot be imported, the node does not start. A misspelled hook name also prevents start-up, because that
@@ -15,6 +16,7 @@ import difflib
 import importlib
 import os
 import sys
+from collections.abc import Iterable
 from typing import Any, Final
 
 from twisted.logger import Logger
@@ -37,13 +39,14 @@ HOOK_PREFIXES: Final = ("before_", "after_", "session_")
 log = Logger(namespace="relay.plugin_load")
 
 
-def load_plugins(handlers: Handlers) -> list[Any]:
+def load_plugins(handlers: Handlers, host_plugins: Iterable[object] = ()) -> list[Any]:
     """Return all plugins in the order in which their hooks are called. May raise ``ConfigError``."""
     plugins: list[Any] = []
     if handlers.discover:
         drop_ins.__path__ += [path for path in pluginPackagePaths(drop_ins.__name__) if path not in drop_ins.__path__]
         plugins += sorted(getPlugins(IRelayPlugin, drop_ins), key=lambda plugin: str(plugin.name))
     plugins += [_load_plugin(reference) for reference in handlers.plugins]
+    plugins += host_plugins
     # A plugin may be both discovered and listed.
     plugins = list({id(plugin): plugin for plugin in plugins}.values())
 

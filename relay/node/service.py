@@ -11,7 +11,7 @@ go through the services one at a time, in reverse order.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from twisted.application.service import MultiService, Service
@@ -30,8 +30,10 @@ if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
     from relay.admin.handlers.config import ConfigFile
+    from relay.interfaces import INode
     from relay.interfaces.storage import IHistoryCatalog
     from relay.node.deployment import Deployment
+    from relay.protocols.open_connections import OpenConnections
 
 log = Logger(namespace="relay.parts")
 
@@ -112,6 +114,10 @@ class NodeServices(MultiService):
         worker: This process's worker identity, or None in a single-process node.
         log_levels: The log level filter.
         plugin_failed: Stops the node because a plugin could not start.
+        host_plugins: The plugins that the embedding application has added.
+        on_fatal: Called from any thread with an error after which the node must not continue. If it is None, such an
+            error ends the process.
+        open_connections: Tracks the listeners' connections, if the process outlives the node.
     """
 
     def __init__(
@@ -124,6 +130,9 @@ class NodeServices(MultiService):
         levels: LogLevelFilter | None = None,
         plugin_failed: Callable[[], object] = lambda: None,
         without_config_file: bool = False,
+        host_plugins: Sequence[object] = (),
+        on_fatal: Callable[[BaseException], object] | None = None,
+        open_connections: OpenConnections | None = None,
     ) -> None:
         from relay.node.deployment import choose_deployment  # That module imports this one.
 
@@ -137,6 +146,9 @@ class NodeServices(MultiService):
         self.log_levels = levels or LogLevelFilter(config.log)
         self.plugin_failed = plugin_failed
         self.without_config_file = without_config_file
+        self.host_plugins = host_plugins
+        self.on_fatal = on_fatal
+        self.open_connections = open_connections
         self.owns_data = self.process.owns_data
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.is_draining = False
@@ -157,6 +169,13 @@ class NodeServices(MultiService):
         service = self._by_class[service_class]
         assert isinstance(service, service_class)
         return service
+
+    @property
+    def api(self) -> INode:
+        """The node API, with which the services and routes of a protocol plugin can publish."""
+        from relay.node.core import CoreService  # That module imports this one.
+
+        return self[CoreService].node_api
 
     def has_service(self, service_class: type[NodeService]) -> bool:
         """Return whether a service of class ``service_class`` has been created."""

@@ -35,7 +35,12 @@ class StorageService(NodeService):
             config.store, kind=node.deployment.local_store_kind, users_max=node.deployment.local_users_max
         )
         self.stores = StoreFactory(
-            store, config.data, node.reactor, node.deployment.store_time, steady_s=monotonic_with_suspend
+            store,
+            config.data,
+            node.reactor,
+            node.deployment.store_time,
+            steady_s=monotonic_with_suspend,
+            on_fatal=node.on_fatal,
         )
         if any(rule.history is not None and rule.history.kind == "durable" for rule in config.channels):
             _ = self.stores.history_durable

@@ -276,11 +276,13 @@ class ProtocolDetectorFactory:
             if not can_explain:
                 return None
             pending = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
+            pending.tracker = listener_context.open_connections
             return RejectionProtocol(pending, reason, text)
 
         # A proxy's connection is not counted by address until its header names the client.
         listener_context.add_connection("" if listener_context.is_proxy(host) else host)
         pending = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
+        pending.tracker = listener_context.open_connections
         if listener_context.listener.proxy_protocol:
             return ProxyHeader(pending, ProtocolDetector)
         return ProtocolDetector(pending)

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from relay.nat.ice.binding import ProveAddress
     from relay.nat.ice.turn.server import TurnServer
     from relay.protocols.datagram.port import WorkerHandoff
+    from relay.protocols.open_connections import OpenConnections
     from relay.protocols.websocket import WebSocketAcceptor
     from relay.util.timer_wheel import TimerCall
 
@@ -143,6 +144,8 @@ class ListenerContext:
             it is empty.
         tunnel_handshake: Creates the handshake protocol for a tunnel client's connection.
         common: State shared by the connections of each protocol. See ``ListenerSettings``.
+        protocol_settings: The settings of the protocol plugins. See ``ListenerSettings``.
+        open_connections: Tracks the connections of an embedded node, so that it can close them when it stops.
         http_location: Where to redirect HTTP clients that this listener cannot serve.
         workers: Forwards datagrams to the other workers that share the port.
         demuxes: The demultiplexers for the node's UDP addresses.
@@ -176,6 +179,8 @@ class ListenerContext:
     grpc: GrpcAcceptor | None = None
     tunnel_handshake: Callable[[PendingConnection], SetupProtocol] | None = None
     common: dict[str, Any] = attrs.field(factory=dict)
+    protocol_settings: dict[str, Any] = attrs.field(factory=dict)
+    open_connections: OpenConnections | None = None
     http_location: HttpLocation | None = None
     workers: WorkerHandoff | None = None
     demuxes: DatagramDemuxRegistry = attrs.field(factory=DatagramDemuxRegistry)
@@ -317,6 +322,7 @@ class PendingConnection:
         local: Whether the client is on this host.
         http_headers: The request headers that may be forwarded to the application.
         issued_cookie: The value of the login cookie that was sent to the client, or "".
+        tracker: Where the first step must record the connection's transport, if anywhere.
     """
 
     listener_context: ListenerContext
@@ -332,6 +338,7 @@ class PendingConnection:
     local: bool = attrs.field(init=False)
     http_headers: ForwardedHeaders = attrs.field(default=(), repr=False)
     issued_cookie: str = attrs.field(default="", repr=False)
+    tracker: OpenConnections | None = None
 
     def __attrs_post_init__(self) -> None:
         self.local = is_local_client(self.host, None)
@@ -428,6 +435,10 @@ class SetupProtocol:
 
     def makeConnection(self, transport: Any) -> None:
         self.transport = transport
+        tracker = self.pending.tracker
+        if tracker is not None:
+            self.pending.tracker = None  # Later steps may have a wrapper of this transport.
+            tracker.add(transport)
         self.connectionMade()
 
     def connectionMade(self) -> None:

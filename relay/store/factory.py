@@ -41,6 +41,7 @@ class StoreFactory:
     Args:
         now_s: Returns Unix time in seconds. Called from any thread.
         steady_s: Returns monotonic time in seconds, from any thread. Pass None if ``now_s`` never jumps.
+        on_fatal: Called from any thread when the disk fails. By default, the process ends.
     """
 
     def __init__(
@@ -51,7 +52,9 @@ class StoreFactory:
         now_s: Callable[[], float],
         random_bytes: Callable[[int], bytes] = os.urandom,
         steady_s: Callable[[], float] | None = None,
+        on_fatal: Callable[[BaseException], object] | None = None,
     ) -> None:
+        self._on_fatal = on_fatal
         self._options = options
         self._data_directory = data_directory
         self._reactor = reactor
@@ -132,10 +135,14 @@ class StoreFactory:
         if self._options.kind == "memory":
             return self._memory_store()
         if self._sqlite is None:
+            from relay.store.sqlite.file import end_process
             from relay.store.sqlite.store import SqliteStore
 
+            on_fatal = self._on_fatal or end_process
             path = os.path.join(self._data_directory, self._options.file)
-            store = SqliteStore(path, self._options, self._now_ms, self._random_bytes, age_clock=self._age_clock)
+            store = SqliteStore(
+                path, self._options, self._now_ms, self._random_bytes, age_clock=self._age_clock, on_fatal=on_fatal
+            )
             if self._ticker is not None:
                 self._open(store)
             self._sqlite = store

@@ -96,6 +96,12 @@ class PersistentAgent:
         self._pooled = HttpAgent(reactor, tls, self.pool)
         self._unpooled = HttpAgent(reactor, tls)
 
+    def close(self) -> Deferred[None]:
+        """Close the idle connections, and keep none for later requests."""
+        self.pool.persistent = False
+        closed: Deferred[None] = self.pool.closeCachedConnections()
+        return closed
+
     def request(
         self,
         method: bytes,

@@ -10,6 +10,15 @@
 
 const STORAGE_KEY = "relay-console";
 
+/**
+ * Whether the site that serves the console has signed the user in, so that there is no key. The node sets this.
+ * @type {boolean}
+ */
+export const SITE_LOGIN = false;
+
+/** Which requests carry the browser's cookies and passwords. */
+export const CREDENTIALS = SITE_LOGIN ? "same-origin" : "omit";
+
 /** @typedef {{key: string, who: string, may: string[]}} Login */
 
 /** @type {Login | undefined} */
@@ -43,7 +52,7 @@ async function post(path, request, key, signal) {
   /** @type {Response} */
   let answer;
   try {
-    answer = await fetch(`./api/v1/${path}`, { method: "POST", headers, body: JSON.stringify(request), credentials: "omit", signal });
+    answer = await fetch(`./api/v1/${path}`, { method: "POST", headers, body: JSON.stringify(request), credentials: CREDENTIALS, signal });
   } catch {
     throw new Problem("The node is not responding.", 0);
   }
@@ -131,20 +140,21 @@ export function restoreLogin() {
 
 /**
  * Exchange a key for a temporary one, and store that.
- * @param {string} key an API key, or a one-time ticket
+ * @param {string} key an API key, a one-time ticket, or "" for the site's login
  */
 export async function signIn(key) {
   /** @type {Login} */
   const found = await (await post("login", {}, key)).json();
   if (!found.may.includes("read")) {
-    throw new Problem(`This key can only ${found.may.join(", ")}. The console needs a key with the role read, operate or admin.`, 403);
+    const credential = SITE_LOGIN ? "login" : "key";
+    throw new Problem(`This ${credential} can only ${found.may.join(", ")}. The console needs a ${credential} with the role read, operate or admin.`, 403);
   }
   login = found;
-  localStorage.setItem(STORAGE_KEY, JSON.stringify(found));
+  if (!SITE_LOGIN) localStorage.setItem(STORAGE_KEY, JSON.stringify(found));
 }
 
 /** Delete the stored key. */
 export function signOut() {
   login = undefined;
-  localStorage.removeItem(STORAGE_KEY);
+  if (!SITE_LOGIN) localStorage.removeItem(STORAGE_KEY);
 }

@@ -7,7 +7,7 @@
  * Browsers do not send the fragment (after #) to any server.
  */
 
-import { authEvents, Problem, restoreLogin, signIn, signOut, who } from "./api.js";
+import { authEvents, Problem, restoreLogin, signIn, signOut, SITE_LOGIN, who } from "./api.js";
 import { Banner } from "./banner.js";
 import { channels } from "./channels.js";
 import { Cluster } from "./cluster.js";
@@ -138,7 +138,7 @@ function enter() {
           svg("svg", { viewBox: "0 0 16 16", "aria-hidden": "true" }, svg("path", { d: ICONS[name] })), each))))),
       h("div", { class: "me" }, h("span", { class: "who", title: who() }, h("small", {}, "Signed in as "), h("bdi", {}, who())), themes(),
         h("button", { type: "button", id: "help", click: help }, "Help"),
-        h("button", { type: "button", id: "sign-out", click: () => {
+        h("button", { type: "button", id: "sign-out", hidden: SITE_LOGIN, click: () => {
           signOut();
           ask();
         } }, "Sign out")),
@@ -206,8 +206,32 @@ function ask(problem = "") {
   key.focus();
 }
 
+/**
+ * Say why the site's login does not open the console. Only the site can sign the user in again.
+ * @param {string} problem
+ */
+function showSiteProblem(problem) {
+  leave();
+  put(
+    document.body,
+    h("main", { class: "door" }, h("div", { class: "card" }, h("h1", {}, "relay console"), h("p", { class: "failed", role: "alert" }, problem),
+      h("button", { type: "button", class: "main", click: () => location.reload() }, "Reload"))),
+  );
+}
+
+/** Open the console as the user whom the site has signed in. */
+async function startWithSiteLogin() {
+  try {
+    await signIn("");
+  } catch (error) {
+    return showSiteProblem(/** @type {Error} */ (error).message);
+  }
+  enter();
+}
+
 /** Sign in with a ticket from the URL or with the stored login, or else show the sign-in form. */
 async function start() {
+  if (SITE_LOGIN) return startWithSiteLogin();
   const ticket = /^#(relay_[\w-]+)$/.exec(location.hash)?.[1];
   if (ticket) {
     history.replaceState(null, "", location.pathname);
@@ -231,6 +255,9 @@ document.addEventListener("keydown", (event) => {
   }
 });
 window.addEventListener("hashchange", () => (/^#relay_/.test(location.hash) ? void start() : go()));
-authEvents.addEventListener("out", () => ask("You were signed out because your sign-in expired or the node restarted."));
+authEvents.addEventListener("out", () => {
+  if (SITE_LOGIN) showSiteProblem("The site has signed you out.");
+  else ask("You were signed out because your sign-in expired or the node restarted.");
+});
 applyTheme();
 await start();

@@ -1,5 +1,6 @@
 /** The API page: every operation in the OpenAPI document, with its fields and a curl command. */
 
+import { CREDENTIALS } from "./api.js";
 import { h, marked, named, put, searchField, toolbar } from "./dom.js";
 import { several } from "./format.js";
 import { Polled } from "./polled.js";
@@ -25,7 +26,7 @@ export class Reference extends Polled {
   }
 
   async load() {
-    const answer = await fetch(FILE, { credentials: "omit" });
+    const answer = await fetch(FILE, { credentials: CREDENTIALS });
     if (!answer.ok) throw new Error(`The node responded with ${answer.status}`);
     this.document = await answer.json();
     if (!this.closed) this.draw();

@@ -180,6 +180,9 @@ class RestApi:
 
         A client token can be exchanged for a ticket too.
         """
+        if request.client.site_login is not None:
+            # A ticket can be exchanged for a key, which would be valid outside the site and after its logout.
+            raise HttpError(403, "a site's login gets no tickets; send the request through the site without one")
         result = self.keys.identify_caller(request, client=True)
         caller = result if isinstance(result, Caller) else await result
         answer = {"ticket": self.keys.issue_key(caller, TICKET_S, once=True), "expires_in_s": TICKET_S}

@@ -401,7 +401,7 @@ class SlotManager:
             await deferLater(self._clock, RETRY_S)
 
     def _bootstrap_failed(self, failure: Failure) -> None:
-        if not self._startup_done:
+        if not self._startup_done and not self._stopped:
             log.failure("starting the cluster's histories has failed", failure=failure)
 
     def _keys_changed(self, events: list[Event] | None) -> None:

@@ -416,7 +416,9 @@ def mask_secrets(config: Config) -> Config:
 
     masked = _map_secrets(config, (), mask, mask_address, redaction.masked_setting)
     assert isinstance(masked, Config)
-    return masked
+    # Only a plugin knows which of its settings are secret.
+    plugins = {protocol: dict.fromkeys(settings, MASK) for protocol, settings in config.protocol_settings.items()}
+    return msgspec.structs.replace(masked, protocol_settings=plugins)
 
 
 def _map_secrets(

@@ -13,9 +13,10 @@ from typing import Final
 
 from twisted.application.reactors import getReactorTypes
 
-from relay.compat.registry import integrations_for
+from relay.compat.registry import integrations_for, plugins_for
 from relay.config import Config
 from relay.config.loader.error_messages import suggest_closest
+from relay.config.loader.protocol_plugins import load_plugin
 from relay.config.proxy import Proxy
 from relay.errors import ConfigError
 from relay.node.checks.auth import check_anonymous, check_authentication
@@ -96,7 +97,18 @@ def _check_proxy(config: Config) -> Iterator[str]:
 
 def _check_integrations(config: Config) -> Iterator[str]:
     for integration in integrations_for(config):
-        yield from integration.check(config)
+        try:
+            integration.read_settings(config)
+        except ConfigError as error:
+            yield str(error)
+        else:
+            yield from integration.check(config)
+
+    plugins = plugins_for(config)
+    for protocol in config.protocol_settings:
+        plugin = plugins.get(protocol) or load_plugin(protocol)  # Its listener may have been stopped.
+        if plugin is None or plugin.settings_type is None:
+            yield f"protocol_settings.{protocol}: no installed plugin takes these settings; correct or remove the entry"
 
 
 def _check_standby_listeners(config: Config) -> Iterator[str]:

@@ -29,7 +29,7 @@ from relay.node.checks.cluster import ANY_PORT
 from relay.node.data_layout import CLUSTER_DIRECTORY
 from relay.store.filesystem import OsFileSystem
 from relay.store.snapshots import SnapshotStore
-from relay.store.wal.log import EXIT_STATUS_FATAL, WriteAheadLog
+from relay.store.wal.log import EXIT_STATUS_FATAL, WriteAheadLog, end_process
 from relay.store.wal.rollback_markers import LogRollbackMarkers
 from relay.store.wal.threads import LogThreads
 from relay.store.wal.writer import GroupWrite, LogOptions
@@ -82,11 +82,16 @@ def make_cluster(
     messages: MessageOptions | None = None,
     registries: Sequence[IRegistry] = (),
     clock: ClusterClock | None = None,
+    on_fatal: Callable[[BaseException], object] | None = None,
 ) -> ClusterService:
-    """Create the cluster service, blocking while its log is recovered. Raise ``ConfigError`` if that fails."""
+    """Create the cluster service, blocking while its log is recovered. Raise ``ConfigError`` if that fails.
+
+    If the disk fails later, or the cluster refuses the node, ``on_fatal`` is called from any thread. By default, the
+    process ends.
+    """
     directory = data / CLUSTER_DIRECTORY
     identity = load_identity(directory, config.name, config.node, secrets.token_bytes)
-    storage = open_storage(config, directory, identity.incarnation, reactor)
+    storage = open_storage(config, directory, identity.incarnation, reactor, on_fatal or end_process)
     return ClusterService(
         config,
         identity,
@@ -94,8 +99,8 @@ def make_cluster(
         machines,
         reactor,
         random_bytes=secrets.token_bytes,
-        on_fatal=_exit_fatal,
-        on_refused=_exit_refused,
+        on_fatal=on_fatal or _exit_fatal,
+        on_refused=_exit_refused if on_fatal is None else lambda reason: on_fatal(ConfigError(reason)),
         on_started=on_started,
         messages=messages or MessageOptions(),
         registries=registries,
@@ -103,7 +108,9 @@ def make_cluster(
     )
 
 
-def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: IReactor) -> ClusterStorage:
+def open_storage(
+    config: Cluster, directory: Path, incarnation: bytes, reactor: IReactor, on_fatal: Callable[[BaseException], object]
+) -> ClusterStorage:
     """Open the log and snapshots in ``directory`` and create their threads.
 
     Raises:
@@ -114,8 +121,8 @@ def open_storage(config: Cluster, directory: Path, incarnation: bytes, reactor: 
         groups_max=min(config.groups_max + 1, LogOptions().groups_max),
     )
     files = OsFileSystem()
-    wal = WriteAheadLog(files, str(directory / LOG_DIRECTORY), options)
-    snapshots = SnapshotStore(files, str(directory / SNAPSHOT_DIRECTORY))
+    wal = WriteAheadLog(files, str(directory / LOG_DIRECTORY), options, on_fatal=on_fatal)
+    snapshots = SnapshotStore(files, str(directory / SNAPSHOT_DIRECTORY), on_fatal=on_fatal)
     markers = LogRollbackMarkers(str(directory), wal.directory, incarnation, reactor)
 
     try:

@@ -118,9 +118,11 @@ class ClusterNodeService(NodeService):
             options,
             create_discovery_backends(node, section),
             core.cluster_clock,
+            node.on_fatal,
         )
         self.level = self._service.level
         self._negotiating: LoopingCall | None = None
+        self._was_drained = False
 
         self.stores: SlotStores | None = None
         self._sessions: ReplicatedSessions | None = None
@@ -181,7 +183,9 @@ class ClusterNodeService(NodeService):
         core = self._core
         service = self._service
         histories = core.router.histories
-        stores = SlotStores(node.config, node.reactor, service.clock, histories.queue_shared, service.abort, str(data))
+        stores = SlotStores(
+            node.config, node.reactor, service.clock, histories.queue_shared, service.abort, str(data), node.on_fatal
+        )
         if stores.imports.staged is not None:
             service.features.append(import_plan.FEATURE)
         stores.slots.on_skipped.append(histories.on_publications_missed)
@@ -348,6 +352,7 @@ class ClusterNodeService(NodeService):
 
     def drain(self) -> Deferred[None]:
         """Hand this node's sessions, leases and in-memory histories over to the other nodes."""
+        self._was_drained = True
         self._core.router.last_values.submit()
         return Deferred.fromCoroutine(self._leave())
 
@@ -362,6 +367,8 @@ class ClusterNodeService(NodeService):
     def stopService(self) -> Deferred[None]:
         """Notify the other nodes and close the log."""
         super().stopService()
+        if not self._was_drained:  # A fatal error stops an embedded node at once, and its timers must not remain.
+            self._coordination.stop().addErrback(_log_handover_failure)
         if self._negotiating is not None and self._negotiating.running:
             self._negotiating.stop()
 

@@ -52,6 +52,7 @@ from relay.node.data_layout import slots_directory
 from relay.node.sharing import share_queues, share_sessions
 from relay.node.storage import disk_problem
 from relay.store.age_clock import AgeClock
+from relay.store.sqlite.file import end_process
 from relay.store.sqlite.replica.store import SqliteReplica
 from relay.store.sqlite.tools.export import StagedData, stage_for_import
 from relay.store.wal.log import WriteAheadLog
@@ -87,6 +88,7 @@ class SlotStores:
         on_publication: Delivers a stored publication to local subscribers.
         refuse: Terminates a node that cannot start.
         data: The directory that contains the cluster's directory.
+        on_fatal: Called from any thread when a replica's disk fails. By default, the process ends.
 
     Raises:
         ConfigError: If the node has histories or queues from before it joined the cluster, and they cannot be prepared
@@ -101,6 +103,7 @@ class SlotStores:
         on_publication: OnPublication,
         refuse: Callable[[str], object],
         data: str,
+        on_fatal: Callable[[BaseException], object] | None = None,
     ) -> None:
         section = config.cluster
         assert section is not None
@@ -112,6 +115,7 @@ class SlotStores:
         self._reactor = reactor
         self._directory = str(slots_directory(data))
         self._options = config.store
+        self._on_fatal = on_fatal or end_process
         self._history_kinds = _history_kinds(config)
         self._memory: MemoryNode | None = None
         self._now_ms = lambda: int(time.now() * 1000)
@@ -346,7 +350,9 @@ class SlotStores:
         return os.path.join(self._directory, f"{number}.db")
 
     def _open_replica(self, number: int) -> SqliteReplica:
-        replica = SqliteReplica(self._path(number), self._options, self._now_ms, age_clock=self._age_clock)
+        replica = SqliteReplica(
+            self._path(number), self._options, self._now_ms, age_clock=self._age_clock, on_fatal=self._on_fatal
+        )
         replica.open()
         self._replicas.append(replica)
         return replica

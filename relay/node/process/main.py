@@ -74,6 +74,7 @@ class Node(RelayService):
         """Create the node. ``ports`` holds the ``--port`` options, which are applied again on each reload."""
         super().__init__(config)
         self.path = path
+        self._open_connections = None  # They end with the process, so tracking them would waste memory.
         self.user: int | None = None
         self.group: int | None = None
         """The user and group that twistd switches to after starting as root."""

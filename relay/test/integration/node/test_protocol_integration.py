@@ -67,6 +67,37 @@ class InstalledIntegrationTests(SynchronousTestCase):
         self.node.wait_until(lambda: "protocol line has services that start with the node" in self.node.log)
         socket.create_connection(("127.0.0.1", self.node.stream), WAIT_S).close()  # the old listener is still open
 
+    def announce(self, key):
+        url = f"http://127.0.0.1:{self.node.stream}/line/announce"
+        try:
+            response = urllib.request.urlopen(urllib.request.Request(url, b"sale", {"X-Key": key}), timeout=WAIT_S)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            return response.status
+
+    def test_route_publishes_with_the_key_from_its_settings(self):
+        self.node.config["protocol_settings"] = {"line": {"announce_key": "right"}}
+        self.enable_protocol()
+        self.node.start()
+        with socket.create_connection(("127.0.0.1", self.node.stream), WAIT_S) as line, line.makefile() as replies:
+            line.sendall(b"HELLO\nSUB news\n")
+            self.assertEqual([replies.readline(), replies.readline()], ["OK\n", "OK\n"])
+            self.assertEqual([self.announce("wrong"), self.announce("right")], [403, 200])
+            self.assertEqual(replies.readline(), "MSG news sale\n")
+
+    def test_trial_tests_from_the_manual_pass(self):
+        for page, marker, name in (("testing", "NodeTestCase", "test_node"), ("plugins", "class Shop", "shop")):
+            samples = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / f"{page}.md").read_text("utf-8"), re.DOTALL)
+            [sample] = [sample for sample in samples if marker in sample]
+            (self.site_packages / f"{name}.py").write_text(sample)
+
+        command = [sys.executable, "-m", "twisted.trial", "test_node"]
+        result = subprocess.run(
+            command, cwd=self.site_packages, capture_output=True, text=True, timeout=120, check=False
+        )
+        self.assertIn("PASSED (successes=2)", result.stdout, result.stdout + result.stderr)
+
     def test_check_rejects_a_configuration(self):
         self.node.config["workers"] = 2
         self.enable_protocol()

@@ -1,12 +1,15 @@
 """Runs the examples from the guides on embedding and on custom protocols, as a user would."""
 
 import asyncio
+import base64
+import json
 import queue
 import shutil
 import socket
 import subprocess
 import sys
 import tempfile
+import urllib.error
 import urllib.request
 from pathlib import Path
 
@@ -14,12 +17,12 @@ from paho.mqtt.client import CallbackAPIVersion, Client
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
+from relay.errors import Unauthenticated
 from relay.test.support.paths import DOCS, EXAMPLES
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, inherited
-from relay.testing._process import responds_ok
 from relay.util.ports import free_port
 
 
@@ -42,19 +45,52 @@ class EmbeddedTests(ExampleCase):
         self.addCleanup(self.process.stdout.close)
         self.addCleanup(self.process.wait, WAIT_S)
         self.addCleanup(self.process.terminate)
-        self.key = self.process.stdout.readline().split()[-1].decode()
-        wait_until(lambda: responds_ok(web, "/relay/readyz"), "the example to become ready")
+        self.password = self.process.stdout.readline().split()[-1].decode()
+        wait_until(self.is_ready, "the example to become ready")
+
+    def is_ready(self):
+        try:
+            return self.status("relay/readyz") == 200
+        except urllib.error.URLError:
+            return False  # The port is not open yet.
+
+    def request(self, path, body=None, user="ann"):
+        login = base64.b64encode(f"{user}:{self.password}".encode()).decode()
+        request = urllib.request.Request(self.url + path, body, {"Authorization": f"Basic {login}"})
+        try:
+            return urllib.request.urlopen(request, timeout=WAIT_S)
+        except urllib.error.HTTPError as error:
+            return error
+
+    def status(self, path, body=None, user="ann"):
+        with self.request(path, body, user) as response:
+            return response.status
 
     def get(self, path):
-        with urllib.request.urlopen(self.url + path, timeout=WAIT_S) as response:
+        with self.request(path) as response:
             return response.read().decode()
 
     def publish(self):
-        async def run():
-            async with await connect(f"tcp://127.0.0.1:{self.clients}", user="ann") as client:
-                await client.publish("orders", "one tea")
+        self.assertEqual(self.status("order", b"one tea"), 200)
 
-        asyncio.run(run())
+    def receive_order(self, **credentials):
+        async def run():
+            async with await connect(f"tcp://127.0.0.1:{self.clients}", **credentials) as client:
+                orders = await client.subscribe("orders")
+                await asyncio.to_thread(self.publish)
+                return await asyncio.wait_for(anext(orders), WAIT_S)
+
+        return asyncio.run(run()).value
+
+    def test_portal_decides_who_receives_the_orders_of_the_site(self):
+        self.assertEqual(self.receive_order(user="bob", password=self.password), {"item": "one tea"})
+        self.assertRaises(Unauthenticated, self.receive_order, user="bob", password="wrong")
+        self.assertRaises(Unauthenticated, self.receive_order)
+
+    def test_guard_gives_each_user_a_role(self):
+        body = json.dumps({"channel": "orders", "text": "hello"}).encode()
+        statuses = [self.status("relay/api/v1/publish", body, user) for user in ("ann", "bob", "eve")]
+        self.assertEqual(statuses, [200, 403, 401])
 
     def test_application_keeps_its_page_and_its_log(self):
         self.assertIn("<h1>Shop</h1>", self.get(""))
@@ -71,13 +107,17 @@ class EmbeddedTests(ExampleCase):
         require("chromium")
         tab = browsers.Tab()
         self.addCleanup(tab.close)
+        tab.driver.get(self.url.replace("//", f"//ann:{self.password}@") + "relay/healthz")  # It remembers the login.
         tab.driver.get(self.url + "relay/")
-        tab.wait(lambda: tab.texts("#key"))
-        tab.one("#key").send_keys(self.key + "\n")
         tab.wait(lambda: any("Overview" in text for text in tab.texts("h1")))
         self.assertTrue(tab.driver.current_url.startswith(self.url + "relay/console"))
         tab.driver.get(self.url + "relay/console#/trace?channel=orders")
-        tab.wait(lambda: self.publish() or any("orders" in text for text in tab.texts(".ways")))
+
+        def is_traced():
+            self.status("relay/api/v1/publish/orders", b"one tea")
+            return any("orders" in text for text in tab.texts(".ways"))
+
+        tab.wait(is_traced)
 
 
 class LineProtocolTests(ExampleCase):

@@ -90,6 +90,12 @@ PLUGIN_SECTIONS: Final = {
     ),
     "Messages": ("relay.wire.message:Message",),
     "Protocol plugins": ("relay.integration:Integration",),
+    "Embedding": (
+        "relay.service:RelayService",
+        "relay.service:PortalAuthenticator",
+        "relay.service:IIdentity",
+        "relay.admin:AdminResource",
+    ),
     "Game rooms": ("relay.rooms:Room", "relay.rooms:Member", "relay.rooms:Grid"),
 }
 INTERNAL: Final = {
@@ -102,6 +108,7 @@ INTERNAL: Final = {
     "Pushes": "deliver end waiting",
     "Receiver": "offered take finish",
     "Registration": "end deliver succeed fail renew",
+    "RelayService": "admin_route changes parts",
     "Replies": "progress succeed fail deliver end waiting",
     "Rooms": "seat",
     "Subscription": "deliver renew succeed fail end waiting join_with_tokens token_expired",
