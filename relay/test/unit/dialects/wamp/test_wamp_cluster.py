@@ -206,6 +206,13 @@ class ProcedureTests(ClusterCase):
         self.cluster.settle()
         self.assertEqual(json.loads(self.monitor.reply_to(seq).body), [self.monitor.id])
 
+    def test_call_fails_if_its_permission_is_lost_meanwhile(self):
+        session = self.monitor.connection.session
+        seq = self.monitor.send(kinds.PULL, "$wamp.registration.list")
+        session.identity = attrs.evolve(session.identity, permissions=Permissions(Permit()))
+        self.cluster.settle()
+        self.assertEqual(self.monitor.reply_to(seq).get(kinds.ERROR_NAME), "denied")
+
     def test_webhook_data_of_a_remote_session_is_not_shown(self):
         session = self.ann.connection.session
         session.identity = attrs.evolve(session.identity, source="http:app", extra={"secret": 1})
