@@ -31,6 +31,7 @@ EVERYBODY = (
     "relay",
     "relay-ws",
     "relay-wamp",
+    "relay-wamp-ws",
     "relay-mqtt",
     "relay-centrifuge",
     "relay-epoll",
@@ -38,6 +39,7 @@ EVERYBODY = (
     "mosquitto",
     "centrifugo",
     "crossbar",
+    "crossbar-ws",
     "socketify",
     "socket.io",
 )

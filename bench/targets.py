@@ -37,6 +37,7 @@ FURTHER = (
     ("one-to-one, MQTT, against mosquitto", "one-to-one", "relay-mqtt", "mosquitto", 0.65),
     ("fan-out, Centrifuge, against centrifugo", "fan-out", "relay-centrifuge", "centrifugo", 1.0),
     ("fan-out, WAMP, against crossbar", "fan-out", "relay-wamp", "crossbar", 10.0),
+    ("fan-out, WAMP over WebSocket, against crossbar", "fan-out", "relay-wamp-ws", "crossbar-ws", 5.0),
     ("calls through the router against crossbar", "rpc", "relay", "crossbar", 8.0),
     ("calls, WAMP over RawSocket, against crossbar", "rpc", "relay-wamp", "crossbar", 8.0),
     ("calls, WAMP over WebSocket, against crossbar", "rpc", "relay-wamp-ws", "crossbar-ws", 5.0),
