@@ -116,6 +116,13 @@ def sections() -> Sections:
                     visit(inner, f"{path}.{field.encode_name}".lstrip(".") + ("[]" if is_list else ""))
 
     visit(schema.root(), "")
+
+    # A section that occurs only inside a shared section is named after that section's title, not its first path.
+    titles = {paths[0]: _main_path(paths) for paths, _ in result.values() if len(paths) > 1}
+    for paths, _ in result.values():
+        parent, _dot, name = paths[0].rpartition(".")
+        if len(paths) == 1 and parent in titles:
+            paths[0] = f"{titles[parent]}.{name}"
     return result
 
 
@@ -224,13 +231,17 @@ def _docstring(type_info: inspect.StructType) -> str:
     return re.sub(r"\n\s*", "\n", (type_info.cls.__doc__ or "").strip())
 
 
-def _title(paths: list[str]) -> str:
-    """Return a section's title, which is the least deeply nested of the ``paths`` at which it occurs.
+def _main_path(paths: list[str]) -> str:
+    """Return the least deeply nested of the ``paths`` at which a section occurs.
 
     A path under ``auth`` wins over all others. For example, permissions occur both there and elsewhere, and are titled
     with their path under ``auth``.
     """
-    path = min(paths, key=lambda candidate: (not candidate.startswith("auth."), candidate.count(".")))
+    return min(paths, key=lambda candidate: (not candidate.startswith("auth."), candidate.count(".")))
+
+
+def _title(paths: list[str]) -> str:
+    path = _main_path(paths)
     return f"`{path}`" if path else "Top level"
 
 
