@@ -92,6 +92,8 @@ def corrected_name(path: Path, beside: Any) -> str:
     names = [] if parent is None else [setting.encode_name for setting in parent.fields]
     if len(path) > 1 and (f"{name}s" in names or name.removesuffix("s") in names):
         return ""  # The section's own singular or plural is more likely than another section's setting.
+    if name == "listeners":
+        sections = ("",)  # Elsewhere, this name only refers to the listeners of the top level.
     if len(sections) > 1 and len(path) > 1 and names:
         # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
         if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN):
