@@ -106,8 +106,11 @@ class EncodedMessage(SharedEncoding):
 
         details: dict[str, Any] = dict(self.passthru_options)
         sender = self.message.sender
+        # An event that comes from a store has its sender in its fields.
+        user = self.message.get(kinds.FROM_USER, "") if sender is None else sender.user
+        session = self.message.get(kinds.FROM_SESSION, "") if sender is None else sender.session
         authrole = self.message.get(kinds.METADATA, {}).get(DISCLOSE)
-        if sender is not None and authrole:
-            authid = authid_of(sender.user, sender.session)
-            details |= {role: wamp_id_of(sender.session), f"{role}_authid": authid, f"{role}_authrole": authrole}
+        if session and authrole:
+            authid = authid_of(user, session)
+            details |= {role: wamp_id_of(session), f"{role}_authid": authid, f"{role}_authrole": authrole}
         return details
