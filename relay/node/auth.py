@@ -46,6 +46,7 @@ class AuthService(NodeService):
     Attributes:
         await_revocations: Is set where the revocations can be out of date. It returns None if they are current, and
             otherwise something to wait for. Both ways can raise ``Unavailable``.
+        cookies: The logins that WAMP clients can repeat with a cookie.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -69,10 +70,10 @@ class AuthService(NodeService):
         self._chain = self._build_chain(config)
         self._default_realms = _default_realms(config)
         self._warn_about_plugins(config)
-        self._cookies = CookieLogins(
+        self.cookies = CookieLogins(
             core.hub, core.sessions, self.revocation_sync, lambda identity: self._chain.revalidate(identity)
         )
-        core.hub.on_logout.append(self._cookies.log_out)
+        core.hub.on_logout.append(self.cookies.log_out)
 
         node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._chain.revalidate(identity)
         node[CoreService].sessions.rights.reviewers[SOURCE] = self.api_keys.review
@@ -84,7 +85,7 @@ class AuthService(NodeService):
         if key_identity is not None:
             return key_identity
         try:
-            identity = self._cookies.identify(hello, peer, self._ask_chain)
+            identity = self.cookies.identify(hello, peer, self._ask_chain)
         except Unauthenticated:
             if looks_like_key(hello.token):
                 raise key_session_error(peer.listener) from None
@@ -134,7 +135,7 @@ class AuthService(NodeService):
         requests = self._node[CoreService].hub.peer_requests
         if requests is not None:
             self.revocation_sync.serve(requests)
-            self._cookies.serve(requests)
+            self.cookies.serve(requests)
 
     def stopService(self) -> None:
         """Cancel pending authentication requests and stop the thread pool."""
@@ -145,7 +146,7 @@ class AuthService(NodeService):
     def tick(self, now_s: float) -> None:
         """Maintain the lists of revocations and cookies."""
         self.revocation_sync.poll(now_s)
-        self._cookies.remove_expired(now_s)
+        self.cookies.remove_expired(now_s)
 
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""

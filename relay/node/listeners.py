@@ -27,6 +27,7 @@ from relay.http.message import Request
 from relay.http.site import Route, RouteFinder, Site
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
+from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.endpoints import parse_endpoint
 from relay.node.grpc import LazyGrpcService
@@ -212,6 +213,7 @@ class ListenersService(NodeService, MultiService):
         context.on_dropped = refusals.message
         context.prove_address = self._node[DirectPathService].address_proofs.issue
         context.header_filter = _header_filter(config)
+        context.on_cookie_issued = self._node[AuthService].cookies.cookie_replaced
         if listener.secure is not None:
             context.identity = load_identity(Path(config.data))
 

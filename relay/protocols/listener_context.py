@@ -29,6 +29,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.config import Limits, Listener, Slow, Timing
+from relay.config.wamp import LoginCookie
 from relay.core.sessions.outbox import Flusher
 from relay.dialects import registry
 from relay.http.client_address import ClientAddressResolver, Headers, is_local_client, passes_origin_check
@@ -158,6 +159,7 @@ class ListenerContext:
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
+        on_cookie_issued: Called for each new WAMP login cookie. See ``CookieLogins.cookie_replaced``.
         header_filter: Selects the request headers that a connection keeps for the auth webhooks and HTTP hooks.
         address_resolver: Determines the real address of an HTTP client, which may be behind a proxy.
     """
@@ -196,6 +198,7 @@ class ListenerContext:
     wall: Callable[[], float] = time.time
     on_refused: Callable[[str, str, str], None] | None = None
     on_dropped: Callable[..., None] | None = None
+    on_cookie_issued: Callable[[str, LoginCookie, bytes, str], None] = lambda *arguments: None
     header_filter: HeaderFilter = attrs.field(factory=HeaderFilter)
     address_resolver: ClientAddressResolver = attrs.field(init=False)
     _log_throttle: LogThrottle = attrs.field(init=False)

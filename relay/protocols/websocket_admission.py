@@ -44,6 +44,8 @@ def issue_login_cookie(pending: PendingConnection, spec: DialectSpec, headers: H
         return ""
 
     pending.issued_cookie = secrets.token_hex(24)
+    cookie_header = b"; ".join(value for name, value in headers if name.lower() == b"cookie")
+    pending.listener_context.on_cookie_issued(listener.label, cookie, cookie_header, pending.issued_cookie)
     attributes = [f"Max-Age={math.ceil(cookie.lifetime_s)}", "Path=/", "HttpOnly", f"SameSite={cookie.same_site}"]
     if cookie.secure or pending.secure:
         attributes.append("Secure")

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from itertools import product
 from typing import Any, Final
 
@@ -34,7 +35,13 @@ from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator, ForeignCallOutAuthenticator
 from relay.core.auth.dynamic import NAME as PROCEDURE
-from relay.core.auth.dynamic import GuestAuthenticator, ProcedureAuthenticator, ProcedureCaller, decides_about_guests
+from relay.core.auth.dynamic import (
+    GuestAuthenticator,
+    ProcedureAuthenticator,
+    ProcedureCaller,
+    decides_about_guests,
+    has_authenticator_for,
+)
 from relay.core.auth.grant import Declined, Decoy
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.jwt_keys import KeysUnavailable
@@ -191,7 +198,7 @@ class AuthenticatorChain:
         self._plugin_count = len(self._chain)
         has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
         procedures = config.procedures if "procedures" in credential_settings(config) else None
-        wamp = WampAuthenticator(config.wamp, unix_time, exclusive=procedures is None)
+        wamp = WampAuthenticator(config.wamp, unix_time, has_fallback=partial(has_authenticator_for, procedures))
         if config.wamp:
             self._chain.append(wamp)
         for create_authenticators in factories:

@@ -4,6 +4,9 @@ A cookie is sent in the response to the WebSocket upgrade, before the client has
 login. Every connection gets a new random one instead, and the process remembers the identity once the login succeeds.
 A cookie that somebody has planted in a browser is therefore never tied to that browser's login.
 
+The browser has then already lost its previous cookie. Until a login succeeds on the new connection, the new cookie
+therefore stands for the previous one, so that an interrupted or failed attempt does not log the user out.
+
 A process that does not know a cookie asks the others. All the cookies that descend from one login share its token ID,
 time and expiry, so that a logout or revocation ends them together.
 """
@@ -14,7 +17,7 @@ import hashlib
 import math
 import os
 from collections.abc import Awaitable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import attrs
 import msgspec
@@ -48,11 +51,18 @@ LOOK_UP: Final = "cookies.look_up"
 LOOK_UP_S: Final = 2.0
 COOKIES_MAX: Final = 100_000
 """The most cookies that a process remembers. The client of a forgotten one has to log in by another method."""
+REPLACEMENTS_MAX: Final = 4
+"""How many replaced cookies a login follows. Each attempt shortens the way for the next."""
 SWEEP_S: Final = 600.0
 REVOKED_S_MIN: Final = 60
 """How long a logout is kept if its cookies have expired, so that it still reaches the sessions on other nodes."""
 
 log = Logger(namespace="relay.core.auth.authentication")
+
+
+class _Replaced(NamedTuple):
+    key: str
+    expires_at: float
 
 
 class CookieLogins:
@@ -74,6 +84,8 @@ class CookieLogins:
         self._revocations = revocations
         self._revalidate = revalidate
         self._identities: dict[str, Identity] = {}
+        self._previous_keys: dict[str, _Replaced] = {}
+        """For the cookies whose connections have not logged in, the cookies that they replaced."""
         self._pending = 0
         self._next_sweep_s = 0.0
 
@@ -91,6 +103,16 @@ class CookieLogins:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
         return self._identify(hello, wamp, peer, settings, authenticate)
 
+    def cookie_replaced(self, listener: str, settings: LoginCookie, cookie_header: bytes, new_cookie: str) -> None:
+        """Let a cookie that has just been issued stand for the one in the request's header, if there is one."""
+        previous = _find_cookie(cookie_header, settings.name)
+        if not previous:
+            return
+        if len(self._previous_keys) >= COOKIES_MAX:
+            del self._previous_keys[next(iter(self._previous_keys))]
+        expires_at = self._hub.unix_time() + settings.lifetime_s
+        self._previous_keys[_key_of(new_cookie, listener)] = _Replaced(_key_of(previous, listener), expires_at)
+
     def log_out(self, session: Session) -> None:
         """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
         if session.identity.token_id.startswith(TOKEN_PREFIX):
@@ -103,6 +125,7 @@ class CookieLogins:
         self._next_sweep_s = now_s + SWEEP_S
         now = self._hub.unix_time()
         self._identities = {key: kept for key, kept in self._identities.items() if (kept.valid_until or 0) > now}
+        self._previous_keys = {key: kept for key, kept in self._previous_keys.items() if kept.expires_at > now}
 
     def _settings_for(self, peer: IPeer) -> LoginCookie | None:
         listeners = (*self._hub.config.listeners, *self._hub.config.standby_listeners)
@@ -123,11 +146,11 @@ class CookieLogins:
 
     async def _recall(self, hello: Hello, wamp: WampHello, peer: IPeer, settings: LoginCookie) -> Identity | None:
         """Return the identity of the client's cookie, or None if it has none that is valid for this login."""
-        cookie = _presented_cookie(peer, settings.name)
+        # A request that has failed the origin check has no cookies.
+        cookie = _find_cookie(dict(forwarded_headers_of(peer)).get(b"cookie", b""), settings.name)
         if not cookie:
             return None
-        key = _key_of(cookie, peer)
-        identity = self._identities.get(key) or await self._ask_other_processes(key)
+        identity = await self._find_login(_key_of(cookie, peer.listener), _key_of(_issued_cookie(peer), peer.listener))
         if identity is None:
             return None
         # If the lifetime was shortened, logouts are no longer kept until the original expiry.
@@ -143,24 +166,44 @@ class CookieLogins:
         except Unauthenticated:
             return None  # The client may still log in by its next method.
 
-    async def _ask_other_processes(self, key: str) -> Identity | None:
+    async def _find_login(self, key: str, new_key: str) -> Identity | None:
+        """Return the identity for a cookie's key, or for the earlier cookie that it stands for."""
+        for _ in range(REPLACEMENTS_MAX):
+            found = self._find_here(key) or await self._ask_other_processes(key)
+            if not isinstance(found, str):
+                return found
+            key = found
+            if new_key in self._previous_keys:
+                self._previous_keys[new_key] = self._previous_keys[new_key]._replace(key=key)
+        return None
+
+    def _find_here(self, key: str) -> Identity | str | None:
+        replaced = self._previous_keys.get(key)
+        return self._identities.get(key) if replaced is None else replaced.key
+
+    async def _ask_other_processes(self, key: str) -> Identity | str | None:
         requests = self._hub.peer_requests
         if requests is None:
             return None
-        calls = [requests.call(process, LOOK_UP, key, IdentityRecord | None, LOOK_UP_S) for process in requests.peers()]
+        answer_type = IdentityRecord | str | None
+        calls = [requests.call(process, LOOK_UP, key, answer_type, LOOK_UP_S) for process in requests.peers()]
         # A process that does not answer counts as one that does not know the cookie.
         results = await DeferredList(calls, consumeErrors=True)
-        return next((record.identity() for succeeded, record in results if succeeded and record is not None), None)
+        found = next((answer for succeeded, answer in results if succeeded and answer is not None), None)
+        return found.identity() if isinstance(found, IdentityRecord) else found
 
-    def _record_of(self, key: str) -> IdentityRecord | None:
-        identity = self._identities.get(key)
-        return None if identity is None else IdentityRecord.of(identity)
+    def _record_of(self, key: str) -> IdentityRecord | str | None:
+        found = self._find_here(key)
+        return IdentityRecord.of(found) if isinstance(found, Identity) else found
 
     def _remember(self, identity: Identity, wamp: WampHello, peer: IPeer, settings: LoginCookie) -> Identity:
         """Tie the connection's new cookie to ``identity``. Return the identity with the login's token ID."""
-        cookie = getattr(peer, "issued_cookie", "")  # A plugin's transport has no such attribute.
+        cookie = _issued_cookie(peer)
         if not cookie:
             return identity
+        key = _key_of(cookie, peer.listener)
+        if identity.user:  # Whoever has logged in now, the previous user must not come back.
+            self._previous_keys.pop(key, None)
         if identity.method != NAME:
             # A token has an ID and a lifetime of its own, which a cookie must not escape.
             is_token_login = identity.token_id or identity.issued_at is not None
@@ -171,7 +214,7 @@ class CookieLogins:
 
         if len(self._identities) >= COOKIES_MAX:
             del self._identities[next(iter(self._identities))]
-        self._identities[_key_of(cookie, peer)] = identity
+        self._identities[key] = identity
         return identity
 
     def _revocation_of(self, identity: Identity) -> Revocation:
@@ -231,16 +274,19 @@ async def _with_credentials(hello: Hello, wamp: WampHello, peer: IPeer) -> Hello
     return msgspec.structs.replace(hello, user=wamp.authid, password=ticket)
 
 
-def _presented_cookie(peer: IPeer, name: str) -> str:
-    """Return the value of a cookie. A request that has failed the origin check has none."""
-    header = dict(forwarded_headers_of(peer)).get(b"cookie", b"").decode("latin-1")
-    for cookie in header.split(";"):
+def _issued_cookie(peer: IPeer) -> str:
+    return getattr(peer, "issued_cookie", "")  # A plugin's transport has no such attribute.
+
+
+def _find_cookie(header: bytes, name: str) -> str:
+    """Return the value of a cookie in a Cookie header, or ""."""
+    for cookie in header.decode("latin-1").split(";"):
         cookie_name, _, value = cookie.strip().partition("=")
         if cookie_name == name:
             return value
     return ""
 
 
-def _key_of(cookie: str, peer: IPeer) -> str:
+def _key_of(cookie: str, listener: str) -> str:
     """Return the key of a cookie on the client's listener. It does not reveal the cookie to other processes."""
-    return hashlib.sha256(repr((peer.listener, cookie)).encode()).hexdigest()
+    return hashlib.sha256(repr((listener, cookie)).encode()).hexdigest()

@@ -149,9 +149,7 @@ class ProcedureAuthenticator:
 
     def decides_about(self, method: str, listener: str) -> bool:
         """Return whether a procedure is responsible for the logins by ``method`` on a listener."""
-        if self._settings.authenticators:
-            return self._find_entry(method, listener) is not None
-        return method in self._settings.methods
+        return has_authenticator_for(self._settings, method, listener)
 
     async def authenticate_guest(self, hello: Hello, peer: IPeer) -> Identity:
         """Ask the procedure about a client without credentials."""
@@ -160,12 +158,6 @@ class ProcedureAuthenticator:
         if principal.expects_credential:
             raise errors.Unauthenticated("the authenticator expects a credential, and the client has sent none")
         return identity
-
-    def _find_entry(self, method: str, listener: str) -> MethodAuthenticator | None:
-        for entry in self._settings.authenticators:
-            if entry.method == method and (not entry.listeners or listener in entry.listeners):
-                return entry
-        return None
 
     def _check_method(self, method: str, hello: Hello, peer: IPeer) -> None:
         is_wamp_only = bool(self._settings.authenticators)
@@ -199,7 +191,7 @@ class ProcedureAuthenticator:
         user = hello.user if method == ANONYMOUS else wamp.authid
         details = self._describe_login(wamp, peer) | credentials
 
-        entry = self._find_entry(method, peer.listener)
+        entry = _find_entry(settings, method, peer.listener)
         args: list[Any]
         if entry is None:
             args = [wamp.realm or hello.realm or settings.realm, user, details]
@@ -211,9 +203,11 @@ class ProcedureAuthenticator:
             args = [wamp.realm or None, user or None, details]
 
         try:
-            response = await self._caller.call(settings, settings.authenticator, args, str | Principal)
+            response = await self._caller.call(settings, settings.authenticator, args, str | Principal | bool | None)
         except errors.ApplicationError as error:
             raise errors.Unauthenticated(str(error)) from None
+        if response is None or isinstance(response, bool):
+            raise errors.Unauthenticated("the authenticator has assigned no role")
 
         principal = Principal(response) if isinstance(response, str) else response
         if wamp.realm_alias and principal.realm == wamp.realm_alias:
@@ -277,6 +271,22 @@ class GuestAuthenticator:
         if identity is None or not self.needs_approval(peer.listener):
             return identity
         return self._procedure.authenticate_guest(hello, peer)
+
+
+def has_authenticator_for(settings: Procedures | None, method: str, listener: str) -> bool:
+    """Return whether a procedure is responsible for the logins by ``method`` on a listener."""
+    if settings is None:
+        return False
+    if settings.authenticators:
+        return _find_entry(settings, method, listener) is not None
+    return method in settings.methods
+
+
+def _find_entry(settings: Procedures, method: str, listener: str) -> MethodAuthenticator | None:
+    for entry in settings.authenticators:
+        if entry.method == method and (not entry.listeners or listener in entry.listeners):
+            return entry
+    return None
 
 
 def decides_about_guests(auth: Auth) -> bool:

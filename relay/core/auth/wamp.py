@@ -58,15 +58,19 @@ class WampAuthenticator:
     """Authenticates users with WAMP-CRA, cryptosign, SCRAM or a ticket.
 
     Args:
-        exclusive: Whether this is the only challenge-response authenticator. If not, unknown users are left to the next
-            authenticator.
+        has_fallback: Returns whether a later authenticator takes the unknown users of a method on a listener.
     """
 
     name = NAME
 
-    def __init__(self, users: tuple[WampUser, ...], unix_time: Callable[[], float], exclusive: bool = True) -> None:
+    def __init__(
+        self,
+        users: tuple[WampUser, ...],
+        unix_time: Callable[[], float],
+        has_fallback: Callable[[str, str], bool] = lambda method, listener: False,
+    ) -> None:
         self._unix_time = unix_time
-        self._exclusive = exclusive
+        self._has_fallback = has_fallback
         self._decoy_key = os.urandom(16)
         self._users: dict[str, list[WampCredentials]] = {}
         for user in users:
@@ -106,7 +110,7 @@ class WampAuthenticator:
             key = public_key_of(extra)
             candidates = [account for account in self._all_accounts() if key in account.keys]
         credentials = _choose_account(candidates, hello, peer)
-        if credentials is None and not self._exclusive:
+        if credentials is None and self._has_fallback(method, peer.listener):
             return None
         return self.challenge_client(method, credentials, hello.user, extra, peer)
 

@@ -23,6 +23,7 @@ from relay.test.support.samples.wamp_codes import (
     ABORT,
     AUTHENTICATE,
     CALL,
+    CHALLENGE,
     ERROR,
     GOODBYE,
     INVOCATION,
@@ -172,6 +173,11 @@ class StaticLoginTests(NodeCase):
     def test_wrong_ticket(self):
         self.assertIsNone(self.connect().log_in(["ticket"], "ann", "wrong").details)
 
+    def test_unknown_user_is_challenged_too(self):
+        client = self.connect()
+        client.say_hello(["wampcra"], "nobody")
+        self.assertEqual(client.receive()[0], CHALLENGE)
+
     def test_salted_secret(self):
         self.assertEqual(self.connect().log_in(["wampcra"], "cy", "s").details["authrole"], "staff")
 
@@ -313,6 +319,18 @@ class RoleTests(NodeCase):
         self.assertEqual(ann.receive(), [GOODBYE, {}, "wamp.close.normal"])
 
 
+class RefusalTests(NodeCase):
+    def test_authenticator_that_returns_no_role(self):
+        provider = self.provide("app.ticket")
+        for result in (False, None, True):
+            client = self.connect(self.dynamic_url)
+            client.say_hello(["ticket"], "dan")
+            client.receive()
+            client.send(AUTHENTICATE, "t", {})
+            self.answer(provider, result)
+            self.assertEqual(client.receive()[0], ABORT, result)
+
+
 class CookieTests(NodeCase):
     def come_back(self, cookie, authid=None, realm="shop", **headers):
         return self.connect(Cookie=cookie, **headers).log_in(["cookie"], authid, realm=realm)
@@ -331,6 +349,22 @@ class CookieTests(NodeCase):
     def test_cookie_of_a_failed_login(self):
         client = self.connect().log_in(["cookie", "ticket"], "ann", "wrong")
         self.assertIsNone(self.come_back(client.cookie).details)
+
+    def test_interrupted_attempts_keep_the_login(self):
+        cookie = self.user("ann").cookie
+        for _ in range(2):
+            cookie = self.connect(Cookie=cookie).cookie
+        self.assertEqual(self.come_back(cookie).details["authid"], "ann")
+
+    def test_many_refused_attempts_keep_the_login(self):
+        cookie = self.user("ann").cookie
+        for _ in range(10):
+            cookie = self.come_back(cookie, realm="lab").cookie
+        self.assertEqual(self.come_back(cookie).details["authid"], "ann")
+
+    def test_previous_user_does_not_come_back_after_the_next_one(self):
+        bob = self.connect(Cookie=self.user("ann").cookie).log_in(["cookie", "ticket"], "bob", "t")
+        self.assertEqual(self.come_back(bob.cookie).details["authid"], "bob")
 
     def test_planted_cookie_gains_nothing(self):
         planted = self.connect().cookie
@@ -402,9 +436,10 @@ class OwnNodeCookieTests(NodeCase):
         with ThreadPoolExecutor() as pool:  # Neither node is ready without the other.
             list(pool.map(NodeProcess.start, (self.node, other)))
         first = self.user("ann")
+        interrupted = self.connect(Cookie=first.cookie)
 
         def come_back():
-            self.second = self.connect(other.websocket, Cookie=first.cookie).log_in(["cookie"])
+            self.second = self.connect(other.websocket, Cookie=interrupted.cookie).log_in(["cookie"])
             return self.second.details
 
         other.wait_until(come_back, interval_s=0.2)  # The nodes may not be linked yet.
