@@ -38,6 +38,7 @@ INCLUDED = (
     "relay/util/log_throttle.py",
     "relay/util/node_ids.py",
     "relay/util/platforms.py",
+    "relay/util/stdlib_tls.py",
     "relay/wire/**/*.py",
 )
 EXCLUDED = ("relay/client/tx.py", "relay/wire/grpc_*.py", "relay/wire/protobuf*.py", "relay/wire/upgrade.py")
