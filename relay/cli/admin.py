@@ -25,7 +25,7 @@ from relay.cli.client import connection
 from relay.cli.cluster import status, token
 from relay.cli.confirmation import require_confirmation
 from relay.cli.param_types import FiniteRange, json_object, yaml_or_file
-from relay.cli.raft import init
+from relay.cli.raft import REMOVAL_WARNING, init
 from relay.config.loader.schema import description, strip_metadata
 
 DESTRUCTIVE_OPERATIONS: Final = frozenset(
@@ -40,6 +40,8 @@ DESTRUCTIVE_OPERATIONS: Final = frozenset(
         "token.revoke",
     )
 )
+WARNINGS: Final = {"cluster.remove": REMOVAL_WARNING}
+"""What to say before a destructive operation, where its description would not name the target."""
 YAML_FIELDS: Final = frozenset(("settings", "table"))
 """The request fields that hold a part of the configuration. Their options also accept the name of a file."""
 
@@ -79,7 +81,7 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
 
     click_command.params = [*options, *click_command.params]
     if operation.name in DESTRUCTIVE_OPERATIONS:
-        require_confirmation(click_command)
+        require_confirmation(click_command, WARNINGS.get(operation.name, ""))
     return click_command
 
 

@@ -9,8 +9,13 @@ from typing import Any
 import click
 
 
-def require_confirmation(command: click.Command) -> None:
-    """Make ``command`` ask first, and give it the option ``--yes``. Without a terminal, it runs at once."""
+def require_confirmation(command: click.Command, warning: str = "") -> None:
+    """Make ``command`` ask first, and give it the option ``--yes``. Without a terminal, it runs at once.
+
+    Args:
+        warning: What the command is about to do, as a format string that can name the command's parameters. The
+            default is the first paragraph of its help.
+    """
     run = command.callback
     assert run is not None
     summary, _, _ = (command.help or "").partition("\n\n")
@@ -19,7 +24,8 @@ def require_confirmation(command: click.Command) -> None:
     def confirm_and_run(yes: bool, **options: Any) -> None:
         if not yes and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
             path = click.get_current_context().command_path
-            if not click.confirm(f"{path}: {summary} This cannot be undone. Continue?", err=True):
+            action = warning.format_map(options) or summary
+            if not click.confirm(f"{path}: {action} This cannot be undone. Continue?", err=True):
                 raise click.ClickException("nothing was changed")
         run(**options)
 

@@ -6,13 +6,15 @@ it, and so may a client on the node's own host, depending on ``cluster.api``.
 
 from __future__ import annotations
 
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 import click
 
 from relay.cli.aliases import alias
 from relay.cli.client import connection
 from relay.cli.confirmation import require_confirmation
+
+REMOVAL_WARNING: Final = "Remove node {node} from the cluster permanently."
 
 
 @click.group()
@@ -165,6 +167,7 @@ def member_promote(**options: Any) -> None:
 
 @member.command("remove")
 @click.argument("node", type=click.IntRange(min=1))
+@click.option("--force", is_flag=True, help="Go ahead even if too few voters would be reachable to accept writes.")
 @connection
 def member_remove(**options: Any) -> None:
     """Remove NODE permanently. It can rejoin only with a new ID and an empty data directory."""
@@ -187,4 +190,4 @@ def snapshot(**options: Any) -> None:
 
 
 require_confirmation(delete)
-require_confirmation(member_remove)
+require_confirmation(member_remove, REMOVAL_WARNING)

@@ -182,6 +182,9 @@ class IRaftGroup(Interface):
     def remove(node: int, done: Callable[[Any, RelayError | None], object]) -> None:
         """Remove ``node`` from the group. Leader only.
 
+        This fails with a temporary ``Conflict`` if ``node`` is a voter and the leader cannot reach a majority of the
+        other voters.
+
         The node's ID is never reused. A node that starts with a new disk gets a new ID.
         """
 

@@ -97,7 +97,7 @@ function votes(found, node, comes) {
   const up = voters.filter((each) => each.up).length;
   const needed = Math.floor(voters.length / 2) + 1;
   const text = `The cluster will have ${several(voters.length, "voter")}, and writes will need ${needed} of them.`;
-  return up < needed ? h("strong", {}, `${text} Only ${count(up)} can be reached, so all writes would fail.`) : text;
+  return up < needed ? h("strong", {}, `${text} Only ${count(up)} can be reached, so all writes would fail. The leader refuses such a change.`) : text;
 }
 
 /** @param {NodeSeen} each */

@@ -34,8 +34,11 @@ class ClusterBackend(Protocol):
         Return the new leader's number, or raise ``RelayError``.
         """
 
-    def change(self, change: Change, node: NodeId) -> Awaitable[MembersChanged]:
-        """Add, promote or remove ``node``. This must run on the leader. Raise ``RelayError`` on failure."""
+    def change(self, change: Change, node: NodeId, force: bool = False) -> Awaitable[MembersChanged]:
+        """Add, promote or remove ``node``. This must run on the leader. Raise ``RelayError`` on failure.
+
+        ``force`` allows a removal that would lose the majority.
+        """
 
 
 class ClusterOperations:
@@ -66,7 +69,7 @@ class ClusterOperations:
         return HandedOver(leader=str(leader))
 
     async def _change(self, change: Change, request: ChangeMember, caller: Caller) -> MembersChanged:
-        return await self._require_cluster(caller).change(change, request.node)
+        return await self._require_cluster(caller).change(change, request.node, request.force)
 
     def _require_cluster(self, caller: Caller) -> ClusterBackend:
         caller.require_node_wide()

@@ -96,6 +96,9 @@ class ChangeMember(Request, frozen=True, kw_only=True):
     """Request to add, promote or remove a node."""
 
     node: Annotated[int, field(1, "number of the node", ge=1, le=WHOLE_MAX)]
+    force: Annotated[
+        bool, field(2, "only for a removal: go ahead even if too few voters would be reachable to accept writes")
+    ] = False
 
 
 class MembersChanged(Reply, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ object, followed by the fields of the response:
     resign, election     election, candidate ─▶ candidate, token, state
     status               ─▶ node, leader, term, members, …
     member_add, member_promote, member_remove
-                         node ─▶ members: voters, learners, outgoing
+                         node, and force for a removal ─▶ members: voters, learners, outgoing
     transfer             node (0 picks the best) ─▶ leader
     snapshot             ─▶ index
 
@@ -147,6 +147,12 @@ class NodeRequest(msgspec.Struct, forbid_unknown_fields=True):
     """The argument of the ``member_…`` procedures."""
 
     node: Number
+
+
+class _RemovalRequest(NodeRequest):
+    """The argument of ``member_remove``."""
+
+    force: bool = False
 
 
 class TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -417,11 +423,19 @@ class KeyValueProcedures:
 class ClusterProcedures:
     """The procedures that inspect and administer the Raft group.
 
-    The argument ``status`` is a function that builds this node's status report.
+    Args:
+        status: Builds this node's status report.
+        force_remove: Replaces the group's ``remove`` for a forced removal, if the group checks its majority.
     """
 
-    def __init__(self, keys: KeyValueClient, status: Callable[[], dict[str, object]]) -> None:
+    def __init__(
+        self,
+        keys: KeyValueClient,
+        status: Callable[[], dict[str, object]],
+        force_remove: Callable[..., None] | None = None,
+    ) -> None:
         self._group = keys.group
+        self._force_remove = force_remove or keys.group.remove
         self._status = status
 
     @app.pull
@@ -440,9 +454,10 @@ class ClusterProcedures:
         return _members_response(await as_deferred(lambda done: self._group.promote(request.node, done)))
 
     @app.pull
-    async def member_remove(self, request: NodeRequest) -> dict[str, object]:
-        """Remove a node permanently."""
-        return _members_response(await as_deferred(lambda done: self._group.remove(request.node, done)))
+    async def member_remove(self, request: _RemovalRequest) -> dict[str, object]:
+        """Remove a node permanently. A removal that would lose the majority is refused, unless it is forced."""
+        remove = self._force_remove if request.force else self._group.remove
+        return _members_response(await as_deferred(lambda done: remove(request.node, done)))
 
     @app.pull
     async def transfer(self, request: TransferRequest) -> dict[str, int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import attrs
@@ -75,7 +76,8 @@ class CoordinationService:
         groups.set_broadcast_handler(heartbeat_elections.receive)
 
         application.add(KeyValueProcedures(keys, level), own=True)
-        application.add(ClusterProcedures(keys, lambda: self._status(group)), own=True)
+        force_remove = partial(group.remove, force=True)
+        application.add(ClusterProcedures(keys, lambda: self._status(group), force_remove), own=True)
         self._hub.add_local_providers(application.providers())
         self._set_access("")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import attrs
 from zope.interface import implementer
@@ -17,6 +17,12 @@ from relay.config.cluster import MEMBERS
 from relay.errors import BadBody, Conflict, Full, RelayError, Unavailable
 from relay.interfaces import IRaftGroup
 from relay.util.node_ids import NodeId
+
+_REACHABLE_WITHIN_S: Final = 3.0
+"""How long a connected voter may be silent and still count towards the majority that a removal must leave.
+
+This is longer than an election timeout, so that a voter on a busy machine is not mistaken for a dead one.
+"""
 
 
 @attrs.frozen
@@ -110,14 +116,18 @@ class RaftGroup:
 
     def has_heard_from_majority(self, within_s: float) -> bool:
         """Return whether a majority of the voters, counting this node, have sent anything in the last ``within_s``."""
+        voters = self._replica.raw.raft.configuration.incoming
+        return 2 * len(self._responsive_nodes(within_s).intersection(voters)) > len(voters)
+
+    def _responsive_nodes(self, within_s: float) -> set[int]:
+        """Return this node, and the connected nodes that have sent anything in the last ``within_s``."""
         host = self._replica.host
         since_tick = host.ticks - within_s / host.options.tick_s
         responsive = {self.node}
         for node, peer in host.outbound.nodes.items():
             if peer.linked and peer.last_received_tick >= since_tick:
                 responsive.add(node)
-        voters = self._replica.raw.raft.configuration.incoming
-        return 2 * len(responsive.intersection(voters)) > len(voters)
+        return responsive
 
     def propose(self, data: bytes, done: Done) -> None:
         """Propose ``data``, and call ``done`` once it has been committed and applied locally."""
@@ -244,15 +254,40 @@ class RaftGroup:
         else:
             self._propose_change(ConfChange(ADD_NODE, node), done)
 
-    def remove(self, node: NodeId, done: Done) -> None:
-        """Remove ``node`` from the group."""
+    def remove(self, node: NodeId, done: Done, force: bool = False) -> None:
+        """Remove ``node`` from the group, unless that would lose the majority and ``force`` is false."""
         raft = self._replica.raw.raft
+        refusal = None if force else self._check_majority_without(node)
         if node not in raft.progress:
             self._complete(done, Conflict(f"node {node} is not a member"))
         elif raft.configuration.incoming == {node}:
             self._complete(done, Conflict(f"node {node} is the only voter"))
+        elif refusal is not None:
+            self._complete(done, refusal)
         else:
             self._propose_change(ConfChange(REMOVE_NODE, node), done)
+
+    def _check_majority_without(self, node: NodeId) -> Conflict | None:
+        """Return an error if this node leads, and could not reach a majority of the voters other than ``node``."""
+        voters = self._replica.raw.raft.configuration.incoming
+        if not self.leading or node not in voters:
+            return None
+
+        # Raft's own record of active peers is no use here: it is cleared at every election and quorum check.
+        remaining = set(voters) - {node}
+        unreachable = remaining - self._responsive_nodes(_REACHABLE_WITHIN_S)
+        reachable_count = len(remaining) - len(unreachable)
+        needed_count = len(remaining) // 2 + 1
+        if reachable_count >= needed_count:
+            return None
+
+        numbers = ", ".join(map(str, sorted(unreachable)))
+        return Conflict(
+            f"removing node {node} would stop the cluster: writes would need {needed_count} of the remaining voters, "
+            f"but the leader reaches only {reachable_count} (unreachable: node {numbers}); "
+            "start or remove the unreachable nodes first, or override this check with --force (force: true)",
+            temporary=True,
+        )
 
     def take_snapshot(self, done: Done) -> None:
         """Take a snapshot now, and compact the log.

@@ -49,7 +49,7 @@ def sync_membership(groups: MultiRaft, numbers: Iterable[int]) -> None:
         elif to_promote:
             group.promote(to_promote[0], done)  # refused until it has caught up
         elif to_remove and not (to_add and to_remove[0] in MEMBERS):
-            group.remove(to_remove[0], done)
+            group.remove(to_remove[0], done, force=True)  # group 1 has already checked the majority
         elif to_add:
             group.add_learner(to_add[0], done)
 

@@ -18,10 +18,11 @@ from relay.admin.handlers.cluster import Change
 from relay.admin.schema.cluster import ClusterShown, MembersChanged
 from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_elections import RaftElections
-from relay.cluster.coordination.service import NOT_STARTED, CoordinationService
+from relay.cluster.coordination.service import KV_GROUP, NOT_STARTED, CoordinationService
 from relay.cluster.coordination.shared_tables import ReplicatedTables
 from relay.cluster.feature_level import LevelNegotiation
 from relay.cluster.membership.dynamic_members import has_joined
+from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.routing.multihop.codec import HUB, LEAF
 from relay.cluster.routing.multihop.router import MultiHopRouter
@@ -36,7 +37,6 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.local_access import create_guard
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import NotFound, Unavailable
-from relay.interfaces import IRaftGroup
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.auth import AuthService
@@ -338,17 +338,20 @@ class ClusterNodeService(NodeService):
         await as_deferred(lambda done: group.transfer(node, done))
         return group.leader
 
-    async def change(self, change: Change, node: NodeId) -> MembersChanged:
+    async def change(self, change: Change, node: NodeId, force: bool = False) -> MembersChanged:
         """Add, promote or remove ``node``. This must run on the leader."""
         group = self._group()
-        propose_change = {"add": group.add_learner, "promote": group.promote, "remove": group.remove}[change]
-        members = await as_deferred(lambda done: propose_change(node, done))
+        if change == "remove":
+            members = await as_deferred(lambda done: group.remove(node, done, force=force))
+        else:
+            propose_change = group.add_learner if change == "add" else group.promote
+            members = await as_deferred(lambda done: propose_change(node, done))
         return MembersChanged(voters=tuple(map(str, members.voters)), learners=tuple(map(str, members.learners)))
 
-    def _group(self) -> IRaftGroup:
-        if self._coordination.keys is None:
+    def _group(self) -> RaftGroup:
+        if self._service.groups is None:
             raise Unavailable(NOT_STARTED)
-        return self._coordination.keys.group
+        return self._service.groups.groups[KV_GROUP]
 
     def drain(self) -> Deferred[None]:
         """Hand this node's sessions, leases and in-memory histories over to the other nodes."""

@@ -75,7 +75,7 @@ class LeaderlessStatus:
         """Fail with ``Unsupported``, because there is no leader."""
         return fail(Unsupported(f"nodes that {self.relation_phrase} have no leader"))
 
-    def change(self, change: Change, node: NodeId) -> Deferred[MembersChanged]:
+    def change(self, change: Change, node: NodeId, force: bool = False) -> Deferred[MembersChanged]:
         """Fail with ``Unsupported``, because there is no fixed membership."""
         return fail(
             Unsupported(f"nodes that {self.relation_phrase} join and leave automatically: only a cluster has members")

@@ -99,7 +99,7 @@ class Operator:
                 else:
                     leader.enter(leader.group(group).promote, (self.new, _ignore))
         elif self.old in raft.progress:
-            leader.enter(leader.group(group).remove, (self.old, _ignore))
+            leader.enter(leader.group(group).remove, (self.old, _ignore, True))  # forced, to try unsafe removals too
         else:
             return self._is_known(group, raft.configuration.incoming)
         return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+import time
 import urllib.error
 import urllib.request
 
@@ -13,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
 from relay.client.aio import connect
-from relay.errors import Unavailable
+from relay.errors import Conflict, Unavailable
 from relay.test.support.polling import until
 from relay.test.support.servers.cluster_processes import cluster
 from relay.test.support.servers.node_process import WAIT_S
@@ -89,9 +90,20 @@ class ReadinessTests(SynchronousTestCase):
     async def disconnected(self, client):
         await until(lambda: client.state != "ready")
 
+    async def remove_third_node(self, operator):
+        """Remove node 3. That is refused for as long as the leader has no link to the node that has just moved."""
+        deadline = time.monotonic() + WAIT_S
+        while True:
+            try:
+                return await operator.call("$admin.cluster.remove", {"node": 3})
+            except Conflict as error:
+                if not error.temporary or time.monotonic() > deadline:
+                    raise
+            await asyncio.sleep(0.1)
+
     async def check_removal(self, remaining, removed):
         async with await connect(removed.tcp) as client, await connect(remaining.tcp) as operator:
-            await operator.call("$admin.cluster.remove", {"node": 3})
+            await self.remove_third_node(operator)
             await self.disconnected(client)
         wait_for(removed, 503, "removed")
         wait_for(remaining, 200)

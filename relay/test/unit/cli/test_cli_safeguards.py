@@ -49,6 +49,14 @@ class ConfirmationTests(SynchronousTestCase):
             with self.assertRaisesRegex(click.ClickException, "nothing was changed"):
                 self.run_on_terminal(*command.split(), typed=b"n\n")
 
+    def test_question_names_the_node_to_remove(self):
+        self.command = cli
+        questions = []
+        self.patch(click, "confirm", lambda question, err: questions.append(question))
+        for command in ("raft member remove 27", "cluster remove --node 27"):
+            self.assertRaises(click.ClickException, self.run_on_terminal, *command.split(), typed=b"")
+            self.assertIn("Remove node 27 from the cluster", questions.pop())
+
     def test_nothing_is_asked_without_a_terminal(self):
         result = CliRunner().invoke(self.command, input="n\n")
         self.assertEqual((self.runs, result.output), (["purge"], ""))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from hypothesis import given
@@ -21,6 +22,65 @@ from relay.test.support.clusters.group_cluster import GroupCluster, Member, othe
 def last_index(member: Member) -> int:
     """The last entry that the core of ``member`` has, durable or not."""
     return member.group().status().last
+
+
+class MajorityGuardTests(SynchronousTestCase):
+    def setUp(self):
+        self.cluster = GroupCluster(4, founders=3)
+        self.leader = self.cluster.elect()
+        self.cluster.run(0.1)
+        self.live, self.lost = sorted({1, 2, 3} - {self.leader.node})
+
+    def remove(self, node, **options):
+        return self.cluster.call(partial(self.leader.group().remove, **options), node)
+
+    def silence(self, node, seconds):
+        """Drop the frames between the leader and ``node``, without telling either that the link is down."""
+        self.cluster.cuts.add(frozenset((self.leader.node, node)))
+        self.cluster.run(seconds)
+
+    def test_live_voter_is_not_removed_while_another_is_down(self):
+        self.cluster.kill(self.lost)
+        self.cluster.run(0.1)
+        error = self.assertRaises(Conflict, self.remove, self.live)
+        self.assertIn(f"unreachable: node {self.lost}", str(error))
+        self.assertTrue(error.temporary)
+        self.assertEqual(self.leader.group().status().voters, (1, 2, 3))
+
+    def test_leader_is_not_removed_while_another_voter_is_down(self):
+        self.cluster.kill(self.lost)
+        self.cluster.run(0.1)
+        self.assertRaises(Conflict, self.remove, self.leader.node)
+
+    def test_dead_voter_is_removed(self):
+        self.cluster.kill(self.lost)
+        self.cluster.run(0.1)
+        self.assertNotIn(self.lost, self.remove(self.lost).voters)
+
+    def test_forced_removal_is_not_checked(self):
+        self.cluster.kill(self.lost)
+        self.cluster.run(0.1)
+        self.assertNotIn(self.live, self.remove(self.live, force=True).voters)
+
+    def test_learner_does_not_make_up_the_majority(self):
+        self.cluster.call(self.leader.group().add_learner, 4)
+        self.cluster.kill(self.lost)
+        self.cluster.run(0.5)
+        self.assertRaises(Conflict, self.remove, self.live)
+
+    def test_learner_is_removed_while_a_voter_is_down(self):
+        self.cluster.call(self.leader.group().add_learner, 4)
+        self.cluster.kill(self.lost)
+        self.cluster.run(0.5)
+        self.assertEqual(self.remove(4).learners, ())
+
+    def test_voter_that_has_long_been_silent_does_not_count(self):
+        self.silence(self.lost, 4)
+        self.assertRaises(Conflict, self.remove, self.live)
+
+    def test_voter_that_is_briefly_silent_still_counts(self):
+        self.silence(self.lost, 1)
+        self.assertNotIn(self.live, self.remove(self.live).voters)
 
 
 class MemberTests(SynchronousTestCase):
