@@ -316,6 +316,7 @@ export class Direct extends EventTarget {
   /** Starts a new attempt. Both sides do this, and signals carry the caller's `generation` to identify it. */
   _attempt(generation) {
     this._generation = generation;
+    if (typeof RTCPeerConnection === "undefined") return; // Without WebRTC, the conversation stays on the node.
     if (!this._turn) {
       this._connect(generation, this._stun);
       return;
@@ -375,6 +376,7 @@ export class Direct extends EventTarget {
     await this._connecting;
     if (generation !== this._generation || this.closed) return;
     const connection = this.connection;
+    if (!connection) return; // Only the other side has WebRTC.
     if (candidate) {
       if (connection.remoteDescription) await connection.addIceCandidate(candidate);
       else this._candidates.push(candidate);

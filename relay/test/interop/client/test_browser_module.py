@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
 import tempfile
 from typing import Any
 
@@ -16,6 +17,7 @@ from relay.config import ChannelHistory, ChannelRule, Timing
 from relay.test.support.paths import JS, PACKAGE
 from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
+from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
 
@@ -25,6 +27,16 @@ class ModuleLocationTests(SynchronousTestCase):
         static = PACKAGE / "admin" / "static"
         for path in [PACKAGE / name for name, _ in STATIC.values() if name.startswith(BROWSER_CLIENT)]:
             self.assertEqual((static / path.name).read_bytes(), path.read_bytes(), path.name)
+
+
+class NoWebRtcTests(SynchronousTestCase):
+    def test_conversation_goes_through_the_node(self):
+        command = [require("node"), "--experimental-websocket", JS / "no_webrtc.mjs", BROWSER_MODULE.parent]
+        node = NodeProcess({"auth": {"anonymous": {"names": True}}})
+        self.addCleanup(node.close)
+        node.start()
+        result = subprocess.run([*command, node.websocket], capture_output=True, text=True, timeout=WAIT_S, check=False)
+        self.assertEqual((result.stdout.strip(), result.returncode), ("ok", 0), result.stderr)
 
 
 class BrowserModuleTests(TestCase):
