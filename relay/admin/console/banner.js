@@ -2,6 +2,7 @@
 
 import { ask, Problem } from "./api.js";
 import { h, update } from "./dom.js";
+import { rememberNames } from "./nodes.js";
 import { Reader } from "./reader.js";
 
 const SHOWN_MAX = 3;
@@ -14,11 +15,12 @@ export class Banner extends Reader {
   }
 
   async load() {
-    const { troubles } = await ask("cluster.status", {}).catch((error) => {
+    const { troubles, views } = await ask("cluster.status", {}).catch((error) => {
       // A key that is limited to a realm may not read the status.
       if (error instanceof Problem && error.status === 403) this.close();
       throw error;
     });
+    rememberNames(views);
     const more = troubles.length - SHOWN_MAX;
     this.element.hidden = troubles.length === 0;
     update(this.element, ...troubles.slice(0, SHOWN_MAX).map((each) => h("p", {}, each)), more > 0 && h("a", { href: "#/overview" }, `${more} more`));

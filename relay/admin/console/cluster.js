@@ -7,7 +7,7 @@ import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
 import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, duration, several } from "./format.js";
-import { nodeName } from "./nodes.js";
+import { nodeLabel, nodeName, rememberNames } from "./nodes.js";
 import { Polled } from "./polled.js";
 
 const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. See docs/deployment/cluster.md.";
@@ -26,17 +26,18 @@ export class Cluster extends Polled {
   async load() {
     const [found, { views }] = await Promise.all([ask("cluster.show", {}), ask("cluster.status", {})]);
     if (this.closed) return;
+    rememberNames(views);
     const up = found.nodes.filter((each) => each.up).length;
     update(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} up${BY[found.by] ?? ""}`);
-    update(this.body, health(found, views), found.by !== "alone" && this.#links(found, views), perNode(views), found.groups.length > 0 && this.#groups(found), found.by === "cluster" && state(found));
+    update(this.body, health(found, views), found.by !== "alone" && this.#links(found), perNode(views), found.groups.length > 0 && this.#groups(found, views), found.by === "cluster" && state(found));
   }
 
-  /** @param {ClusterShown} found @param {readonly View[]} views */
-  #links(found, views) {
+  /** @param {ClusterShown} found */
+  #links(found) {
     const raft = found.by === "cluster";
     return table("links", found.nodes, [
-      ["Link to", "", (each) => h("a", { href: `#/overview?node=${each.node}`, "data-row": each.node }, h("span", { class: "who" },
-        h("span", { class: each.up ? "dot" : "dot bad", title: each.up ? "up" : "unreachable" }), nodeName(found, views, each.node) || each.node, each.here && h("small", {}, "this node")))],
+      ["Link from this node to", "", (each) => h("a", { href: `#/overview?node=${each.node}`, "data-row": each.node }, h("span", { class: "who" },
+        h("span", { class: each.up ? "dot" : "dot bad", title: each.up ? "up" : "unreachable" }), nodeName(each.node), each.here && h("small", {}, "this node")))],
       ["Address", "wide", (each) => named(each.address)],
       raft && ["Role", "node", part],
       ["Round trip", "number wide", trip],
@@ -62,18 +63,18 @@ export class Cluster extends Polled {
         `It cannot rejoin as ${node}: a new node needs a new number.`, "Afterwards, remove it from every node's configuration."], `Node ${each.node} was removed.`));
   }
 
-  /** @param {ClusterShown} found */
-  #groups(found) {
+  /** @param {ClusterShown} found @param {readonly View[]} views */
+  #groups(found, views) {
     /** @param {GroupSeen} group */
     const successors = (group) => found.nodes.filter((each) => each.up && each.node !== group.leader && group.voters.includes(each.node));
     return table("groups", found.groups, [
       ["Raft group", "", (each) => h("span", { class: "cell" }, each.group)],
       ["Data", "wide", (each) => (each.slots ? several(each.slots, "slot") : "keys")],
-      ["Leader", "", (each) => each.leader || h("span", { class: "bad" }, "none")],
+      ["Leader", "", (each) => nodeName(each.leader) || h("span", { class: "bad" }, "none")],
       ["Voters", "wide", (each) => each.voters.join(", ")],
-      ["Committed", "number wide", (each) => count(each.committed)],
-      ["Applied", "number wide", (each) => count(each.applied)],
-      ["Lag", "wide", (each) => each.behind.map(({ of, entries }) => `node ${of}: ${count(entries)}`).join(", ") || "–"],
+      ["Committed", "number wide", (each) => count(committed(each, views))],
+      ["Applied on this node", "number wide", (each) => count(each.applied)],
+      ["Lag", "wide", (each) => lag(each, views)],
       ["Transfer leadership", "number", (group) => h("span", { class: "actions" },
         ...(group.leader ? successors(group) : []).map((each) => action(`To ${each.node} …`, () => this.#handOver(group, each), { needs: "admin" })))],
     ], (each) => String(each.group));
@@ -86,6 +87,29 @@ export class Cluster extends Polled {
     if (sure === null) return;
     await this.change(() => ask("cluster.transfer", { node: Number(node.node), group: group.group }), `Node ${node.node} now leads group ${group.group}.`);
   }
+}
+
+/** Return a node's replica of a group, if it has reported one. @param {GroupSeen} group @param {View} view */
+const replicaOf = (group, view) => view.sees.groups.find((replica) => replica.group === group.group);
+
+/** Return the highest commit index that any node knows. @param {GroupSeen} group @param {readonly View[]} views */
+const committed = (group, views) => Math.max(0, ...views.map((view) => replicaOf(group, view)?.committed ?? 0));
+
+/**
+ * List the members that have not applied all committed entries, as `relay cluster status` does.
+ * Each member reports for itself, because a new leader does not know how much a lost node has.
+ * @param {GroupSeen} group @param {readonly View[]} views
+ */
+function lag(group, views) {
+  const newest = committed(group, views);
+  const lines = [];
+  for (const node of [...group.voters, ...group.learners]) {
+    const view = views.find((each) => each.node === node);
+    const entries = newest - ((view && replicaOf(group, view)?.applied) ?? 0);
+    if (!view) lines.push(h("div", { class: "bad" }, `${nodeLabel(node)}: no answer`));
+    else if (entries > 0) lines.push(h("div", {}, `${nodeLabel(node)}: ${count(entries)}`));
+  }
+  return lines.length ? h("div", {}, ...lines) : "none";
 }
 
 /**
@@ -135,7 +159,7 @@ function health(found, views) {
   /** @param {(each: View["health"]) => import("./dom.js").Child} cell @returns {(row: typeof rows[0]) => import("./dom.js").Child} */
   const known = (cell) => ({ view }) => (view?.health.state ? cell(view.health) : "–");
   return table("health", rows, [
-    ["Node", "", ({ node }) => h("span", { class: "cell" }, nodeName(found, views, node) || (node ? `Node ${node}` : "This node"))],
+    ["Node", "", ({ node }) => h("span", { class: "cell" }, node ? nodeLabel(node) : "This node")],
     ["State", "", ({ view }) => h("span", {}, h("span", { class: view && ["ready", ""].includes(view.health.state) ? "dot" : "dot bad" }), " ", view ? view.health.state || "up" : "no answer",
       ...(view?.health.problems ?? []).map(({ kind, message }) => h("span", { class: "bad", title: message }, ` · ${kind}`)))],
     ["Version", "", known((each) => each.version)],
@@ -151,7 +175,7 @@ function state(found) {
   /** @type {[string, string][]} */
   const facts = [
     ["Bootstrapped", found.begun ? "yes" : "no: waiting for the founding nodes"], ["Raft term", count(found.term)], ["Committed entries", count(found.committed)],
-    ["Applied on this node", count(found.applied)], ["Keys", count(found.keys)], ["Size", bytes(found.bytes)],
+    ["Applied entries", count(found.applied)], ["Keys", count(found.keys)], ["Size", bytes(found.bytes)],
   ];
-  return h("section", { class: "card" }, h("h2", {}, "Replicated state"), h("dl", { class: "facts" }, ...pairs(facts)));
+  return h("section", { class: "card" }, h("h2", {}, "Replicated state on this node"), h("dl", { class: "facts" }, ...pairs(facts)));
 }

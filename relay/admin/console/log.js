@@ -5,7 +5,7 @@
 import { ask } from "./api.js";
 import { h, marked, named, searchField, toolbar, update } from "./dom.js";
 import { count, dateAndTime, several, since, timeOfDay } from "./format.js";
-import { answered, chooser } from "./nodes.js";
+import { answered, chooser, nodeName } from "./nodes.js";
 import { Polled } from "./polled.js";
 
 const LINES_MAX = 1000;
@@ -48,7 +48,7 @@ function refusal(cause, all) {
   const [first] = all;
   const total = all.reduce((sum, each) => sum + each.count, 0);
   const sources = all.map((each) => h("p", { class: "about" }, ...rejectedClient(each),
-    each.name && " · ", each.name && named(each.name), each.listener && ` · listener ${each.listener}`, each.node && ` · node ${each.node}`, all.length > 1 && ` · ${several(each.count, "time")}`));
+    each.name && " · ", each.name && named(each.name), each.listener && ` · listener ${each.listener}`, each.node && ` · node ${nodeName(each.node)}`, all.length > 1 && ` · ${several(each.count, "time")}`));
   return h("li", { class: "card", "data-id": cause },
     h("header", {}, h("strong", { dir: "auto" }, first.text || first.error.replaceAll("_", " ")), h("small", {}, total > 1 && `${count(total)} times, most recently `, since(first.at_ms))),
     h("p", { class: "about" }, `${first.kind || first.what} · ${first.error}`),

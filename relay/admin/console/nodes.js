@@ -1,8 +1,8 @@
 /** Cluster helpers: which nodes answered, which node a row is on, and the node selector. */
 
-/** @import {ClusterShown, Missing, View} from "./operations.js" */
+/** @import {Missing, View} from "./operations.js" */
 
-import { ask } from "./api.js";
+import { ask, clusterStatus } from "./api.js";
 import { h, put } from "./dom.js";
 
 /** @typedef {{answered?: number, missing?: readonly Missing[]}} Answered the fields of a reply that say which nodes answered */
@@ -18,7 +18,7 @@ export const nodesOf = ({ answered = 1, missing = [] }) => answered + missing.le
 export const total = (reply, what) => (nodesOf(reply) > 1 ? 0 : reply[what]);
 
 /** Render a warning such as "2 of 3 nodes answered", or null if all did. @param {Answered} reply */
-export const answered = (reply) => (reply.missing?.length ? h("span", {}, " · ", h("strong", { class: "warn", title: reply.missing.map((each) => `node ${each.node}: ${each.why}`).join("\n") },
+export const answered = (reply) => (reply.missing?.length ? h("span", {}, " · ", h("strong", { class: "warn", title: reply.missing.map((each) => `node ${nodeName(each.node)}: ${each.why}`).join("\n") },
   `${reply.answered} of ${nodesOf(reply)} nodes answered`)) : null);
 
 /**
@@ -31,19 +31,39 @@ export const nodeColumn = () => ({
 });
 
 /** @param {{nodes?: readonly string[], node?: string}} each */
-export const where = (each) => each.node ?? (each.nodes ?? []).join(", ");
+export const where = (each) => (each.node === undefined ? (each.nodes ?? []) : [each.node]).map(nodeName).join(", ");
 
 /** The topologies in which a node's number changes whenever it starts. */
 const RANDOM_NUMBERS = ["redis", "mesh", "bus"];
 
-/**
- * Return the name to show in place of a node's number, or "" to show the number.
- * @param {ClusterShown} cluster @param {readonly View[]} views @param {string} node
- */
-export function nodeName(cluster, views, node) {
-  if (!RANDOM_NUMBERS.includes(cluster.by)) return "";
-  return views.find((view) => view.node === node)?.health.name ?? "";
+const NAMES_MAX = 1000;
+
+/** The nodes' names by number. Those of lost nodes are kept, because pages still mention them. @type {Map<string, string>} */
+const names = new Map();
+let areNamesLoaded = false;
+
+/** Record the names in a reply to `cluster.status`. Workers have none of their own. @param {readonly View[]} views */
+export function rememberNames(views) {
+  areNamesLoaded = true;
+  for (const { node, sees, health } of views) {
+    if (!health.name) continue;
+    names.delete(node);
+    if (RANDOM_NUMBERS.includes(sees.by)) names.set(node, health.name);
+    else if (sees.by === "cluster") names.set(node, `${health.name} (${node})`); // Raft's commands take the number.
+  }
+  for (const node of [...names.keys()].slice(0, -NAMES_MAX)) names.delete(node);
 }
+
+/** Fetch the names, unless that has been done. The banner keeps them up to date afterwards. */
+export async function loadNames() {
+  if (!areNamesLoaded) rememberNames((await clusterStatus()).views);
+}
+
+/** Return a node's name, or its number if the name is unknown. @param {string} node */
+export const nodeName = (node) => names.get(node) ?? node;
+
+/** Like `nodeName`, but for a label that stands alone, where a bare number would be unclear. @param {string} node */
+export const nodeLabel = (node) => names.get(node) ?? `Node ${node}`;
 
 /**
  * Create the node selector, which stays hidden if there is only one node.
@@ -61,8 +81,8 @@ export function chooser(state, changed, all, workers = true) {
   void ask("cluster.show", {}).then(async (cluster) => {
     const { by, nodes } = cluster;
     if (nodes.length < 2 || (by === "workers" && !workers)) return;
-    const views = RANDOM_NUMBERS.includes(by) ? (await ask("cluster.status", {})).views : [];
-    put(select, all && h("option", { value: "" }, all), ...nodes.map((each) => h("option", { value: each.here && !all ? "" : each.node }, `${nodeName(cluster, views, each.node) || `Node ${each.node}`}${each.here ? " (this node)" : ""}`)));
+    await loadNames();
+    put(select, all && h("option", { value: "" }, all), ...nodes.map((each) => h("option", { value: each.here && !all ? "" : each.node }, `${nodeLabel(each.node)}${each.here ? " (this node)" : ""}`)));
     select.value = state.get("node") ?? "";
     select.hidden = false;
   }).catch(() => {});

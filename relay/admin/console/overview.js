@@ -8,11 +8,13 @@ import { ask, clusterStatus } from "./api.js";
 import { Attention } from "./attention.js";
 import { Chart, last } from "./chart.js";
 import { h, named, pairs, update } from "./dom.js";
-import { bytes, count, dateAndTime, duration, milliseconds, rate } from "./format.js";
-import { answered, chooser, nodesOf } from "./nodes.js";
+import { bytes, count, dateAndTime, duration, milliseconds, rate, several } from "./format.js";
+import { answered, chooser, nodeName, nodesOf, rememberNames } from "./nodes.js";
 import { Polled } from "./polled.js";
 
 const EACH_MS = 2000;
+/** A node that has been up for this much less than the charts show is marked as having started later. */
+const LATE_START_MS = 10_000;
 
 /** @typedef {Exclude<keyof FiguresShown, "step_s" | "end_at_ms" | "paths" | "answered" | "missing">} Row */
 
@@ -52,6 +54,7 @@ export class Overview extends Polled {
     super("Overview", EACH_MS);
     this.state = state;
     this.charts = CHARTS.map(([, kind]) => new Chart(kind));
+    this.coverage = h("p", { class: "under coverage", hidden: true });
     this.place = h("h2");
     this.facts = h("dl", { class: "usage" });
     this.attention = new Attention();
@@ -64,6 +67,7 @@ export class Overview extends Polled {
     this.element.classList.add("overview");
     this.element.append(
       this.attention.element,
+      this.coverage,
       h("div", { class: "cards charts" }, ...this.charts.map((each) => each.element)),
       h("section", { class: "card more" }, this.place, this.facts),
     );
@@ -89,6 +93,7 @@ export class Overview extends Polled {
     const span = this.span;
     const node = this.state.get("node") ?? "all";
     const [figures, shown, { views }] = await Promise.all([ask("node.figures", { span, node }), ask("node.show", { node }), clusterStatus()]);
+    rememberNames(views);
     if (!this.closed && span === this.span && node === (this.state.get("node") ?? "all")) this.#draw(figures, shown, views.filter((each) => node === "all" || each.node === node));
   }
 
@@ -107,9 +112,13 @@ export class Overview extends Polled {
     this.charts.forEach((chart, number) =>
       chart.show(CHARTS[number][0].map((row) => figures[row]), figures.step_s * 1000, figures.end_at_ms, slots));
     const all = nodesOf(node);
-    update(this.place, all > 1 ? `On ${node.answered} nodes` : "On this node");
+    const isSum = !this.state.has("node") && (all > 1 || views.some((view) => view.sees.by !== "alone"));
+    this.coverage.hidden = !isSum;
+    update(this.coverage, isSum && coverage(figures, views));
+    const chosen = this.state.get("node");
+    update(this.place, all > 1 ? `Sum over ${several(node.answered, "node")}` : chosen ? `On node ${nodeName(chosen)}` : "On this node");
     update(
-      this.under, ...(all > 1 ? [`${all} nodes`] : ["node ", named(views[0]?.health.name || node.node)]), ` · relay ${node.version} · `,
+      this.under, ...(all > 1 ? [`${all} nodes`] : ["node ", named(views[0]?.health.name || node.node)]), ` · ${all > 1 ? "this one: " : ""}relay ${node.version} · `,
       h("span", { title: `since ${dateAndTime(node.started_at_ms)}` }, `up ${duration(figures.end_at_ms - node.started_at_ms)}`),
       node.draining && h("strong", { class: "warn" }, " · shutting down"), answered(node),
     );
@@ -120,6 +129,22 @@ export class Overview extends Polled {
       [views.length > 1 ? "Disk of the fullest node" : "Disk", disk ? `${bytes(disk.disk_free_bytes)} free of ${bytes(disk.disk_total_bytes)}` : null], ["Fast path, last minute", share(figures.paths)],
     ]));
   }
+}
+
+/**
+ * Say which nodes the charts cover. Each node keeps its own past in memory, so it is lost when the node stops.
+ * @param {FiguresShown} figures @param {readonly View[]} views
+ */
+function coverage(figures, views) {
+  const spanMs = (figures.sessions.length - 1) * figures.step_s * 1000;
+  const covered = views.filter((view) => !figures.missing.some((missing) => missing.node === view.node));
+  const labels = covered.map(({ node, health }) => {
+    const uptimeMs = health.uptime_s * 1000;
+    const isNew = health.state && uptimeMs + LATE_START_MS < spanMs;
+    return isNew ? `${nodeName(node)} for the last ${duration(uptimeMs)}` : nodeName(node);
+  });
+  const nodes = labels.length ? `: ${labels.join(", ")}` : "";
+  return `The charts cover the nodes that answer now${nodes}. A node that has stopped is left out of the past, too.`;
 }
 
 /** Describe the share of messages on the fast path, and the main reason for the rest. @param {FiguresShown["paths"]} paths */

@@ -9,7 +9,7 @@ import { ask } from "./api.js";
 import { Detail, Split } from "./detail.js";
 import { h, named } from "./dom.js";
 import { count, since } from "./format.js";
-import { nodeColumn, total } from "./nodes.js";
+import { nodeColumn, nodeName, total } from "./nodes.js";
 import { state } from "./sessions.js";
 
 /** @type {Record<string, string>} */
@@ -57,7 +57,7 @@ class ProcedureDetail extends Detail {
     if (this.closed) return;
     this.show([["Policy", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "no provider"], ["Providers", count(seen.providers.length)], ["Pending calls", count(seen.calls.length)]]);
     this.part(this.providers, (seen.providers.length ? [h("h3", {}, "Providers"), h("ul", { class: "others" }, ...seen.providers.map((each) =>
-      h("li", { "data-id": each.session }, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}` }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${each.node}`)),
+      h("li", { "data-id": each.session }, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}` }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${nodeName(each.node)}`)),
         h("small", {}, each.pending ? `${count(each.pending)} pending · ` : "", since(each.since_at_ms)))))] : []));
     this.part(this.calls, (seen.calls.length ? [h("h3", {}, "Waiting callers"), h("ul", { class: "others" }, ...seen.calls.map((each) =>
       h("li", {}, each.caller ? h("a", { href: `#/sessions/${encodeURIComponent(each.caller)}` }, named(each.user || each.caller)) : "the node, the API, or another node")))] : []));

@@ -6,7 +6,7 @@ import { ask } from "./api.js";
 import { Detail, Split } from "./detail.js";
 import { h, named } from "./dom.js";
 import { count, dateAndTime } from "./format.js";
-import { nodeColumn } from "./nodes.js";
+import { nodeColumn, nodeName } from "./nodes.js";
 
 /** @param {RoomSummary} row */
 const access = (row) => (row.private ? "private" : "public") + (row.locked ? ", locked" : "");
@@ -52,7 +52,7 @@ class RoomDetail extends Detail {
       ["Access", access(row)],
       ["Steps per second", String(row.rate)],
       ["Created", dateAndTime(row.created_at_ms)],
-      ["Node", row.node || null],
+      ["Node", nodeName(row.node) || null],
       ["Properties", properties.length ? h("div", {}, ...properties) : "none"],
     ]);
   }

@@ -4,6 +4,8 @@
  * The first request fetches a page of 100 rows, and one more to see whether a page follows. Later ones fetch 1000 at a time, up to ROWS_MAX.
  */
 
+import { loadNames, nodesOf } from "./nodes.js";
+
 const FIRST = 101;
 const MORE = 1000;
 export const ROWS_MAX = 20_000;
@@ -55,6 +57,7 @@ export class Rows {
   async #read() {
     while (!this.ended && (this.old || this.all.length < this.wanted)) {
       const { rows, next, from } = await this.read(this.all.length && !this.old ? MORE : FIRST, this.next);
+      if (nodesOf(from) > 1) await loadNames();
       if (this.old) this.all = [];
       this.old = false;
       this.all.push(...rows);

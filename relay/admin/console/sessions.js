@@ -10,7 +10,7 @@ import { confirm } from "./confirm.js";
 import { action, Detail, readOnlyNotice, Split } from "./detail.js";
 import { h, named, notify, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, rate, several, since } from "./format.js";
-import { nodeColumn } from "./nodes.js";
+import { nodeColumn, nodeName } from "./nodes.js";
 
 const OTHERS_MAX = 50;
 const ADDRESS = /^(\d+\.\d+\.\d+\.\d+|[\da-f]*:[\da-f:]+)(\/\d+)?$/i;
@@ -114,7 +114,7 @@ class SessionDetail extends Detail {
   async load() {
     const found = await ask("session.list", { session: this.id });
     const [session] = found.sessions;
-    if (!session && found.missing.length) throw new Problem(`Not found; no answer from node ${found.missing.map((each) => each.node).join(", ")}.`, 404);
+    if (!session && found.missing.length) throw new Problem(`Not found; no answer from node ${found.missing.map((each) => nodeName(each.node)).join(", ")}.`, 404);
     if (!session) return this.#gone();
     const seen = await ask("session.show", { session: this.id });
     this.others = session.user ? (await ask("session.list", { user: session.user, limit: OTHERS_MAX })).sessions.filter((each) => each.session !== this.id) : [];
@@ -152,7 +152,7 @@ class SessionDetail extends Detail {
       ["Address", session.address || "–"],
       ["Transport", over(session) || "–"],
       ["Listener", named(session.listener)],
-      ["Node", session.node || null],
+      ["Node", nodeName(session.node) || null],
       ["Auth method", h("bdi", {}, session.method)],
       ["Token", session.token ? named(session.token) : null],
       ["Expires", session.expires_at_ms ? dateAndTime(session.expires_at_ms) : "never"],

@@ -8,6 +8,7 @@
 import { follow, may } from "./api.js";
 import { h, named, put, notify } from "./dom.js";
 import { bytes, count, dateAndTime, micros, several, timeOfDay } from "./format.js";
+import { nodeName } from "./nodes.js";
 import { line, whole } from "./value.js";
 
 const ROWS_MAX = 300;
@@ -18,7 +19,7 @@ const WHAT = { channel: "Channel", user: "User", session: "Session", procedure: 
 /** A label for each kind of step. The node omits fields that are zero or empty. @type {Record<StepShown["step"], (step: StepShown) => string>} */
 const STEPS = {
   accepted: () => "accepted", hook: (step) => `ran hook ${step.about}`, stored: (step) => (step.count ? `stored at offset ${count(step.count)}` : "stored"),
-  nodes: (step) => `forwarded to ${several(step.count || 0, "other node")}`, delivered: (step) => (step.count ? `delivered to ${several(step.count, "session")}` : step.node ? `no receivers on node ${step.node}` : "no receivers on this node"),
+  nodes: (step) => `forwarded to ${several(step.count || 0, "other node")}`, delivered: (step) => (step.count ? `delivered to ${several(step.count, "session")}` : step.node ? `no receivers on node ${nodeName(step.node)}` : "no receivers on this node"),
   sent: (step) => `sent to ${step.about || "a session"}`, answered: (step) => (step.count ? `replied with offset ${count(step.count)}` : "replied"), refused: (step) => `rejected: ${step.about}`,
 };
 
@@ -158,7 +159,18 @@ function end(row) {
   const last = [...row.steps].reverse().find((each) => !["accepted", "answered", "hook"].includes(each.step) && (each.step !== "delivered" || each.count)) ?? row.steps.at(-1);
   const offset = row.steps.find((each) => each.step === "answered")?.count;
   if (offset && (row.queue || last?.step === "answered")) return `${row.queue ? "queued" : "stored"} at offset ${count(offset)}`;
-  return `${last ? STEPS[last.step](last) : ""}${row.outcome === "waiting" ? " · no reply yet" : ""}`;
+  const text = last?.step === "delivered" && last.count ? deliveries(row) : last ? STEPS[last.step](last) : "";
+  return `${text}${row.outcome === "waiting" ? " · no reply yet" : ""}`;
+}
+
+/** Add up the deliveries of all nodes, and say which nodes they were on. @param {TraceShown} row */
+function deliveries(row) {
+  const steps = row.steps.filter((step) => step.step === "delivered" && step.count);
+  const total = steps.reduce((sum, step) => sum + (step.count ?? 0), 0);
+  const text = `delivered to ${several(total, "session")}`;
+  const nodes = [...new Set(steps.map((step) => step.node))];
+  if (nodes.length > 1) return `${text} on ${nodes.length} nodes`;
+  return nodes[0] ? `${text} on node ${nodeName(nodes[0])}` : text;
 }
 
 /** Render the steps as a table with a timeline. @param {TraceShown} row */
@@ -174,7 +186,7 @@ function way(row) {
     inner.style.width = `max(2px, ${(took / total) * 100}%)`;
     // Steps on other nodes run concurrently, so they do not advance the timeline.
     if (step.node === row.node) at += took;
-    return h("tr", {}, h("th", { scope: "row" }, STEPS[step.step](step), step.node && step.node !== row.node && (step.count || step.step !== "delivered") && h("small", {}, ` on node ${step.node}`)), h("td", { class: "wide" }, bar), h("td", { class: "number" }, micros(took)));
+    return h("tr", {}, h("th", { scope: "row" }, STEPS[step.step](step), step.node && step.node !== row.node && (step.count || step.step !== "delivered") && h("small", {}, ` on node ${nodeName(step.node)}`)), h("td", { class: "wide" }, bar), h("td", { class: "number" }, micros(took)));
   });
   /** @type {Record<string, string>} */
   const again = row.kind === "push" ? { what: "push", name: row.name, user: row.to_user, session: row.to_session, queue: row.queue } : { what: row.kind, name: row.name };

@@ -10,7 +10,7 @@ import { confirm } from "./confirm.js";
 import { action, Detail, readOnlyNotice, Split } from "./detail.js";
 import { h, named, notify } from "./dom.js";
 import { count, dateAndTime, several, since } from "./format.js";
-import { nodeColumn, total } from "./nodes.js";
+import { nodeColumn, nodeName, total } from "./nodes.js";
 import { links } from "./sessions.js";
 
 const SESSIONS_MAX = 50;
@@ -105,7 +105,7 @@ class UserDetail extends Detail {
     if (sure === null) return;
     await this.change(async () => {
       const ended = await ask("token.revoke", { user: this.id });
-      const warning = ended.missing.map(({ node, why }) => ` Node ${node} may not know yet: ${why}.`).join("");
+      const warning = ended.missing.map(({ node, why }) => ` Node ${nodeName(node)} may not know yet: ${why}.`).join("");
       const scope = ended.realm === "*" ? "in all realms" : `in realm ${ended.realm}`;
       notify(`The tokens of ${this.id} are revoked${ended.realm ? ` ${scope}` : ""}; ${several(ended.sessions, "session")} ended.${warning}`);
     });

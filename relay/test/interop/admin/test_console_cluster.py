@@ -1,0 +1,59 @@
+"""Tests, in Chromium, that the console's figures cover all nodes of a real cluster or say which ones they cover."""
+
+import re
+import signal
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.polling import wait_until
+from relay.test.support.requirements import require
+from relay.test.support.servers.browsers import Tab
+from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.tools.console_world import CONFIG, Talker, operate, sign_in
+
+
+class ClusterConsoleTests(SynchronousTestCase):
+    def setUp(self):
+        require("chromium")
+        # The clients do not answer pings, so the heartbeat must outlast a test.
+        cluster = ClusterProcesses(3, **CONFIG, timing={"heartbeat_s": 600})
+        self.addCleanup(cluster.close)
+        self.nodes = cluster.nodes
+        for number, node in self.nodes.items():
+            node.config["node_name"] = f"n{number}"
+            node.start()
+        wait_until(lambda: operate(self.nodes[1], "cluster.status", {})["well"], interval_s=0.2)
+        self.tab = Tab()
+        self.addCleanup(self.tab.close)
+
+    def connect_to_each_node(self):
+        clients = [Talker(node.stream, f"user{number}") for number, node in self.nodes.items()]
+        for client in clients:
+            self.addCleanup(client.close)
+        return clients
+
+    def test_sessions_show_the_names_of_their_nodes(self):
+        self.connect_to_each_node()
+        sign_in(self.tab, self.nodes[1], "sessions")
+        self.tab.wait(lambda: sorted(self.tab.texts("tbody td.node")) == ["n1 (1)", "n2 (2)", "n3 (3)"])
+
+    def test_trace_adds_up_the_deliveries_of_all_nodes(self):
+        clients = self.connect_to_each_node()
+        for client in clients:
+            self.assertEqual(client.ask(kind="subscribe", name="room")["kind"], "reply")
+        sign_in(self.tab, self.nodes[1], "trace?channel=room")
+
+        def is_total_shown():
+            clients[0].ask(kind="publish", name="room", body="hi")
+            return "delivered to 3 sessions on 3 nodes" in self.tab.texts(".ways .end")
+
+        wait_until(is_total_shown, interval_s=0.5)
+
+    def test_figures_say_that_a_dead_node_is_missing(self):
+        self.nodes[3].signal(signal.SIGKILL)
+        sign_in(self.tab, self.nodes[1], "overview")
+        self.tab.wait(lambda: re.findall(r"n\d", "".join(self.tab.texts(".coverage"))) == ["n1", "n2"])
+        self.tab.wait(lambda: "Sum over 2 nodes" in self.tab.texts("h2"))
+
+        self.tab.driver.execute_script("location.hash = '#/cluster'")
+        self.tab.wait(lambda: {"no answer" in lag for lag in self.tab.texts("td[data-title=Lag]")} == {True})
