@@ -20,7 +20,7 @@ from relay.config.types import WHOLE_MAX, SecretRef
 
 Path = tuple[str | int, ...]
 
-SAMPLES: Final = ("x", "/", "0" * 64, f"sha256${'0' * 64}", f"{'A' * 43}=", "turn:localhost")
+SAMPLES: Final = ("x", "/", "/x", "0" * 64, f"sha256${'0' * 64}", f"{'A' * 43}=", "turn:localhost")
 """The strings from which ``sample`` chooses a valid placeholder.
 
 For every required setting or list entry that is restricted by a regular expression, at least one of these strings must
