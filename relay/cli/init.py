@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import os
+import re
 import secrets
 import shlex
 import subprocess
@@ -12,78 +12,50 @@ from pathlib import Path
 from typing import Final
 
 import click
+from twisted.internet.abstract import isIPv6Address
 
-from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
+from relay.cli import _config_generator as generator
+from relay.cli._config_generator import ApiKeys, Node
 from relay.config import Config
 from relay.config._redis_url import parse_redis_url
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports
 
-SECRET_BYTES: Final = 32
 SECRETS_DIRECTORY: Final = "relay-secrets"
 GIT_TIMEOUT_S: Final = 10
 SAMPLE_SHA256: Final = "ee96ba2f76f87fc81c7b3168192ed870a64d0842b3c4e69258b013849407bdd2"
 """The digest of the ``relay.yaml`` in relay's repository, which is the only file that this command replaces."""
-TEXT: Final = """\
+HEADER: Final = """\
 # A relay node: relay run --config={name}
 # Validate this file with "relay config check {name}". See all settings with "relay config show {name}".
-
-data: {data}                 # the data directory
-
-listeners:                          # local only; for remote clients use tcp:8000 with tls
-  - name: web                       # the demo app, HTTP and WebSocket
-    address: tcp:8080:interface=127.0.0.1
-    protocols: [http, websocket, wamp]    # wamp is for Autobahn; add mqtt or centrifuge for their clients
-    # Pages from other origins, such as your front end's development server, must be listed:
-    # websocket: {{origins: ["http://localhost:5173"]}}
-  - name: stream                    # TCP clients
-    address: tcp:8000:interface=127.0.0.1
-    protocols: [relay, wamp]        # add mqtt for MQTT clients, which send their token as the password
-
-auth:                               # every client needs a token: relay token create ann
-  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
-  jwt:
-    - name: own
-      algorithms: [HS256]
-      secret: {secret}
-      permissions:                  # for tokens that specify none
-        publish: [lobby, "room.**", "user.{{user}}.**"]
-        subscribe: [lobby, "room.**", "user.{{user}}.**"]
-        presence: [lobby, "room.**"]
-        push: ["**"]
-        enqueue: []                 # queues that users may add jobs to; the HTTP API's keys may use all
-        call: ["**"]
-        register: ["hello.{{user}}"]
-
-api:
-  keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
-    # Both keys act only in the realm "default". To log out other tenants' users, add realm: NAME, or realm: "" for all.
-    - name: backend                 # may only publish, push, enqueue, call and log users out
-      role: publish
-      hash: {backend_hash}
-      may_log_out: true
-    - name: operator                # may do everything in its realm, also in the console
-      role: admin
-      hash: {operator_hash}
-      session_listeners: [stream]   # where the relay command may use it as --token
-
-channels:
-  - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
 """
+LOCAL_NODES_MAX: Final = 9
 
 
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False), default="relay.yaml")
 @click.option("--redis", "redis_url", metavar="URL", help="Keep all state in this Redis: redis://… or rediss://….")
-def init(file: str, redis_url: str | None) -> None:
+@click.option("--host", "hosts", multiple=True, help="Set up a cluster with a node on this host; repeat for each node.")
+@click.option(
+    "--nodes",
+    "node_count",
+    type=click.IntRange(1, LOCAL_NODES_MAX),
+    help="Set up a cluster with this many nodes on this machine.",
+)
+def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: int | None) -> None:
     """Write a starter configuration to FILE (by default relay.yaml), and print the next steps.
 
     The file contains a new secret for signing tokens. It also sets up two API keys, one for a back end and one for an
     operator. The keys are printed only once. The configuration always uses the ports 8080 and 8000.
 
-    If git would track FILE, the secret goes into the directory relay-secrets beside it, which git ignores. A Redis
+    All nodes of a cluster use the same file, and the command that starts each of them is printed.
+
+    If git would track FILE, the secrets go into the directory relay-secrets beside it, which git ignores. A Redis
     password always goes there.
     """
+    if sum((redis_url is not None, bool(hosts), node_count is not None)) > 1:
+        raise click.UsageError("give only one of --redis, --host and --nodes")
+    peers = _nodes_on_this_machine(node_count) if node_count else _nodes_on_hosts(hosts)
     try:
         redis = None if redis_url is None else parse_redis_url(redis_url)
     except ValueError as error:
@@ -95,57 +67,108 @@ def init(file: str, redis_url: str | None) -> None:
     if os.path.lexists(path) and not replaces_sample:
         raise ConfigError(f"{file} already exists; choose another name or remove it")
 
-    secret = secrets.token_urlsafe(SECRET_BYTES)
+    secret = generator.new_secret()
     written = file
-    if replaces_sample or _would_git_track(path):
+    keeps_secrets_apart = replaces_sample or _would_git_track(path)
+    if keeps_secrets_apart:
         secret_file = _write_ignored_secret(path, secret)
-        secret = f"{{file: {SECRETS_DIRECTORY}/{secret_file.name}}}"
+        secret = _reference_to(secret_file)
         written = f"{file}, and its signing secret to {secret_file}, which git ignores"
 
-    backend_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
-    operator_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
-    text = TEXT.format(
-        name=path.name,
-        data="./relay-data",
-        secret=secret,
-        backend_hash=hash_of(backend_key),
-        operator_hash=hash_of(operator_key),
-    )
+    keys = ApiKeys()
+    sections = [
+        HEADER.format(name=path.name),
+        generator.node_sections(peers[0] if peers else Node()),
+        generator.access_sections(secret, keys),
+    ]
     if redis is not None:
-        text += _redis_sections(path, redis)
+        sections.append(_redis_sections(path, redis))
+    if peers:
+        sections.append(_shared_cluster_section(path, peers, keeps_secrets_apart))
     if replaces_sample:
         path.unlink()
-    _create_private_file(path, text)
+    _create_private_file(path, "\n".join(sections))
 
-    quoted = shlex.quote(file)
-    click.echo(
-        f"wrote {written}\n"
-        f"  start the node   relay run --config={quoted}\n"
-        f"  create a token   relay token create ann --config={quoted}\n"
-        "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”\n"
-        "\n"
-        "Save these API keys now. The file holds only their hashes.\n"
-        f"  back end         {backend_key}\n"
-        f"  operator         {operator_key}\n"
-        "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console."
-    )
+    click.echo(f"wrote {written}")
+    _print_next_steps(file, peers, keys)
     if redis is not None:
         click.echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.")
+    if hosts:
+        click.echo(f"\nCopy {file} and any {SECRETS_DIRECTORY} directory to every host, and keep them private.")
     for reason in check_ports(Config()):  # The file has the default addresses.
         click.echo(f"\nnote: before you start the node: {reason}", err=True)
 
 
+def _nodes_on_hosts(hosts: tuple[str, ...]) -> list[Node]:
+    for host in hosts:
+        if not re.fullmatch(r"[\w.-]+", host) and not isIPv6Address(host):
+            raise click.UsageError(f"--host {host!r}: give a host name or an IP address, without a port")
+    if len(set(hosts)) < len(hosts):
+        raise click.UsageError("give each --host once; for several nodes on this machine, use --nodes")
+    return [Node(number=number, host=host) for number, host in enumerate(hosts, 1)]
+
+
+def _nodes_on_this_machine(count: int) -> list[Node]:
+    """Return nodes with consecutive ports. The first has the default ones, where the other commands look for a node."""
+    default = Node()
+    return [
+        Node(
+            number=index + 1,
+            link_port=default.link_port + index,
+            web_port=default.web_port + index,
+            stream_port=default.stream_port + index,
+            data=f"{default.data}/n{index + 1}",
+        )
+        for index in range(count)
+    ]
+
+
 def _redis_sections(config_path: Path, settings: dict[str, str | int]) -> str:
-    """Return the ``store`` and ``redis`` sections as YAML, and write the password to a file of its own."""
-    lines = ["", "store: {kind: redis}                # all nodes that have this file act as one server", "redis:"]
-    for name, value in settings.items():
-        if name == "password":
-            password_file = _write_ignored_secret(config_path, str(value), "redis")
-            lines.append(f"  password: {{file: {SECRETS_DIRECTORY}/{password_file.name}}}")
-        else:
-            lines.append(f"  {name}: {json.dumps(value)}")
-    lines.append("  api: permitted                    # only a permission that names $raft opens the key-value store")
-    return "\n".join(lines) + "\n"
+    """Return the ``store`` and ``redis`` sections, and write the password to a file of its own."""
+    password = None
+    if "password" in settings:
+        password_file = _write_ignored_secret(config_path, str(settings["password"]), "redis")
+        password = _reference_to(password_file)
+    return generator.redis_sections(settings, password)
+
+
+def _shared_cluster_section(config_path: Path, peers: list[Node], keeps_secret_apart: bool) -> str:
+    """Return the first node's ``cluster`` section with a new secret, and a comment on how all nodes use it."""
+    secret = generator.new_secret()
+    if keeps_secret_apart:
+        secret = _reference_to(_write_ignored_secret(config_path, secret, "cluster"))
+
+    comment = "# All nodes use this file. It describes node 1, and the commands of the others override what differs:\n"
+    for node in peers:
+        comment += f"#   {_start_command(config_path.name, node, peers[0])}\n"
+    return comment + generator.cluster_section(peers[0], peers, secret)
+
+
+def _start_command(file: str, node: Node, first: Node) -> str:
+    variables = [f"{name}={shlex.quote(value)}" for name, value in node.variables(first).items()]
+    return " ".join([*variables, "relay run", f"--config={shlex.quote(file)}", *node.port_options(first)])
+
+
+def _print_next_steps(file: str, peers: list[Node], keys: ApiKeys) -> None:
+    quoted = shlex.quote(file)
+    for node in peers:
+        click.echo(f"  start node {node.number:<5} {_start_command(file, node, peers[0])}")
+    if not peers:
+        click.echo(f"  start the node   relay run --config={quoted}")
+    click.echo(
+        f"  create a token   relay token create ann --config={quoted}\n"
+        "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”\n"
+        "\n"
+        "Save these API keys now. The file holds only their hashes.\n"
+        f"  back end         {keys.backend}\n"
+        f"  operator         {keys.operator}\n"
+        "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console."
+    )
+
+
+def _reference_to(secret_file: Path) -> str:
+    """Return the YAML value that reads a secret from a file of ``_write_ignored_secret``."""
+    return f"{{file: {SECRETS_DIRECTORY}/{secret_file.name}}}"
 
 
 def _is_unmodified_sample(path: Path) -> bool:

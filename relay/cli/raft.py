@@ -70,7 +70,10 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @click.option("--json", "as_json", is_flag=True, help="Print the files' names as JSON.")
 def init(**options: Any) -> int:
-    """Write a configuration file for each node of a new cluster to DIRECTORY: n1.yaml, n2.yaml and so on."""
+    """Write a configuration file for each node of a new cluster to DIRECTORY: n1.yaml, n2.yaml and so on.
+
+    The nodes require no login, and accept only local clients. "relay init --host" sets up a cluster with logins.
+    """
     from relay.cli.raft_init import write_files
 
     return write_files(**options)

@@ -1,0 +1,175 @@
+"""Generates the configurations of ``relay init``, ``relay cluster init`` and ``relay demo``.
+
+A configuration is a sequence of the sections below. Users' scripts append sections to the generated files, and a
+section cannot appear twice, so an existing command must not start to write another one.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
+
+LOOPBACK: Final = "127.0.0.1"
+SECRET_BYTES: Final = 32
+
+_NODE: Final = """\
+data: {data}                 # the data directory
+
+listeners:                          # local only; for remote clients use tcp:{stream_port} with tls
+  - name: web                       # the demo app, HTTP and WebSocket
+    address: tcp:{web_port}:interface=127.0.0.1
+    protocols: [http, websocket, wamp, mqtt, centrifuge]    # wamp is for Autobahn
+    # Pages from other origins, such as your front end's development server, must be listed:
+    # websocket: {{origins: ["http://localhost:5173"]}}
+  - name: stream                    # TCP clients
+    address: tcp:{stream_port}:interface=127.0.0.1
+    protocols: [relay, wamp, mqtt]  # with logins, MQTT clients send a token as the password
+"""
+
+_ACCESS: Final = """\
+auth:                               # every client needs a token: relay token create ann
+  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
+  jwt:
+    - name: own
+      algorithms: [HS256]
+      secret: {secret}
+      permissions:                  # for tokens that specify none
+        publish: [lobby, "room.**", "user.{{user}}.**"]
+        subscribe: [lobby, "room.**", "user.{{user}}.**"]
+        presence: [lobby, "room.**"]
+        push: ["**"]
+        enqueue: []                 # queues that users may add jobs to; the HTTP API's keys may use all
+        call: ["**"]
+        register: ["hello.{{user}}"]
+
+api:
+  keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
+    # Both keys act only in the realm "default". To log out other tenants' users, add realm: NAME, or realm: "" for all.
+    - name: backend                 # may only publish, push, enqueue, call and log users out
+      role: publish
+      hash: {backend_hash}
+      may_log_out: true
+    - name: operator                # may do everything in its realm, also in the console
+      role: admin
+      hash: {operator_hash}
+      session_listeners: [stream]   # where the relay command may use it as --token
+
+channels:
+  - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
+"""
+
+_CLUSTER: Final = """\
+cluster:
+  name: {name}
+  node: {number}
+  listen: {listen}
+  api: auto                         # with credentials, "relay raft" needs an admin key as --token
+  peers:                            # the same on all nodes
+"""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Node:
+    """The settings that can differ between the nodes of a cluster. The defaults are those of a single node.
+
+    Attributes:
+        host: The address at which the other nodes reach this one, on ``link_port``.
+    """
+
+    number: int = 1
+    host: str = LOOPBACK
+    link_port: int = 7400
+    web_port: int = 8080
+    stream_port: int = 8000
+    data: str = "./relay-data"
+
+    @property
+    def link_listener(self) -> str:
+        """The endpoint on which this node accepts the other nodes."""
+        return f"tcp:{self.link_port}:interface={_escape_host(self.host)}"
+
+    @property
+    def link_address(self) -> str:
+        """The endpoint to which the other nodes connect."""
+        return f"tcp:{_escape_host(self.host)}:{self.link_port}"
+
+    def variables(self, first: Node) -> dict[str, str]:
+        """Return the environment variables with which this node runs from the file that was written for ``first``."""
+        own = self._as_variables()
+        written = first._as_variables()
+        return {name: value for name, value in own.items() if value != written[name]}
+
+    def port_options(self, first: Node) -> list[str]:
+        """Return the options that ``relay run`` needs in addition to ``variables``."""
+        if (self.web_port, self.stream_port) == (first.web_port, first.stream_port):
+            return []
+        return [f"--port=web={self.web_port}", f"--port=stream={self.stream_port}"]
+
+    def _as_variables(self) -> dict[str, str]:
+        return {
+            "RELAY_CLUSTER__NODE": str(self.number),
+            "RELAY_CLUSTER__LISTEN": self.link_listener,
+            "RELAY_DATA": self.data,
+        }
+
+
+def new_secret() -> str:
+    """Return a random secret for signing tokens, or for the links of a cluster."""
+    return secrets.token_urlsafe(SECRET_BYTES)
+
+
+def _new_api_key() -> str:
+    return PREFIX + secrets.token_urlsafe(KEY_BYTES)
+
+
+@dataclass(frozen=True, repr=False)
+class ApiKeys:
+    """Newly generated API keys. A configuration holds only their hashes."""
+
+    backend: str = field(default_factory=_new_api_key)
+    operator: str = field(default_factory=_new_api_key)
+
+
+def node_sections(node: Node) -> str:
+    """Return the data directory and the listeners, which accept the same protocols in every deployment."""
+    return _NODE.format(data=node.data, web_port=node.web_port, stream_port=node.stream_port)
+
+
+def access_sections(secret: str, keys: ApiKeys) -> str:
+    """Return the sections that require a login. ``secret`` is the YAML value of the secret that signs tokens."""
+    return _ACCESS.format(secret=secret, backend_hash=hash_of(keys.backend), operator_hash=hash_of(keys.operator))
+
+
+def cluster_section(node: Node, peers: Sequence[Node], secret: str | None, name: str = "relay") -> str:
+    """Return the ``cluster`` section of ``node``. ``secret`` is a YAML value, which only a local cluster may omit."""
+    text = _CLUSTER.format(name=quote(name), number=node.number, listen=quote(node.link_listener))
+    for peer in peers:
+        text += f"    - {{node: {peer.number}, address: {quote(peer.link_address)}}}\n"
+    if secret is not None:
+        text += f"  secret: {secret}\n"
+    return text
+
+
+def redis_sections(settings: Mapping[str, str | int], password: str | None) -> str:
+    """Return the ``store`` and ``redis`` sections. ``password`` is a YAML value that replaces that of ``settings``."""
+    lines = ["store: {kind: redis}                # all nodes that have this file act as one server", "redis:"]
+    for name, value in settings.items():
+        text = password if name == "password" else json.dumps(value)
+        lines.append(f"  {name}: {text}")
+    lines.append("  api: permitted                    # only a permission that names $raft opens the key-value store")
+    return "\n".join(lines) + "\n"
+
+
+def quote(value: str) -> str:
+    """Quote ``value`` for YAML."""
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _escape_host(host: str) -> str:
+    """Escape ``host`` for use in an endpoint string."""
+    return host.replace(":", "\\:")

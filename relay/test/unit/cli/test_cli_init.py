@@ -1,0 +1,113 @@
+"""Tests for the configurations that ``relay init`` and ``relay cluster init`` generate for each deployment."""
+
+import re
+import shlex
+from pathlib import Path
+
+import yaml
+from click.testing import CliRunner
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cli import init
+from relay.cli.config_check import examine
+from relay.cli.main import cli
+from relay.config import Config
+from relay.config.loader.load import load
+from relay.core.auth.chain import allows_anonymous
+
+HOSTS = ("--host", "10.0.0.1", "--host", "relay2.internal", "--host", "fd00::3")
+
+
+class InitCase(SynchronousTestCase):
+    def setUp(self):
+        self.directory = Path(self.mktemp()).resolve()
+        self.directory.mkdir()
+        self.file = self.directory / "relay.yaml"
+        self.patch(init, "check_ports", lambda config: ())
+
+    def init(self, *options):
+        return CliRunner().invoke(cli, ["init", str(self.file), *options], catch_exceptions=False)
+
+    def environments(self, *options):
+        """Run ``relay init``, and return the variables in each node's printed command."""
+        commands = re.findall(r"start node \d +(.*)relay run", self.init(*options).stdout)
+        return [dict(word.split("=", 1) for word in shlex.split(command)) for command in commands]
+
+    def assert_accepts_default_clients(self, file):
+        accepted = [set(listener.protocols) for listener in load(str(file), {}).listeners]
+        self.assertEqual(accepted, [set(listener.protocols) - {"grpc"} for listener in Config().listeners])
+
+
+class ProtocolTests(InitCase):
+    def test_single_node(self):
+        self.init()
+        self.assert_accepts_default_clients(self.file)
+
+    def test_cluster(self):
+        self.init(*HOSTS)
+        self.assert_accepts_default_clients(self.file)
+
+    def test_redis(self):
+        self.init("--redis", "redis://redis.example")
+        self.assert_accepts_default_clients(self.file)
+
+    def test_file_per_node(self):
+        CliRunner().invoke(cli, ["cluster", "init", str(self.directory)])
+        self.assert_accepts_default_clients(self.directory / "n2.yaml")
+
+
+class SharedFileTests(InitCase):
+    def test_each_host_listens_on_its_own_address(self):
+        clusters = [load(str(self.file), variables).cluster for variables in self.environments(*HOSTS)]
+        self.assertEqual(
+            {cluster.node: cluster.listen for cluster in clusters},
+            {
+                1: "tcp:7400:interface=10.0.0.1",
+                2: "tcp:7400:interface=relay2.internal",
+                3: r"tcp:7400:interface=fd00\:\:3",
+            },
+        )
+
+    def test_every_node_passes_the_check(self):
+        errors = [examine(str(self.file), variables)[0] for variables in self.environments(*HOSTS)]
+        self.assertEqual(errors, [[], [], []])
+
+    def test_local_nodes_have_their_own_data(self):
+        directories = [load(str(self.file), variables).data for variables in self.environments("--nodes", "3")]
+        self.assertEqual(directories, ["./relay-data/n1", "./relay-data/n2", "./relay-data/n3"])
+
+    def test_local_nodes_have_their_own_ports(self):
+        output = self.init("--nodes", "3").stdout
+        self.assertEqual(re.findall(r"--port=(\S+)", output), ["web=8081", "stream=8001", "web=8082", "stream=8002"])
+
+    def test_login_is_required(self):
+        self.init("--nodes", "3")
+        self.assertFalse(allows_anonymous(load(str(self.file), {}).auth))
+
+    def test_cluster_secret_stays_out_of_git(self):
+        self.patch(init, "_would_git_track", lambda path: True)
+        self.init(*HOSTS)
+        self.assertNotIn(load(str(self.file), {}).cluster.secret, self.file.read_text())
+
+
+class UsageTests(InitCase):
+    def assert_refused(self, message, *options):
+        result = self.init(*options)
+        self.assertIn(message, result.stderr)
+        self.assertEqual((result.exit_code, list(self.directory.iterdir())), (2, []))
+
+    def test_two_deployments(self):
+        self.assert_refused("give only one of", "--nodes", "3", "--redis", "redis://redis.example")
+
+    def test_repeated_host(self):
+        self.assert_refused("give each --host once", "--host", "a", "--host", "a")
+
+    def test_host_with_port(self):
+        self.assert_refused("without a port", "--host", "a:7400")
+
+
+class FilePerNodeTests(InitCase):
+    def test_scripts_can_append_other_sections(self):
+        CliRunner().invoke(cli, ["cluster", "init", str(self.directory)])
+        settings = yaml.safe_load((self.directory / "n1.yaml").read_text())
+        self.assertEqual(list(settings), ["data", "listeners", "cluster"])
