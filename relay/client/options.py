@@ -114,6 +114,7 @@ class DirectSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
     rejoin_timeout_s: float = 60.0
     """How long a conversation without a working path waits for the clients to reconnect, before it fails."""
+    _loopback_only: bool = False  # For relay demo, which must not be reachable from other machines.
 
 
 Function = TypeVar("Function", bound=Callable[..., Any] | None)

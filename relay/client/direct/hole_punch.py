@@ -125,12 +125,14 @@ class HolePunchPath:
     """A ``DirectPath`` that punches a hole through NATs and then runs an encrypted KCP (reliable UDP) link over it."""
 
     @renamed_parameters(guide="signaling")
-    def __init__(self, runtime: Runtime, signaling: PunchSignaling, owner: PathOwner) -> None:
+    def __init__(
+        self, runtime: Runtime, signaling: PunchSignaling, owner: PathOwner, *, _loopback_only: bool = False
+    ) -> None:
         self._runtime = runtime
         self._signaling = signaling
         self._owner = owner
         self._private_key = runtime.random_bytes(KEY_BYTES)
-        self._sockets = Sockets(runtime, self._receive)
+        self._sockets = Sockets(runtime, self._receive, _loopback_only=_loopback_only)
         self._timers = Timers(runtime)
         self._started_at = runtime.now()
         self._ticks = 0

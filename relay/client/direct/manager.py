@@ -180,7 +180,8 @@ class ConversationManager:
             return None
         signaling = NodeSignaling(driver, self._call_node, invite, calling)
         if PUNCH in invite.ways:
-            return partial(HolePunchPath, driver.runtime, signaling)
+            loopback_only = driver.core.options.direct._loopback_only
+            return partial(HolePunchPath, driver.runtime, signaling, _loopback_only=loopback_only)
         if find_spec("aiortc"):
             return partial(WebRtcPath, driver.runtime, calling, signaling.ice_servers)
         return None

@@ -34,7 +34,10 @@ _IPV4_MAPPED_PREFIX: Final = "::ffff:"
 class Sockets:
     """A set of UDP sockets, numbered from 0. ``receive(number, datagram, source)`` is called for each datagram."""
 
-    def __init__(self, runtime: Runtime, receive: Callable[[int, bytes, HostPort], object]) -> None:
+    def __init__(
+        self, runtime: Runtime, receive: Callable[[int, bytes, HostPort], object], *, _loopback_only: bool = False
+    ) -> None:
+        self._loopback_only = _loopback_only
         self._runtime = runtime
         self._receive = receive
         self._sockets: dict[int, tuple[socket.socket, Task]] = {}
@@ -48,7 +51,7 @@ class Sockets:
         first = len(self._sockets)
         for number in range(first, first + count):
             try:
-                sock = _bind_socket()
+                sock = _bind_loopback_socket() if self._loopback_only else _bind_socket()
             except OSError as error:
                 if not number or error.errno not in (errno.EMFILE, errno.ENFILE):
                     raise
@@ -74,6 +77,8 @@ class Sockets:
         """Return socket 0's address on each interface (RFC 8445 section 5.1.1.1), those that lead to the node first."""
         sock, _ = self._sockets[0]
         port = sock.getsockname()[1]
+        if self._loopback_only:
+            return (sock.getsockname(),)
         addresses = [*self.local(node_hosts), *((host, port) for host in _interface_hosts())]
         return tuple(dict.fromkeys(addresses))[:LOCAL_CANDIDATES_MAX]
 
@@ -160,6 +165,17 @@ def _interface_hosts() -> list[str]:
     addresses = [entry.ip for adapter in adapters for entry in adapter.ips]
     hosts = [address if isinstance(address, str) else address[0] for address in addresses]  # IPv6 comes as a tuple.
     return [host for scope in ("public", "private") for host in hosts if scope_of(host) == scope]
+
+
+def _bind_loopback_socket() -> socket.socket:
+    sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        sock.setblocking(False)
+        sock.bind(("127.0.0.1", 0))
+    except OSError:
+        sock.close()
+        raise
+    return sock
 
 
 def _bind_socket() -> socket.socket:
