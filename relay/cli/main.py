@@ -43,6 +43,7 @@ Exit status: 0 success, 1 failure, 2 invalid usage or configuration, 3 cannot co
 OTHER: Final = "Other commands"
 SECTIONS: Final = {
     "Set up and run a node": {
+        "demo": ("relay.cli._demo.command:demo", "Try a temporary three-node cluster with some traffic."),
         "init": ("relay.cli.init:init", "Write a starter configuration with a new secret."),
         "run": ("relay.cli.server:run", "Run a node in the foreground."),
         "config": ("relay.cli.config:config", "Check and print configurations."),

@@ -42,6 +42,7 @@ EXCEPTIONS = {
     "relay.bridges.registries.http_client": ({"OpenerDirector"}, "the reactor is not installed yet"),
     "relay.bridges.registries.node_discovery": ({"socket.connect"}, "it only asks the kernel for a route"),
     "relay.bridges.registries.zookeeper": ({"KazooClient"}, "kazoo has its own sockets"),
+    "relay.cli._demo.traffic": ({"open_connection"}, "asyncio, and only to the nodes that the demo has started"),
     "relay.cli.client_status": ({"urlopen"}, "the command blocks"),
     "relay.client.aio": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.direct._turn_selection": ({"open_connection"}, "asyncio"),

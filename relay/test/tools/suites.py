@@ -17,6 +17,7 @@ EXTENDED_MODULES = frozenset(
         "test_bench_raft",
         "test_cli_client",
         "test_cli_config",
+        "test_cli_demo",
         "test_cli_key",
         "test_cli_operate",
         "test_cli_queue",

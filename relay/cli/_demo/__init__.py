@@ -1,0 +1,7 @@
+"""``relay demo``: a temporary cluster with a little traffic.
+
+command.py    the command
+tour.py       the sequence of events, and what is printed
+cluster.py    configures, starts and kills the nodes
+traffic.py    the clients
+"""

@@ -1,0 +1,28 @@
+"""The ``relay demo`` command."""
+
+from __future__ import annotations
+
+import asyncio
+
+import click
+
+from relay.util import platforms
+
+
+@click.command()
+def demo() -> None:
+    """Run a temporary three-node cluster with some traffic, and print a link to its console.
+
+    The clients are an MQTT sensor, an Autobahn component, a queue worker, a tunnel, two peers with a direct connection,
+    and the publisher and subscriber of a durable channel. Everything uses free ports on 127.0.0.1.
+
+    Enter kills the leader, shows how the cluster recovers, and starts the node again. Ctrl-C stops the nodes and
+    deletes their files.
+    """
+    if not platforms.IS_POSIX:
+        raise click.ClickException(platforms.NO_SERVER_ON_WINDOWS)
+
+    # Imported lazily: it needs modules that Windows lacks, and --help should stay fast.
+    from relay.cli._demo.tour import run_until_stopped
+
+    asyncio.run(run_until_stopped())
