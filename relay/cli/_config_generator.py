@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+from twisted.internet.abstract import isIPAddress, isIPv6Address
+
 from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
 
 LOOPBACK: Final = "127.0.0.1"
@@ -91,7 +93,11 @@ class Node:
     @property
     def link_listener(self) -> str:
         """The endpoint on which this node accepts the other nodes."""
-        return f"tcp:{self.link_port}:interface={_escape_host(self.host)}"
+        interface = LOOPBACK if self.host == "localhost" else self.host
+        if isIPAddress(interface) or isIPv6Address(interface):
+            return f"tcp:{self.link_port}:interface={_escape_host(interface)}"
+        # A host name cannot select an interface. Such a cluster always has a secret, which authenticates its links.
+        return f"tcp:{self.link_port}"
 
     @property
     def link_address(self) -> str:

@@ -57,13 +57,13 @@ class ProtocolTests(InitCase):
 
 
 class SharedFileTests(InitCase):
-    def test_each_host_listens_on_its_own_address(self):
+    def test_each_node_listens_on_its_ip_address_if_that_is_known(self):
         clusters = [load(str(self.file), variables).cluster for variables in self.environments(*HOSTS)]
         self.assertEqual(
             {cluster.node: cluster.listen for cluster in clusters},
             {
                 1: "tcp:7400:interface=10.0.0.1",
-                2: "tcp:7400:interface=relay2.internal",
+                2: "tcp:7400",
                 3: r"tcp:7400:interface=fd00\:\:3",
             },
         )
@@ -111,3 +111,12 @@ class FilePerNodeTests(InitCase):
         CliRunner().invoke(cli, ["cluster", "init", str(self.directory)])
         settings = yaml.safe_load((self.directory / "n1.yaml").read_text())
         self.assertEqual(list(settings), ["data", "listeners", "cluster"])
+
+    def test_host_names_pass_the_check(self):
+        CliRunner().invoke(cli, ["cluster", "init", str(self.directory), "--host", "relay.internal"])
+        errors, _ = examine(str(self.directory / "n1.yaml"), {})
+        self.assertEqual(errors, [])
+
+    def test_localhost_stays_on_loopback(self):
+        CliRunner().invoke(cli, ["cluster", "init", str(self.directory), "--host", "localhost"])
+        self.assertEqual(load(str(self.directory / "n1.yaml"), {}).cluster.listen, "tcp:7401:interface=127.0.0.1")
