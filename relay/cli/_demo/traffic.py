@@ -148,10 +148,10 @@ class Traffic:
         finished = component.start(asyncio.get_running_loop())
         try:
             await asyncio.shield(finished)
-        except asyncio.CancelledError:
-            component.stop()
-            await asyncio.wait([finished], timeout=OPTIONS.close_timeout_s)
-            raise
+        finally:
+            if not finished.done():
+                component.stop()
+                await asyncio.wait([finished], timeout=OPTIONS.close_timeout_s)
 
     async def _job_producer(self) -> None:
         """Add jobs to a queue."""

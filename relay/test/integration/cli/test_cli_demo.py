@@ -149,7 +149,7 @@ class DemoTests(SynchronousTestCase):
         self.demo.send_signal(signal.SIGINT)
         self.assertEqual(self.demo.wait(TIMEOUT_S), 0, self.output.read_text())
         self.assertEqual((self.processes(), list(self.home.iterdir())), ([], []))
-        self.assertNotIn("Traceback", self.output.read_text())
+        self.printed("Stopped the nodes")
 
     def test_interrupt_during_start_leaves_nothing(self):
         self.printed("Starting three nodes")
