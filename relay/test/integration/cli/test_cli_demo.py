@@ -11,11 +11,12 @@ import tempfile
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Backend
 from relay.errors import RelayError
 from relay.test.support.polling import wait_until
+from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import inherited
 
 TIMEOUT_S = 300
@@ -24,8 +25,7 @@ LOOPBACK_IN_PROC = "0100007F"
 
 class DemoTests(SynchronousTestCase):
     def setUp(self):
-        if sys.platform != "linux":
-            raise SkipTest("the demo's processes and sockets are found in /proc")
+        require("procfs")
         directory = Path(tempfile.mkdtemp(prefix="relay-test-demo-"))
         self.addCleanup(shutil.rmtree, directory, True)
         self.output = directory / "output"
