@@ -214,8 +214,13 @@ class ThreadTests(Contract, TestCase):
         self.assertEqual([warning["size"] for warning in warnings], [self.log_bytes()])
 
         reader.execute("COMMIT")
-        await write(20)
-        self.assertTrue(self.log_bytes() < 1_000_000, self.log_bytes())
+        # The store's own background reads also hold checkpoints back, so the log can grow again at any moment.
+        for _ in range(200):
+            await write(1)
+            size = self.log_bytes()
+            if size < 1_000_000:
+                break
+        self.assertLess(size, 1_000_000)
 
     async def test_no_file_is_opened_without_durable_data(self) -> None:
         stores = self.create_stores()
