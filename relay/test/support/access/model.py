@@ -236,7 +236,7 @@ class Model:
     def authenticate(self, credential):
         """Return the identity that the first authenticator to handle ``credential`` gives it, or None."""
         is_challenge = credential.kind in ("wampcra", "cryptosign")
-        if is_challenge and "procedure" not in self.configuration.order:
+        if is_challenge and not self._asks_procedure(credential.method):
             return None  # auth.wamp handles it, and knows none of these users.
         handlers = [name for name in self.configuration.order if self._handles(name, credential)]
         if not handlers:
