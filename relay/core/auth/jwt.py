@@ -21,9 +21,10 @@ from __future__ import annotations
 import math
 from base64 import urlsafe_b64decode
 from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import attrs
 import msgspec
@@ -62,8 +63,13 @@ from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
 from relay.wire.names import to_name
 
+if TYPE_CHECKING:
+    from jwt.algorithms import HMACAlgorithm
+
 # How many keys to try for a token without a key ID. This covers the largest allowed key set.
 TRIED_MAX: Final = KEYS_MAX
+HEADERS_MAX: Final = 32
+"""The number of decoded headers to keep. All tokens that an issuer signs with one key usually have the same."""
 SECONDS_LATEST: Final = 253_402_300_799
 """The end of the year 9999 in Unix seconds.
 
@@ -101,11 +107,18 @@ class JwtAuthenticator:
         self._algorithms = accepted_algorithms(config)
         import jwt  # imported lazily: a node without auth.jwt does not need PyJWT
 
+        from relay.core.auth.jwt_hmac import PreparedHmacAlgorithm
+
         self._pyjwt = jwt
         self._jws = jwt.PyJWS(algorithms=self._algorithms)
+        for name in set(self._algorithms).intersection(HMAC_ALGORITHMS):
+            original = cast("HMACAlgorithm", self._jws.get_algorithm_by_name(name))
+            self._jws.unregister_algorithm(name)
+            self._jws.register_algorithm(name, PreparedHmacAlgorithm(original))
         for name, algorithm in ALGORITHM_ALIASES.items():
             if algorithm in self._algorithms:
                 self._jws.register_algorithm(name, self._jws.get_algorithm_by_name(algorithm))
+        self._decode_header = lru_cache(maxsize=HEADERS_MAX)(self._jws.get_unverified_header)
         self._has_warned_of_audience = False
 
     def stop(self) -> None:
@@ -170,7 +183,8 @@ class JwtAuthenticator:
         if token.count(".") != 2:
             raise Declined("the token is not a valid JSON Web Token")
         try:
-            header = self._jws.get_unverified_header(token)
+            # The other two parts are left out, because ``_verify_signature`` decodes and checks them.
+            header = self._decode_header(token.partition(".")[0] + "..")
         except (self._pyjwt.PyJWTError, ValueError, RecursionError):
             raise Declined("the token is not a valid JSON Web Token") from None
 
