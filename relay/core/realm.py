@@ -243,6 +243,7 @@ class Realm:
         "delivery_bucket",
         "devices",
         "directory",
+        "largest_channel_size",
         "name",
         "patterns",
         "procedure_patterns",
@@ -260,6 +261,8 @@ class Realm:
         self.users: dict[str, dict[Session, None]] = {}
         self.devices: dict[tuple[str, str], Session] = {}
         self.channels: dict[str, Channel] = {}
+        self.largest_channel_size = 0
+        """The most members that a channel or pattern has had since the realm was created."""
         self.patterns: PatternTable[Channel] = ChannelPatterns()
         self.selective_count = 0
         """The number of subscriptions that do not receive every event (``relay.core.channels.event_filters``)."""

@@ -3,7 +3,10 @@
 The reactor limits how many bytes a connection gets in one iteration, but a few kilobytes of publications to a large
 channel can cause millions of deliveries. The decrypted input is therefore passed to the protocol in portions, and the
 deliveries are counted after each. A message reaches at most the sessions of its realm, so their number determines the
-size of a portion. In a small realm, reads are never divided.
+size of the first portion. In a small realm, reads are never divided.
+
+If a connection's input has caused few deliveries, its next read is handled whole, and counted again. It may turn to a
+large channel at any time, so that is done only as far as the realm's largest channel allows.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ MESSAGE_BYTES: Final = 100
 PORTION_BYTES_MIN: Final = 512
 GROWTH_MAX: Final = 8
 """While portions cause hardly any deliveries, their size doubles, up to this multiple of the first."""
+WHOLE_READ_LIMIT: Final = GROWTH_MAX * DELIVERIES_PER_TURN * MESSAGE_BYTES
+"""The limit on a whole read's size times the size of the largest channel. A grown portion risks as much."""
 
 
 def portion_bytes_for(session: Session) -> int:
@@ -39,10 +44,20 @@ class InputBacklog:
 
     Args:
         handle: Decodes and handles a portion.
-        on_empty: Called when all input has been handled.
+        on_empty: Called when all input has been handled, with whether it had small audiences.
     """
 
-    __slots__ = ("_data", "_flushes", "_handle", "_hub", "_offset", "_on_empty", "_peer", "_portion_bytes")
+    __slots__ = (
+        "_data",
+        "_deliveries",
+        "_flushes",
+        "_handle",
+        "_hub",
+        "_offset",
+        "_on_empty",
+        "_peer",
+        "_portion_bytes",
+    )
 
     def __init__(
         self,
@@ -50,7 +65,7 @@ class InputBacklog:
         peer: Peer,
         flushes: FlushBacklog,
         handle: Callable[[bytes], None],
-        on_empty: Callable[[], None],
+        on_empty: Callable[[bool], None],
     ) -> None:
         self._hub = session.hub
         self._portion_bytes = portion_bytes_for(session)
@@ -60,6 +75,7 @@ class InputBacklog:
         self._on_empty = on_empty
         self._data = b""
         self._offset = 0
+        self._deliveries = 0
 
     def start(self, data: bytes) -> None:
         """Start handling ``data``, at once unless the node is behind with sending."""
@@ -99,13 +115,14 @@ class InputBacklog:
             self._handle_next(size)
             caused = hub.metrics.delivered - delivered_before
             deliveries += caused
+            self._deliveries += caused
             is_used_up = deliveries >= DELIVERIES_PER_TURN or hub.clock.seconds() > deadline
             if caused < size:  # Less than one delivery per byte means that the audiences are small.
                 size = min(2 * size, GROWTH_MAX * self._portion_bytes)
             else:
                 size = self._portion_bytes
 
-        self._on_empty()
+        self._on_empty(self._deliveries < len(self._data))
         self._peer.resume("turn")
         return is_used_up
 

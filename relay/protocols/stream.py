@@ -26,7 +26,7 @@ from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.outbox import CONTROL
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
-from relay.protocols.input_backlog import PORTION_BYTES_MIN, InputBacklog, portion_bytes_for
+from relay.protocols.input_backlog import PORTION_BYTES_MIN, WHOLE_READ_LIMIT, InputBacklog, portion_bytes_for
 from relay.protocols.rejection import HELP, is_typed
 from relay.wire import kinds
 from relay.wire.contracts import JSON_LINE, BoundedDialect
@@ -58,6 +58,7 @@ class StreamProtocol:
 
     __slots__ = (
         "_backlog",
+        "_has_small_audiences",
         "connection",
         "dialect",
         "direct_bytes_max",
@@ -81,6 +82,7 @@ class StreamProtocol:
         self.fast_path: FastPath | None = None
         self.direct_bytes_max = _ANY_SIZE
         self._backlog: InputBacklog | None = None
+        self._has_small_audiences = False
 
     def fail(self, error: RelayError) -> None:
         """Handle a protocol violation: let the core send the close reason, then ensure that the connection closes."""
@@ -126,14 +128,25 @@ class StreamProtocol:
         session = getattr(self.connection, "session", None)
         if session is None:
             return False
+        hub = session.hub
+        flushes = hub.flusher.backlog
+        size = len(data)
+        may_be_whole = self._has_small_audiences and size * session.realm.largest_channel_size <= WHOLE_READ_LIMIT
+        if may_be_whole and not (flushes.size and flushes.is_behind):
+            delivered_before = hub.metrics.delivered
+            self.direct_bytes_max = _ANY_SIZE
+            data_received(data)
+            self.direct_bytes_max = PORTION_BYTES_MIN
+            self._has_small_audiences = hub.metrics.delivered - delivered_before < size
+            return True
+
         portion_bytes = portion_bytes_for(session)
-        if len(data) <= portion_bytes:
+        if size <= portion_bytes:
             # Working this out for every read would add several percent to the cost of a call.
             self.direct_bytes_max = portion_bytes
             self.after(_PORTION_VALID_S, self._forget_portion_size)
             return False
 
-        flushes = session.hub.flusher.backlog
         if flushes is None:
             return False
 
@@ -156,8 +169,9 @@ class StreamProtocol:
     def _forget_portion_size(self) -> None:
         self.direct_bytes_max = min(self.direct_bytes_max, PORTION_BYTES_MIN)
 
-    def _remove_backlog(self) -> None:
+    def _remove_backlog(self, has_small_audiences: bool) -> None:
         self._backlog = None
+        self._has_small_audiences = has_small_audiences
         self.direct_bytes_max = PORTION_BYTES_MIN
 
     # --- DialectScheduler -------------------------------------------------------------------------------------------

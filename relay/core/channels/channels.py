@@ -434,6 +434,7 @@ class Channels:
         channel = self._channel_for_new_member(realm, name)
         subscription = Subscription(channel, options, int(hub.unix_time() * 1000), session.id)
         channel.members[session] = subscription
+        realm.largest_channel_size = max(realm.largest_channel_size, len(channel.members))
         session.subscriptions[name] = subscription
         session.subscribed_bytes += size
         if is_pattern:

@@ -13,7 +13,7 @@ from relay.core.sessions.flush_backlog import (
     FlushBacklog,
 )
 from relay.core.sessions.outbox import Flusher, Outbox
-from relay.protocols import input_backlog
+from relay.protocols import input_backlog, stream
 from relay.reactor.read_queue import SETUP_ABANDONED_S, SETUP_STALE_S, Priority, ReadQueue
 from relay.test.support.fixtures.busy_clock import BusyClock
 from relay.test.support.fixtures.core import Core
@@ -110,6 +110,65 @@ class MqttBurstTests(StreamBurstTests):
     def encode(self, body):
         payload = b"\x00\x04room" + body
         return bytes([self.PUBLISH, len(payload)]) + payload
+
+
+class PortionSizeTests(SynchronousTestCase):
+    """A realm has 100 sessions. A turn allows 100 deliveries, so a message for all of them would fill it."""
+
+    def setUp(self):
+        self.patch(input_backlog, "DELIVERIES_PER_TURN", 100)
+        self.patch(stream, "WHOLE_READ_LIMIT", 80_000)
+        self.core = Core()
+        self.clients = [self.core.connect(f"user{number}") for number in range(100)]
+        self.clients[0].send(kinds.SUBSCRIBE, "small")
+        listener = ListenerHarness("relay")
+        listener.listener_context.gate = self.core.gate
+        self.transport = listener.connect()
+        self.transport.feed(binary_stream(HELLO))
+
+        self.portions = []
+        handle_next = input_backlog.InputBacklog._handle_next
+
+        def record_portion(backlog, size):
+            self.portions.append(size)
+            return handle_next(backlog, size)
+
+        self.patch(input_backlog.InputBacklog, "_handle_next", record_portion)
+
+    def publish(self, channel, bodies):
+        self.portions.clear()
+        self.transport.feed(b"".join(encode_stream(publication(channel, body)) for body in bodies))
+
+    def subscribe_all(self):
+        for client in self.clients:
+            client.send(kinds.SUBSCRIBE, "large")
+
+    def test_idle_sessions_stop_dividing_the_reads_of_a_stream(self):
+        self.publish("small", BODIES)
+        self.assertGreater(len(self.portions), 1)
+        self.publish("small", BODIES)
+        self.publish("small", BODIES)
+        self.assertEqual(self.portions, [])
+        self.assertEqual(len(self.clients[0].receive(kinds.EVENT)), 3 * len(BODIES))
+
+    def test_stream_that_turns_to_a_large_channel_is_still_paused(self):
+        self.subscribe_all()
+        for _ in range(5):
+            self.publish("small", BODIES)
+        self.publish("large", BODIES)
+        self.assertEqual(self.transport.producerState, "paused")
+
+    def test_many_deliveries_make_reads_divided_again(self):
+        for client in self.clients[:10]:
+            client.send(kinds.SUBSCRIBE, "a.b.c.d")
+        for client in self.clients[10:20]:
+            client.send(kinds.SUBSCRIBE, "a.**")
+        for client in self.clients[20:30]:
+            client.send(kinds.SUBSCRIBE, "*.b.**")
+        self.publish("small", BODIES)
+        self.publish("a.b.c.d", [b""] * 100)
+        self.publish("small", BODIES)
+        self.assertGreater(len(self.portions), 1)
 
 
 class LargeFlushTests(SynchronousTestCase):
