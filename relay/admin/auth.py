@@ -34,7 +34,6 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
-from relay.admin.handlers.router_requests import METHOD
 from relay.admin.key_redemption import (
     REDEEM_PLAIN,
     REDEEM_SEALED,
@@ -54,6 +53,7 @@ from relay.core.auth.verification import IdentifyToken, Purpose, verify_bearer_t
 from relay.core.identity import Identity
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, permissions_for
+from relay.core.sessions.internal_session import METHOD
 from relay.errors import Expired, RelayError, Unauthenticated, Unavailable
 from relay.http.message import HttpError, Request, SiteLogin
 from relay.http.origin import allows, same_host
@@ -420,6 +420,16 @@ class ApiKeyAuthenticator:
     async def _await_subscriber(self, pending_caller: Awaitable[Caller]) -> Identity | str:
         return _as_subscriber(await pending_caller)
 
+    def cached_caller(self, request: Request) -> Caller | None:
+        """Return the result of ``identify_caller`` if the connection's previous request has already determined it."""
+        callers_when_cached, caller = request.head_cache.authenticated
+        return caller if callers_when_cached is self._callers_by_source else None
+
+    def cached_backend_caller(self, request: Request) -> Caller | None:
+        """Like ``cached_caller``, for ``identify_backend_caller``."""
+        callers_when_cached, caller = request.head_cache.authenticated_backend
+        return caller if callers_when_cached is self._callers_by_source else None
+
     def identify_caller(self, request: Request, client: bool = False) -> Caller | Awaitable[Caller]:
         """Identify the caller of ``request``.
 
@@ -433,12 +443,9 @@ class ApiKeyAuthenticator:
         if site_login is not None:
             return self._identify_by_site_login(site_login, request)
 
-        cached = request.head_cache.authenticated
-        if cached is not None:
-            callers_when_cached, cached_caller = cached
-            if callers_when_cached is self._callers_by_source:
-                assert isinstance(cached_caller, Caller)
-                return cached_caller
+        cached_caller = self.cached_caller(request)
+        if cached_caller is not None:
+            return cached_caller
 
         authorization = request.get(b"authorization")
         if authorization is None:
@@ -463,18 +470,26 @@ class ApiKeyAuthenticator:
         The key may be in ``X-API-Key``, ``Authorization: apikey`` or the ``api_key`` query parameter. If none of these
         is present, the request is authenticated in the usual way, by ``self.caller``.
         """
+        cached_caller = self.cached_backend_caller(request)
+        if cached_caller is not None:
+            return cached_caller
+
         scheme, key = _split_authorization(request.get(b"authorization") or b"")
         if scheme != b"apikey":
             key = request.get(b"x-api-key") or b""
             if not key and "api_key=" in request.query:
                 key = dict(parse_qsl(request.query)).get("api_key", "").encode()
         if not key:
-            return self.identify_caller(request)
+            result = self.identify_caller(request)
+            request.head_cache.authenticated_backend = request.head_cache.authenticated
+            return result
 
         key_holder = self._callers_by_source.get(_hash_of_bytes(key))
         if key_holder is None:
             return self._refuse(request.caller.address)
-        return attrs.evolve(key_holder, address=request.caller.address)
+        caller = attrs.evolve(key_holder, address=request.caller.address)
+        request.head_cache.authenticated_backend = self._callers_by_source, caller
+        return caller
 
     async def _identify_by_token(
         self, token: str, realm: str, address: str, client: bool, until: float | None = None
@@ -559,7 +574,7 @@ class ApiKeyAuthenticator:
         return self._cache_caller(request, self._callers_by_source[THIS_MACHINE])
 
     def _cache_caller(self, request: Request, configured: Caller) -> Caller:
-        """Cache the caller on the connection, for later requests that have the same headers.
+        """Cache the caller on the connection, for later requests that have the same credentials and origin.
 
         The cached value is discarded when the configured keys change.
         """

@@ -10,7 +10,7 @@ and logs every operation that changes state. ``relay.admin.schema.catalog`` list
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
-from typing import Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import attrs
 import msgspec
@@ -21,6 +21,7 @@ from twisted.python.failure import Failure
 from relay import errors
 from relay.admin.schema.base import Operation, Permission, Reply, Request
 from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.schema.messages import PUBLISH, Publish
 from relay.admin.schema.sessions import RevokeToken
 from relay.config.auth import EVERYTHING as EVERY_PATTERN
 from relay.core.authorization import is_allowed
@@ -29,7 +30,10 @@ from relay.core.permissions import Permissions
 from relay.util.coroutines import shield
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
-from relay.wire.message import Fields
+from relay.wire.message import Fields, Message
+
+if TYPE_CHECKING:
+    from relay.core.channels.backend_publisher import BackendPublisher, Receipt
 
 RequestT = TypeVar("RequestT", bound=Request)
 ReplyT = TypeVar("ReplyT", bound=Reply)
@@ -112,7 +116,12 @@ class AdminDispatcher:
     """Routes each admin operation to its handler.
 
     A node has one dispatcher. Services register exactly one handler per operation with ``register``.
+
+    Attributes:
+        publisher: What ``publish`` uses. It is set together with the handler of that operation.
     """
+
+    publisher: BackendPublisher
 
     def __init__(self, clock: IReactorTime) -> None:
         self._throttle = LogThrottle(clock)
@@ -182,10 +191,10 @@ class AdminDispatcher:
             # Test for the reply type, because testing a struct against ``Awaitable`` adds 10% to the cost.
             reply: ReplyT = result if isinstance(result, operation.reply) else await result
         except errors.RelayError as error:
-            self._audit(operation, request, caller, f"{error.label}: {error}")
+            self.audit(operation, request, caller, error)
             raise
 
-        self._audit(operation, request, caller, "done")
+        self.audit(operation, request, caller, None)
         return reply
 
     async def execute_by_name(self, name: str, request: Mapping[str, Any], realm: str = "") -> Reply:
@@ -206,23 +215,56 @@ class AdminDispatcher:
         reply: Reply = await self.execute(operation, parsed, Caller(name="the node", realm=realm))
         return reply
 
-    def _audit(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
-        """Write an audit log line, unless the operation is read-only."""
-        if operation.is_read_only:
-            return
-        if caller.trace:
-            call_in_trace(caller.trace[kinds.TRACEPARENT], self._log, operation, request, caller, outcome)
-        else:
-            self._log(operation, request, caller, outcome)
+    def publish(self, frame: Message, caller: Caller) -> Receipt:
+        """Run the operation ``publish`` for a request that is already a frame, without a coroutine."""
+        try:
+            if PUBLISH.permission not in caller.permissions:
+                raise _missing_permission(PUBLISH)
+            if caller.trace:
+                frame.fields = {**(frame.fields or {}), **caller.trace}
+            receipt = self.publisher.publish(caller, frame)
+        except errors.RelayError as error:
+            self.audit(PUBLISH, frame, caller, error)
+            raise
 
-    def _log(self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str) -> None:
+        if not isinstance(receipt, dict):
+            return receipt.addBoth(self._audit_later_reply, frame, caller)
+        self.audit(PUBLISH, frame, caller, None)
+        return receipt
+
+    def _audit_later_reply(self, result: Fields | Failure, frame: Message, caller: Caller) -> Any:
+        if isinstance(result, dict):
+            self.audit(PUBLISH, frame, caller, None)
+        elif isinstance(result.value, errors.RelayError):
+            self.audit(PUBLISH, frame, caller, result.value)
+        return result
+
+    def audit(
+        self,
+        operation: Operation[Any, Any],
+        request: Request | Message,
+        caller: Caller,
+        error: errors.RelayError | None,
+    ) -> None:
+        """Write an audit log line, unless the operation is read-only."""
+        outcome = "done" if error is None else f"{error.label}: {error}"
         suppressed: int | None = 0
         if operation.permission == "publish":
             # There can be thousands of these per second, so the log is rate-limited.
-            suppressed = self._throttle.check(f"{caller.name} {operation.name} {outcome}")
-            if suppressed is None:
-                return
+            suppressed = self._throttle.check((caller.name, operation.name, outcome))
+        if suppressed is None or operation.is_read_only:
+            return
 
+        if isinstance(request, Message):
+            request = Publish(channel=request.name, idempotency_key=request.get(kinds.IDEMPOTENCY_KEY, ""))
+        if caller.trace:
+            call_in_trace(caller.trace[kinds.TRACEPARENT], self._log, operation, request, caller, outcome, suppressed)
+        else:
+            self._log(operation, request, caller, outcome, suppressed)
+
+    def _log(
+        self, operation: Operation[Any, Any], request: Request, caller: Caller, outcome: str, suppressed: int
+    ) -> None:
         log.info(
             "{who} from {address}{way}: {operation} {request}: {outcome}{more}",
             who=caller.name,
@@ -250,10 +292,14 @@ def _check_permissions(operation: Operation[Any, Any], request: Request, caller:
         if isinstance(request, RevokeToken) and request.user:
             _check_may_log_out(request.user, caller)
             return
-        raise errors.Denied(f"{operation.name} needs {_permission_hint(operation.permission)}")
+        raise _missing_permission(operation)
     extra_permission = request.extra_permission()
     if extra_permission is not None and extra_permission not in caller.permissions:
         raise errors.Denied(f"{operation.name} with this request needs {_permission_hint(extra_permission)}")
+
+
+def _missing_permission(operation: Operation[Any, Any]) -> errors.Denied:
+    return errors.Denied(f"{operation.name} needs {_permission_hint(operation.permission)}")
 
 
 def _check_may_log_out(user: str, caller: Caller) -> None:

@@ -36,6 +36,13 @@ def check_key(key: str) -> None:
         raise errors.BadBody(f"idempotency_key may have at most {KEY_BYTES_MAX} bytes")
 
 
+def _without_whitespace(body: bytes) -> bytes:
+    try:
+        return msgspec.json.format(body, indent=-1)
+    except msgspec.DecodeError:
+        return body  # Invalid JSON is hashed as it is.
+
+
 def digest_of(hub: Hub, message: Message) -> int:
     """Return a non-zero 63-bit digest of the message's content."""
     body = message.body
@@ -43,8 +50,7 @@ def digest_of(hub: Hub, message: Message) -> int:
         with suppress(errors.FilterError):  # reported on delivery; here the raw bytes will do
             body = hub.undo_filters(message).body
     if message.codec == kinds.JSON:
-        with suppress(msgspec.DecodeError):  # invalid JSON is hashed as it is
-            body = msgspec.json.format(body, indent=-1)
+        body = _without_whitespace(body)
 
     header = f"{message.name}\n{message.codec}\n".encode()
     digest = blake2b(header + body, digest_size=DIGEST_BYTES).digest()

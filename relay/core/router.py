@@ -25,6 +25,7 @@ from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.authorization import authorize
+from relay.core.channels.backend_publisher import BackendPublisher
 from relay.core.channels.channels import Channels
 from relay.core.channels.histories import HistoryManager
 from relay.core.channels.history_requests import HistoryRequestHandler
@@ -67,6 +68,7 @@ class Router:
         read_slots = RecoveryLimiter(hub)
         self.last_values = self.histories.last_values
         self.channels = Channels(hub, self.presence, self.histories, self.last_values, read_slots, self.sequencer)
+        self.backend_publisher = BackendPublisher(hub, self.channels, self.histories)
         self.procedures = ProcedureRouter(hub, random)
         self.takeover = RemoteTakeover(hub, self.procedures)
         self.queues = Queues(hub, self.channels.publish_in_realm, self.sequencer)

@@ -26,6 +26,7 @@ class HistoryStore:
         is_in_memory: Whether the publications are in the memory of a relay process, so that batching gains nothing.
         backs_sessions: Whether a restored persistent session reads what it has missed from this store.
         tracks_positions: Whether the store itself finds and fetches the publications that this process has missed.
+        keeps_order: Returns whether the open store honours ``HistoryAppend._follows``.
         accepts_forwarded: Whether to store the publications that nodes with separate stores forward to this one.
         confirm_page: Takes a realm and channel, a callback, and a page that was read for a persistent session. It
             passes the page to the callback once that is durable, or else a page with an error.
@@ -37,6 +38,7 @@ class HistoryStore:
     is_in_memory: bool = False
     backs_sessions: bool = False
     tracks_positions: bool = False
+    keeps_order: Callable[[], bool] = lambda: False
     accepts_forwarded: bool = True
     confirm_page: ConfirmPage = lambda key, done, page: done(page)
 
@@ -67,7 +69,8 @@ class Stores:
 
     def replace_history(self, kind: str, open_store: Callable[[], IHistory]) -> None:
         """Keep one kind of history in a store that other processes use too."""
-        self.histories[kind] = attrs.evolve(self.histories[kind], open=open_store, is_asynchronous=True)
+        local = self.histories[kind]
+        self.histories[kind] = attrs.evolve(local, open=open_store, is_asynchronous=True, keeps_order=lambda: False)
 
 
 def local_histories(
@@ -76,5 +79,5 @@ def local_histories(
     """Describe a process's own history stores. ``run_id`` changes at each restart, and ``disk_id`` with the disk."""
     return {
         "memory": HistoryStore(memory, f"-{run_id}", is_asynchronous=False, is_in_memory=True),
-        "durable": HistoryStore(durable, f"-{disk_id}", backs_sessions=True),
+        "durable": HistoryStore(durable, f"-{disk_id}", backs_sessions=True, keeps_order=lambda: True),
     }

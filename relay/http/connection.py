@@ -141,7 +141,6 @@ class HttpConnection(TimerEntry):
     """
 
     __slots__ = (
-        "_data",
         "_discarded_bytes",
         "_is_closing",
         "_is_serving",
@@ -153,6 +152,7 @@ class HttpConnection(TimerEntry):
         "factory",
         "head_cache",
         "reading",
+        "unread",
         "write",
         "writer",
     )
@@ -169,7 +169,8 @@ class HttpConnection(TimerEntry):
         self.writer = ResponseWriter(factory.later, self._on_blocked_changed)
         self._on_lost = lost
         self._transport: Any = None
-        self._data = b""
+        self.unread = b""
+        """The input that no request has taken yet."""
         self._skipped_body: RequestBody | None = None
         self._is_serving = False
         self._is_closing = False
@@ -181,6 +182,11 @@ class HttpConnection(TimerEntry):
     def detached(self) -> bool:
         """Whether the connection has been lost, or handed over to another protocol."""
         return self._transport is None
+
+    def feed_body(self, body: RequestBody) -> None:
+        """Pass ``body`` its part of the input that has arrived together with the request's head."""
+        if self.unread:
+            self.unread = body.feed(self.unread)
 
     def finished(self, keep_alive: bool) -> None:
         """Finish a request whose response has been written. If ``keep_alive`` is true, wait for another one."""
@@ -201,9 +207,9 @@ class HttpConnection(TimerEntry):
             return
 
         self.restart_timer()
-        if self._data or not self.reading:
+        if self.unread or not self.reading:
             self.update_reading()
-        if self._data:
+        if self.unread:
             self._serve_buffered_requests()
 
     def restart_timer(self) -> None:
@@ -219,7 +225,7 @@ class HttpConnection(TimerEntry):
     def update_reading(self) -> None:
         """Pause or resume reading, depending on how much input is buffered."""
         body = None if self.exchange is None else self.exchange.body
-        should_read = len(self._data) <= AHEAD_BYTES_MAX and (body is None or body.buffered_bytes <= HELD_BYTES_MAX)
+        should_read = len(self.unread) <= AHEAD_BYTES_MAX and (body is None or body.buffered_bytes <= HELD_BYTES_MAX)
         if should_read != self.reading and self._transport is not None:
             self.reading = should_read
             if should_read:
@@ -237,8 +243,8 @@ class HttpConnection(TimerEntry):
         """Transfer the transport to ``tunnel``, along with any input that was already read."""
         transport = self._transport
         self._transport = None
-        data = self._data
-        self._data = b""
+        data = self.unread
+        self.unread = b""
         self.exchange = None
         self._is_closing = True
         self.cancel()
@@ -258,7 +264,7 @@ class HttpConnection(TimerEntry):
         self._is_serving = True
         requests_left = REQUESTS_PER_ITERATION_MAX
         try:
-            while self._data and self.exchange is None and not self._is_closing and not self.writer.blocked:
+            while self.unread and self.exchange is None and not self._is_closing and not self.writer.blocked:
                 if not requests_left:
                     self.factory.later(self._serve_buffered_requests)
                     break
@@ -271,12 +277,12 @@ class HttpConnection(TimerEntry):
 
     def _start_request(self) -> bool:
         """Start the next request. Return False if its headers are incomplete or invalid."""
-        data = self._data.lstrip(b"\r\n")  # old clients end a body with an empty line (RFC 9112 section 2.2)
+        data = self.unread.lstrip(b"\r\n")  # old clients end a body with an empty line (RFC 9112 section 2.2)
         end = data.find(HEAD_END)
         limit = self.factory.options.head_bytes_max
         try:
             if end < 0 or end > limit:
-                self._data = data
+                self.unread = data
                 if len(data) > limit:
                     status = HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
                     raise HttpError(status, f"the request head is larger than {limit} bytes (http.request_bytes_max)")
@@ -289,11 +295,10 @@ class HttpConnection(TimerEntry):
             self._refuse(refused)
             return False
 
+        self.unread = data[end:]
         exchange = self.exchange = self.factory.exchange(self, head)
-        data = data[end:]
-        if exchange.body is not None and data:
-            data = exchange.body.feed(data)
-        self._data = data
+        if exchange.body is not None:
+            self.feed_body(exchange.body)
         exchange.start()
         return True
 
@@ -322,7 +327,7 @@ class HttpConnection(TimerEntry):
         input is discarded for a while.
         """
         self._is_closing = True
-        self._data = b""
+        self.unread = b""
         transport = self._transport
         transport.unregisterProducer()
         if not self.reading:
@@ -348,7 +353,7 @@ class HttpConnection(TimerEntry):
             return
         if self.exchange is not None:
             self.exchange.unblocked()
-        elif self._data:
+        elif self.unread:
             self._serve_buffered_requests()
 
     def expire(self) -> None:
@@ -391,7 +396,7 @@ class HttpConnection(TimerEntry):
 
         try:
             if exchange is not None and body is not None and not body.is_complete:
-                self._data = body.feed(data)
+                self.unread = body.feed(data)
                 exchange.progressed()
                 body.wake()
                 self.update_reading()
@@ -399,10 +404,10 @@ class HttpConnection(TimerEntry):
 
             if self._skipped_body is not None:
                 data = self._skip(self._skipped_body, data)
-            self._data = self._data + data if self._data else data
+            self.unread = self.unread + data if self.unread else data
             if exchange is None:
                 self._serve_buffered_requests()
-            if len(self._data) > AHEAD_BYTES_MAX:
+            if len(self.unread) > AHEAD_BYTES_MAX:
                 self.update_reading()
         except Exception:  # noqa: BLE001 - logged; a bug must not propagate to the reactor
             self._abort_after_bug()
@@ -411,7 +416,7 @@ class HttpConnection(TimerEntry):
         """Cancel the current request and release all resources."""
         self._is_closing = True
         self._transport = None
-        self._data = b""
+        self.unread = b""
         self.write = _discard
         self.cancel()
         self.writer.detach()

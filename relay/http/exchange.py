@@ -17,15 +17,17 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.http.body import RequestBody
-from relay.http.message import TAKEN_OVER, HeadCache, HttpError, Request, Response
+from relay.http.message import JSON, NO_STORE, TAKEN_OVER, HeadCache, HttpError, Request, Response
 from relay.http.response_writer import (
     PIECE_BYTES_MAX,
     close_unsent_body,
     encode_chunk,
+    encode_json_response,
     encode_response_head,
     in_pieces,
     is_bodiless,
 )
+from relay.http.site import ShortcutResult, ShortcutRoute
 from relay.util.coroutines import run_eagerly
 
 if TYPE_CHECKING:
@@ -69,41 +71,58 @@ class HttpExchange:
 
         cache = connection.head_cache
         options = connection.factory.options
-        if (
-            cache is None
-            or cache.options is not options
-            or (cache.headers is not head.headers and cache.key != head.cache_key)
-        ):
-            cache = connection.head_cache = HeadCache(head.headers, options, head.cache_key)
+        if cache is None or cache.options is not options or cache.key != head.cache_key:
+            _, cached_headers = head.cache_key
+            cache = connection.head_cache = HeadCache(cached_headers, options, head.cache_key)
 
-        request = self._request = Request(head, connection.client, cache)
-        route = self._route = connection.factory.site.find(request)
-        self.body = None
-        if head.length:
-            self.body = request.body = RequestBody(
-                head.length, route.limits.body_bytes_max, head.expects_continue, connection
-            )
+        self._request = Request(head, connection.client, cache)
+        self._route = connection.factory.site.find(self._request)
+        self.body: RequestBody | None = None
 
     def start(self) -> None:
         """Run the handler."""
-        body = self.body
-        if body is not None and body.failure is not None:
-            self._send_error(body.failure)
-            return
-
+        route = self._route
+        length = self._head.length
+        connection = self._connection
         try:
-            result = run_eagerly(self._route.handler(self._request))
+            result: Any = None
+            if type(route) is ShortcutRoute and 0 < length <= route.limits.body_bytes_max:
+                result = self._try_shortcut(route, length)
+            if result is None:
+                result = self._run_handler()
         except Exception:  # noqa: BLE001 - a handler's exception is logged and becomes an error response
             self._handle_failure(Failure())
             return
 
-        if isinstance(result, Deferred):
-            self._work = result
-            self._connection.restart_timer()
-            # The callbacks may run synchronously.
-            result.addCallbacks(self._send_response, self._handle_failure)
+        if isinstance(result, bytes | Response):
+            self._send_result(result)
         else:
-            self._send_response(result)
+            self._work = result
+            connection.restart_timer()
+            # The callbacks may run synchronously.
+            result.addCallbacks(self._send_result, self._handle_failure)
+
+    def _try_shortcut(self, route: ShortcutRoute, length: int) -> ShortcutResult:
+        connection = self._connection
+        unread = connection.unread
+        if len(unread) < length or self._request.coding:
+            return None
+        connection.unread = unread[length:]
+        result = route.shortcut(self._request, unread[:length])
+        if result is None:
+            connection.unread = unread
+        return result
+
+    def _run_handler(self) -> Response | Deferred[Response]:
+        head = self._head
+        if head.length:
+            body_bytes_max = self._route.limits.body_bytes_max
+            body = RequestBody(head.length, body_bytes_max, head.expects_continue, self._connection)
+            self.body = self._request.body = body
+            self._connection.feed_body(body)
+            if body.failure is not None:
+                return self._route.refusal(body.failure)
+        return run_eagerly(self._route.handler(self._request))
 
     def lost(self) -> None:
         """Cancel the work in progress, because the connection was lost."""
@@ -167,6 +186,19 @@ class HttpExchange:
 
     def _send_error(self, error: HttpError) -> None:
         self._send_response(self._route.refusal(error))
+
+    def _send_result(self, result: bytes | Response) -> None:
+        """Write a response, or the JSON that a shortcut has returned."""
+        connection = self._connection
+        head = self._head
+        if not isinstance(result, bytes):
+            self._send_response(result)
+        elif not head.keep_alive or head.is_http_10 or connection.factory.closing:
+            self._send_response(Response(result, headers=[JSON, NO_STORE]))
+        elif not connection.detached:
+            self.headers_sent = True
+            connection.write(encode_json_response(result))
+            connection.finished(True)
 
     def _send_response(self, response: Response) -> None:
         """Write ``response``, or start streaming it."""

@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 from httptools import HttpParserError, HttpParserInvalidMethodError, HttpParserUpgrade, HttpRequestParser
 
+from relay.http._cached_headers import select_cached_headers
 from relay.http.message import Headers, HttpError
 from relay.wire._masked_repr import masked_repr
 
@@ -33,7 +34,6 @@ CHUNKED: Final = -1
 
 _AUTHORITY: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+(?:%25[\w.~-]+)?\]|[\w.~%-]*)(?::\d{0,5})?", re.ASCII)
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)([^#]*)", re.IGNORECASE)
-_PER_REQUEST_LINES: Final = re.compile(rb"\r\n(?i:content-length|traceparent):[^\r]*")
 CACHED_BYTES_MAX: Final = 1024
 """Request heads up to this size are cached.
 
@@ -51,7 +51,7 @@ class ParsedHead(msgspec.Struct):
         is_http_10: Whether the request is HTTP/1.0.
         keep_alive: Whether the connection may be reused.
         expects_continue: Whether the client is waiting for "100 Continue".
-        cache_key: Equal for heads that differ only in values on which no ``HeadCache`` depends.
+        cache_key: The query and the headers on which a ``HeadCache`` depends.
     """
 
     method: str
@@ -63,7 +63,7 @@ class ParsedHead(msgspec.Struct):
     is_http_10: bool
     keep_alive: bool
     expects_continue: bool
-    cache_key: bytes = b""
+    cache_key: tuple[str, Headers] = msgspec.field(default_factory=lambda: ("", []))
 
     def __repr__(self) -> str:
         return masked_repr(self, "target", "query", "headers", "cache_key")
@@ -122,7 +122,6 @@ def _read(data: bytes) -> ParsedHead:
         is_http_10=version == "1.0",
         keep_alive=version != "1.0",
         expects_continue=False,
-        cache_key=_PER_REQUEST_LINES.sub(b"", data),
     )
     _apply_headers(head)
 
@@ -133,6 +132,7 @@ def _read(data: bytes) -> ParsedHead:
         raise _bad_request("the request's target has a fragment (#)")
     head.target = target.decode("latin-1")
     head.path, _, head.query = head.target.partition("?")
+    head.cache_key = head.query, select_cached_headers(head.headers)
     return head
 
 

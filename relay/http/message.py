@@ -120,17 +120,32 @@ class Response(msgspec.Struct):
 class HeadCache:
     """Caches values derived from a request head (the request line and headers).
 
-    Later requests on the same connection reuse the values, as long as they have the same ``headers`` or the same
-    ``key`` (see ``ParsedHead.cache_key``), and the listener's ``options`` stay the same.
+    Later requests on the same connection reuse the values, as long as they have the same ``key`` (see
+    ``ParsedHead.cache_key``), and the listener's ``options`` stay the same.
 
     Attributes:
+        headers: The headers from which the values may be derived.
+        route_for: The method and path for which ``route`` and ``rest`` were found.
         authenticated: A pair of the API key configuration and the caller that was authenticated with it. The cached
             caller is valid only while that configuration is current.
+        authenticated_backend: The same for the further ways in which Centrifugo's API accepts a key.
     """
 
-    __slots__ = ("authenticated", "caller", "coding", "headers", "key", "media_type", "options", "rest", "route")
+    __slots__ = (
+        "authenticated",
+        "authenticated_backend",
+        "caller",
+        "coding",
+        "headers",
+        "key",
+        "media_type",
+        "options",
+        "rest",
+        "route",
+        "route_for",
+    )
 
-    def __init__(self, headers: Headers, options: object, key: bytes | None = None) -> None:
+    def __init__(self, headers: Headers, options: object, key: object = None) -> None:
         self.key = key
         self.headers = headers
         self.options = options
@@ -138,8 +153,10 @@ class HeadCache:
         self.coding: bytes | None = None
         self.media_type: bytes | None = None
         self.route: Route | None = None
+        self.route_for = ("", "")
         self.rest = ""
-        self.authenticated: tuple[object, object] | None = None
+        self.authenticated: tuple[object, Any] = (None, None)
+        self.authenticated_backend: tuple[object, Any] = (None, None)
 
 
 class Request:
@@ -172,7 +189,7 @@ class Request:
         """The client's address, resolved through trusted proxies, and whether the client is local."""
         cache = self.head_cache
         if cache.caller is None:
-            cache.caller = self.client.caller(self.headers)
+            cache.caller = self.client.caller(cache.headers)
         return cache.caller
 
     @property

@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.http.message import Headers, Response
+from relay.http.message import JSON, NO_STORE, Headers, Response
 
 log = Logger(namespace="relay.protocols.http")
 
@@ -86,6 +86,15 @@ def _encode_header_lines(
     if rest.count(b"\n") != len(lines) or rest.count(b"\r") != len(lines) or b"\0" in rest:
         raise ValueError("a header with a line break")
     return b"HTTP/1.1 %d %b\r\nServer: relay\r\n" % (status, REASONS.get(status, b"Unknown")), rest
+
+
+_JSON_LINES: Final = _encode_header_lines(HTTPStatus.OK, (JSON, NO_STORE), b"")
+
+
+def encode_json_response(body: bytes) -> bytes:
+    """Encode a whole response with the status 200, for a connection that stays open."""
+    before_date, after_date = _JSON_LINES
+    return b"%b%b%bContent-Length: %d\r\n\r\n%b" % (before_date, date_line(), after_date, len(body), body)
 
 
 def is_bodiless(status: int) -> bool:

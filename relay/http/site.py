@@ -13,6 +13,7 @@ from typing import Protocol
 from urllib.parse import unquote_to_bytes
 
 import msgspec
+from twisted.internet.defer import Deferred
 
 from relay.http.message import TEXT, Handler, HttpError, Request, Response, RouteLimits
 
@@ -33,6 +34,20 @@ class Route(msgspec.Struct, frozen=True):
     handler: Handler
     limits: RouteLimits = RouteLimits()
     refusal: Callable[[HttpError], Response] = render_plain_error
+
+
+ShortcutResult = bytes | Response | Deferred[bytes | Response] | None
+"""A response, where bytes stand for JSON with the status 200. None means that nothing has been done."""
+
+
+class ShortcutRoute(Route, frozen=True, kw_only=True):
+    """A route that serves its usual requests without a coroutine or a stream for the body.
+
+    A server that already has a request's whole, uncompressed body may pass it to ``shortcut``, and then calls
+    ``handler`` only if the result is None.
+    """
+
+    shortcut: Callable[[Request, bytes], ShortcutResult]
 
 
 class RouteFinder(Protocol):

@@ -27,6 +27,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.http._cached_headers import select_cached_headers
 from relay.http.head import ParsedHead
 from relay.http.message import HeadCache, Headers, HttpPeer, Request
 from relay.http2 import status
@@ -445,8 +446,8 @@ class _NotGrpc(Protocol):
 def _build_request(headers: Headers, client: HttpPeer, cache: HeadCache | None) -> Request:
     """Build a ``Request``, with ``:authority`` as its Host header.
 
-    ``cache`` holds values derived from the previous request's headers. It is reused if the headers are the same,
-    apart from the timeout.
+    ``cache`` holds values derived from the previous request's headers. It is reused if the headers on which they
+    depend are the same.
     """
     method = path = authority = b""
     regular_headers: Headers = []
@@ -463,8 +464,7 @@ def _build_request(headers: Headers, client: HttpPeer, cache: HeadCache | None) 
         regular_headers = [(b"host", authority), *(header for header in regular_headers if header[0] != b"host")]
     target = path.decode("latin-1")
 
-    # The timeout differs in every request and does not identify the client, so it is not part of the cache key.
-    cacheable = [header for header in regular_headers if header[0] != TIMEOUT]
+    cacheable = select_cached_headers(regular_headers)
     if cache is None or cache.headers != cacheable:
         cache = HeadCache(cacheable, None)
 

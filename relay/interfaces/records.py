@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from relay.errors import RelayError
+from relay.errors import Conflict, RelayError, Unavailable
 from relay.wire import kinds
 
 PRIORITIES: Final = kinds.PRIORITY_LEVELS
@@ -73,6 +73,18 @@ class HistoryAppend(msgspec.Struct):
     """
     partly_stored: int = 0
     """For a record with several frames, the number of frames that were stored before ``error`` occurred."""
+    _follows: bool = False
+    """Whether to reject this record if the previous one in its batch has any error but ``Conflict``.
+
+    The previous one will be sent again, and must not be overtaken. Only stores with ``keeps_order`` get such records.
+    """
+
+    def _reject_after(self, previous: HistoryAppend) -> bool:
+        """Reject this record, which has ``_follows``, if it would overtake ``previous``. Return whether it would."""
+        if previous.error is None or isinstance(previous.error, Conflict):
+            return False
+        self.error = Unavailable("an earlier publication has to be stored first", outcome="not_done")
+        return True
 
     def _pop_error(self) -> RelayError:
         """Remove the error and return it, so that it can be raised.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from relay.wire import _subscribe_fields
+from relay.wire import _publish_fields, _subscribe_fields
 
 VERSION: Final = "1.0"
 PREFACE: Final = b"\xd2RLY"
@@ -201,7 +201,13 @@ ORIGINAL: Final = 136
 _JOURNAL_ENTRY: Final = 137
 OFF_WIRE: Final = frozenset(
     (REFUSE, AUDIENCE, BEYOND, TAKE_OVER, ASKED_BY, KEPT, ENDS_AT, FOLLOWED, WORTH_UNTIL, ORIGINAL, _JOURNAL_ENTRY)
-) | {_subscribe_fields.HOOK_DATA, _subscribe_fields.HOOK_RESPONSE, _subscribe_fields.DROP_DENIED_OPTIONS}
+) | {
+    _subscribe_fields.HOOK_DATA,
+    _subscribe_fields.HOOK_RESPONSE,
+    _subscribe_fields.DROP_DENIED_OPTIONS,
+    _publish_fields.FOLLOWS,
+    _publish_fields.FROM_BROKER,
+}
 
 FieldType = Literal["uint", "text", "bytes", "present", "map", "filters", "outcome"]
 

@@ -1,6 +1,7 @@
 """Admin operations that send messages: publish, push, call, broadcast and batch.
 
 Each message is sent by an ``InternalSession`` with the caller's permissions, and is routed like any client's request.
+Publications go through ``BackendPublisher``.
 """
 
 from __future__ import annotations
@@ -48,11 +49,9 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.internode.interfaces import Reachability
     from relay.core.router import Router
-    from relay.core.sessions.session import Session
 
 T = TypeVar("T")
 R = TypeVar("R")
-Counted = TypeVar("Counted", Published, Pushed)
 
 BATCH_SIZE: Final = 50
 """The number of messages to send before yielding to the reactor. A batch takes about a millisecond."""
@@ -98,6 +97,7 @@ class MessageOperations:
         self._hub = hub
         self._router = router
         self._requester = requester
+        dispatcher.publisher = router.backend_publisher
         dispatcher.register(schema.PUBLISH, self._publish)
         dispatcher.register(schema.PUSH, self._push)
         dispatcher.register(schema.ENQUEUE, self._enqueue)
@@ -105,23 +105,15 @@ class MessageOperations:
         dispatcher.register(schema.BROADCAST, self._broadcast)
         dispatcher.register(schema.BATCH, self._batch)
 
-    def _publish(self, request: Publish, caller: Caller) -> Published | Awaitable[Published]:
+    def _publish(self, request: Publish, caller: Caller) -> Published | Deferred[Published]:
         """Publish a message to a channel."""
-        body, codec = encode_content(request)
-        flags = kinds.RETAINED if request.retained else 0
-        frame = Message(
-            kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _message_fields(request, _PUBLISH_FIELDS)
-        )
-        if request.skip_history:
-            frame = without_storing(self._hub.channel_rule(request.channel), frame)
-        return self._send_publication(frame, caller, has_history=not request.skip_history)
+        return self._send_publication(publication_of(self._hub, request), caller)
 
-    def _send_publication(self, frame: Message, caller: Caller, has_history: bool) -> Published | Awaitable[Published]:
-        reachability = self._hub.reachability
-        if reachability is not None and not (has_history and self._router.histories.is_shared(frame.name)):
-            return self._send_over_links(reachability, caller, self._router.channels.publish, frame, _publish_result)
-        reply = self._requester.request(caller, self._router.channels.publish, frame)
-        return _publish_result(reply) if isinstance(reply, Message) else convert_reply(_publish_result, reply)
+    def _send_publication(self, frame: Message, caller: Caller) -> Published | Deferred[Published]:
+        if caller.trace:
+            frame.fields = {**(frame.fields or {}), **caller.trace}
+        receipt = self._router.backend_publisher.publish(caller, frame)
+        return published_of(receipt) if isinstance(receipt, dict) else receipt.addCallback(published_of)
 
     def _push(self, request: Push, caller: Caller) -> Pushed | Awaitable[Pushed]:
         """Push a message to one target. A request with conflicting targets is rejected."""
@@ -139,18 +131,11 @@ class MessageOperations:
         frame = Message(kinds.PUSH, request.name, body, codec, 0, SEQ, fields or None)
         reachability = self._hub.reachability
         if reachability is not None and (request.user or request.session or request.everybody) and not request.level:
-            return self._send_over_links(reachability, caller, self._router.push, frame, _push_result)
+            return self._push_over_links(reachability, caller, frame)
         reply = self._requester.request(caller, self._router.push, frame)
         return _push_result(reply) if isinstance(reply, Message) else convert_reply(_push_result, reply)
 
-    async def _send_over_links(
-        self,
-        reachability: Reachability,
-        caller: Caller,
-        handle: Callable[[Session, Message], object],
-        frame: Message,
-        convert: Callable[[Message], Counted],
-    ) -> Counted:
+    async def _push_over_links(self, reachability: Reachability, caller: Caller, frame: Message) -> Pushed:
         """Send a message that only linked nodes receive, and count the unreachable ones as ``unsure``.
 
         The router's reply counts only the nodes to which it has sent the message.
@@ -158,15 +143,15 @@ class MessageOperations:
         mark = reachability.require_all() if caller.needs_all_nodes else 0
         unreachable_before = reachability.count_unreachable()
         try:
-            reply = self._requester.request(caller, handle, frame)
+            reply = self._requester.request(caller, self._router.push, frame)
             answer = reply if isinstance(reply, Message) else await reply
         except errors.NoReceiver:
             if not (unreachable_before or reachability.count_unreachable()):
                 raise
             answer = Message(kinds.REPLY)
 
-        result = convert(answer)
-        if frame.kind == kinds.PUSH and result.offset:  # A rule in ``pushes`` has put it in the user's inbox.
+        result = _push_result(answer)
+        if result.offset:  # A rule in ``pushes`` has put it in the user's inbox.
             return result
         unsure = max(result.unsure, unreachable_before, reachability.count_unreachable())
         if not unsure:
@@ -204,7 +189,7 @@ class MessageOperations:
             own_fields = None if fields is None else dict(fields)
             frame = Message(kinds.PUBLISH, channel, body, codec, 0, SEQ, own_fields)
             try:
-                result = self._send_publication(frame, caller, has_history=True)
+                result = self._send_publication(frame, caller)
                 return result if isinstance(result, Published) else await result
             except errors.RelayError as error:
                 return Missed(channel=channel, error=error_result(error))
@@ -272,6 +257,14 @@ class MessageOperations:
             await deferLater(self._hub.clock, 0)
 
 
+def publication_of(hub: Hub, request: Publish) -> Message:
+    """Convert a request to a frame. Raises ``RelayError`` if it is invalid."""
+    body, codec = encode_content(request)
+    flags = kinds.RETAINED if request.retained else 0
+    frame = Message(kinds.PUBLISH, request.channel, body, codec, flags, SEQ, _message_fields(request, _PUBLISH_FIELDS))
+    return without_storing(hub.channel_rule(request.channel), frame) if request.skip_history else frame
+
+
 def _check_target(request: Push) -> None:
     """Raise ``BadBody`` if a push has conflicting or incomplete targets."""
     recipient = request.user or request.session or request.device
@@ -281,8 +274,9 @@ def _check_target(request: Push) -> None:
         raise errors.BadBody("device also requires user")
 
 
-def _publish_result(answer: Message) -> Published:
-    get = (answer.fields or {}).get
+def published_of(reply: Fields) -> Published:
+    """Convert the fields of a publication's reply."""
+    get = reply.get
     return Published(
         reached=get(kinds.REACHED, 0),
         offset=get(kinds.OFFSET, 0),

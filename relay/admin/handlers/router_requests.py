@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from relay.core.identity import Identity
-from relay.core.sessions.internal_session import InternalSession
+from relay.core.sessions.internal_session import METHOD, InternalSession
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import Caller
@@ -19,10 +19,8 @@ T = TypeVar("T")
 IDLE_SESSIONS_MAX: Final = 100
 """The maximum number of realms for which an internal session is kept for reuse.
 
-Creating a new session for each request would add 10% to the cost of a publish.
+Creating a new session for each request would add 10% to the cost of a push.
 """
-METHOD: Final = "operator"
-"""The authentication method reported for admin callers."""
 
 
 class RouterRequester:

@@ -28,12 +28,13 @@ from relay.admin.auth import TICKET, ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import floats_to_ints
 from relay.admin.rest import problems
+from relay.admin.rest.plain_publish import PlainPublishing
 from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.messages import CALL, PUBLISH
 from relay.http.message import JSON, NO_STORE, Handler, HttpError, Request, Response, RouteLimits
 from relay.http.query import known_parameters
-from relay.http.site import Route
+from relay.http.site import Route, ShortcutRoute
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
 
@@ -82,6 +83,8 @@ class RestApi:
         self._dispatcher = dispatcher
         self.keys = keys
         self._limits = RouteLimits(request_bytes_max, BODY_TIMEOUT_S, None)
+        plain = PlainPublishing(dispatcher, keys)
+        self._shortcuts = {PUBLISH.name: plain.serve_request, f"{PUBLISH.name}/*": plain.serve_shorthand}
 
     def routes(self, openapi: bool = True) -> list[Route]:
         """Return the API's routes, for a ``Site``. If ``openapi`` is true, also serve the OpenAPI document."""
@@ -100,7 +103,9 @@ class RestApi:
         return routes
 
     def _route(self, method: str, path: str, handler: Handler) -> Route:
-        return Route(method, PREFIX + path, handler, self._limits, problems.from_http_error)
+        arguments = method, PREFIX + path, handler, self._limits, problems.from_http_error
+        shortcut = self._shortcuts.get(path)
+        return Route(*arguments) if shortcut is None else ShortcutRoute(*arguments, shortcut=shortcut)
 
     # --- route handlers ------------------------------------------------------------------------------------------
 

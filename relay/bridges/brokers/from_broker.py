@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred, succeed
+import attrs
+from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.bridges.brokers.interfaces import CONTENT_TYPE, ORIGIN, BrokerRecord, BrokerType
 from relay.bridges.brokers.templates import SOURCE_VARIABLES, Template, TemplateContext
+from relay.config.auth import EVERYTHING
 from relay.config.bridges import Source
 from relay.core.auth.grant import check_user
 from relay.core.idempotency import KEY_BYTES_MAX
+from relay.core.permissions import Permissions
 from relay.core.queues.enqueue import inbox_of
 from relay.dialects.payloads import is_json, require_json, text_or_raw
 from relay.interfaces.records import QueuePut
 from relay.wire import kinds, names, trace_context
+from relay.wire._publish_fields import FROM_BROKER
 from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
@@ -35,6 +38,13 @@ def format_origin(bridge: int, topic: str) -> str:
     return f"{bridge}:{topic}"
 
 
+@attrs.frozen
+class _SourceBackend:
+    realm: str
+    needs_all_nodes: bool
+    name_permissions: Permissions
+
+
 class RecordImporter:
     """Delivers the records of one source into relay. ``bridge`` is the bridge's index in the configuration."""
 
@@ -44,7 +54,9 @@ class RecordImporter:
         self._hub = hub
         self._node = node
         self._queues = router.queues
-        self._histories = router.histories
+        self._publisher = router.backend_publisher
+        # Core NATS keeps nothing, so its messages would be lost on all nodes while the source waits for one of them.
+        self._backend = _SourceBackend(config.realm, config.jetstream, Permissions(EVERYTHING))
         convert_name = partial(names.to_name, separator=kind.separator)
         name = config.channel or config.route
         self._name_template = Template(name, SOURCE_VARIABLES, names.to_segment, convert_name)
@@ -69,8 +81,9 @@ class RecordImporter:
             message.flags = kinds.RETAINED if record.retained else 0
             if key:
                 fields[kinds.IDEMPOTENCY_KEY] = key
-            publish = partial(self._publish, message)
-            return publish() if self._histories.is_shared(name) else self._send_to_all_nodes(publish)
+            fields[FROM_BROKER] = True
+            receipt = self._publisher.publish(self._backend, message)
+            return None if isinstance(receipt, dict) else receipt
 
         if config.queue:
             return self._enqueue(_check_public_name(self._queue_template.fill(context)), message, key)
@@ -79,24 +92,14 @@ class RecordImporter:
         check_user(user)
         if config.inbox:
             return self._enqueue(inbox_of(user), message, key)
-        return self._send_to_all_nodes(partial(self._push, user, message))
+        return self._push(user, message)
 
-    def _publish(self, message: Message) -> Deferred[int] | None:
-        reached = self._node.publish_and_confirm(self._config.realm, message)
-        return reached if isinstance(reached, Deferred) else None
-
-    def _push(self, user: str, message: Message) -> None:
+    def _push(self, user: str, message: Message) -> Deferred[None] | None:
+        """Send a message to a user's sessions, and fail if it may miss a node."""
+        reachability = self._hub.reachability if self._backend.needs_all_nodes else None
+        mark = 0 if reachability is None else reachability.require_all()
         self._node.push_user(self._config.realm, user, "", message)
-
-    def _send_to_all_nodes(self, send: Callable[[], Deferred[Any] | None]) -> Deferred[Any] | None:
-        """Call ``send`` for a message that only linked nodes receive, and fail if it may miss one."""
-        reachability = self._hub.reachability
-        # Core NATS keeps nothing, so its messages would be lost on all nodes while the source waits.
-        if reachability is None or not self._config.jetstream:
-            return send()
-        mark = reachability.require_all()
-        sent = send() or succeed(None)
-        return sent.addCallback(lambda _: Deferred.fromCoroutine(reachability.confirm(mark)))
+        return None if reachability is None else Deferred.fromCoroutine(reachability.confirm(mark))
 
     def _enqueue(self, queue: str, message: Message, key: str) -> Deferred[object]:
         if not self._queues.opened:

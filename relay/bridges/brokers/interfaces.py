@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from importlib import import_module
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import attrs
 import msgspec
+from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
 from relay.config.addresses import host_and_port
@@ -165,10 +166,22 @@ class IBus(IBrokerConnection):
 
 PacketHandler = Callable[[bytes], None]
 
-RowCommand = Callable[[], Awaitable[object]]
-"""Executes one step of a row in a PostgreSQL outbox. It fails with a ``RelayError``."""
+RowCommand = Any
+"""One step of a row in a PostgreSQL outbox. Only the ``RowExecutor`` knows what it is."""
 RowParser = Callable[[str, str, str], Sequence[RowCommand]]
 """Converts a row's method, payload and default idempotency key to commands, or raises a ``RelayError``."""
+CommandOutcome = BaseException | None
+"""The error of a command, or None if it has succeeded."""
+
+
+class RowExecutor(Protocol):
+    """Executes the rows of a PostgreSQL outbox."""
+
+    def parse(self, method: str, payload: str, key: str) -> Sequence[RowCommand]:
+        """Convert a row to commands, as a ``RowParser`` does."""
+
+    def start(self, commands: Sequence[RowCommand]) -> Sequence[CommandOutcome | Deferred[CommandOutcome]]:
+        """Start the first command, and as many more as cannot overtake one that fails. Return their outcomes."""
 
 
 @attrs.frozen

@@ -1,23 +1,31 @@
 """Executes the requests in an application's outbox table, and deletes each row once relay has accepted it.
 
-Only the node that holds the table's lock reads. Partitions run concurrently. Within a partition, a row starts only when
-the previous one has succeeded, because it could otherwise overtake a row that has to be retried. A row that is executed
-again after a crash has the same idempotency key, so histories and queues store its message once.
+Only the node that holds the table's lock reads. Partitions run concurrently. Within a partition, no row may overtake
+one that has to be retried, so rows start together only if their store then rejects the later ones too. A row that is
+executed again after a crash has the same idempotency key, so histories and queues store its message once.
 """
 
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred, FirstError, gatherResults
 from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
 
 from relay import errors
-from relay.bridges.brokers.interfaces import IDLE_S, BrokerError, ConnectionParams, RowParser
+from relay.bridges.brokers.interfaces import (
+    IDLE_S,
+    BrokerError,
+    CommandOutcome,
+    ConnectionParams,
+    RowCommand,
+    RowExecutor,
+)
 from relay.bridges.brokers.postgres import OutboxRow, OutboxTable
 from relay.bridges.brokers.postgres_check import SetupProblem
 from relay.bridges.brokers.postgres_session import dead_table_name
@@ -29,6 +37,8 @@ from relay.util.backoff import backoff_s
 
 COMMANDS_PER_ITERATION: Final = 50
 """The number of commands to execute before yielding to the reactor."""
+COMMANDS_AT_ONCE_MAX: Final = 100
+"""The most commands of one partition that are started together."""
 REMEMBERED_MAX: Final = 20_000
 """The limit on rows whose progress is remembered, and on partitions that wait for a retry. It exceeds any batch."""
 
@@ -60,13 +70,13 @@ class PostgresSource(ReconnectingService):
         config: SourceConfig,
         params: ConnectionParams,
         bridge: Bridge,
-        parse_row: RowParser,
+        executor: RowExecutor,
         payload_chars_max: int,
     ) -> None:
         super().__init__(params, f"postgres source {config.name}", config.retry_s_min, config.retry_s_max)
         self._config = config
         self._bridge = bridge
-        self._parse_row = parse_row
+        self._executor = executor
         self._payload_chars_max = payload_chars_max
         self._clock = params.reactor
         self._progress_by_key: dict[str, _RowProgress] = {}
@@ -150,48 +160,67 @@ class PostgresSource(ReconnectingService):
     async def _deliver_partition(self, rows: Sequence[OutboxRow], finished: list[OutboxRow]) -> None:
         """Execute rows in order and append them to ``finished``, until one must be retried or the time is up."""
         deadline = self._clock.seconds() + IDLE_S
-        for row in rows:
-            try:
-                await self._execute_row(row)
-            except errors.RelayError as error:
-                self._schedule_retry(row, error)
+        for start in range(0, len(rows), COMMANDS_AT_ONCE_MAX):
+            if not await self._execute_rows(rows[start : start + COMMANDS_AT_ONCE_MAX], finished, deadline):
                 return
+
+    async def _execute_rows(self, rows: Sequence[OutboxRow], finished: list[OutboxRow], deadline: float) -> bool:
+        """Execute the remaining commands of some rows of one partition, and return whether to go on with more."""
+        plans = [self._plan(row) for row in rows]
+        commands = [command for _, row_commands in plans for command in row_commands]
+        started_count = 0
+        outcomes: deque[CommandOutcome | Deferred[CommandOutcome]] = deque()
+        for row, (progress, row_commands) in zip(rows, plans, strict=True):
+            for _ in row_commands:
+                if not outcomes:
+                    outcomes += await self._start(commands[started_count : started_count + COMMANDS_AT_ONCE_MAX])
+                    started_count += len(outcomes)
+
+                outcome = outcomes.popleft()
+                error = outcome if outcome is None or isinstance(outcome, BaseException) else await outcome
+                if isinstance(error, errors.RelayError) and _may_succeed_later(error):
+                    self._schedule_retry(row, error)
+                    return False
+                if error is not None:
+                    self._record_error(row, progress, error)
+                progress.commands_done += 1
 
             finished.append(row)
             self._retry_by_partition.pop(row.partition, None)
-            if self._clock.seconds() > deadline:
-                return
+            if not outcomes and self._clock.seconds() > deadline:
+                return False
+        return True
 
-    async def _execute_row(self, row: OutboxRow) -> None:
-        """Execute a row's remaining commands. Raise a temporary ``RelayError``, and record a permanent one."""
+    def _plan(self, row: OutboxRow) -> tuple[_RowProgress, Sequence[RowCommand]]:
+        """Return a row's progress and its remaining commands. A malformed row has an error, and no commands."""
         progress = self._progress_by_key.setdefault(row.key, _RowProgress())
         if len(row.payload) > self._payload_chars_max:
             progress.error = f"the payload has more than {self._payload_chars_max} bytes (api.request_bytes_max)"
-            return
+            return progress, ()
         try:
-            commands = self._parse_row(row.method, row.payload, f"{self._config.name}/{row.key}")
+            commands = self._executor.parse(row.method, row.payload, f"{self._config.name}/{row.key}")
         except errors.RelayError as error:
             progress.error = str(error)
-            return
+            return progress, ()
+        return progress, commands[progress.commands_done :]
 
-        for command in commands[progress.commands_done :]:
-            self._command_count += 1
-            if self._command_count % COMMANDS_PER_ITERATION == 0:
-                await deferLater(self._clock, 0)
-            try:
-                await command()
-            except errors.NoReceiver:
-                pass  # A push without an inbox is only for the sessions that exist now.
-            except errors.RelayError as error:
-                if error.temporary or error.outcome == "unknown":
-                    raise
-                progress.error = str(error) or error.label
-            except CancelledError:
-                raise
-            except Exception as error:  # noqa: BLE001 - it would recur on every attempt, and block the partition
-                log.failure("{label} cannot execute row {id}", label=self.label, id=row.id)
-                progress.error = f"internal error: {error!r}"
-            progress.commands_done += 1
+    async def _start(self, commands: Sequence[RowCommand]) -> Sequence[CommandOutcome | Deferred[CommandOutcome]]:
+        if self._command_count >= COMMANDS_PER_ITERATION:
+            self._command_count = 0
+            await deferLater(self._clock, 0)
+        outcomes = self._executor.start(commands)
+        self._command_count += len(outcomes)
+        return outcomes
+
+    def _record_error(self, row: OutboxRow, progress: _RowProgress, error: BaseException) -> None:
+        """Record an error that would recur on every attempt, so that it does not block the partition."""
+        if isinstance(error, CancelledError):
+            raise error
+        if not isinstance(error, errors.RelayError):
+            log.failure("{label} cannot execute row {id}", Failure(error), label=self.label, id=row.id)
+            progress.error = f"internal error: {error!r}"
+        elif not isinstance(error, errors.NoReceiver):  # A push without an inbox is only for the present sessions.
+            progress.error = str(error) or error.label
 
     def _schedule_retry(self, row: OutboxRow, error: errors.RelayError) -> None:
         self.warn_throttled("waits", f"partition {row.partition} waits for a retry of row {row.id}: {error}")
@@ -232,6 +261,10 @@ class PostgresSource(ReconnectingService):
             self.counts.dropped["dead"] += len(reason_by_id)
         for row in rows:
             self._progress_by_key.pop(row.key, None)
+
+
+def _may_succeed_later(error: errors.RelayError) -> bool:
+    return not isinstance(error, errors.NoReceiver) and (error.temporary or error.outcome == "unknown")
 
 
 def _without_names(error: str) -> str:

@@ -17,10 +17,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
+from twisted.python.failure import Failure
 
 from relay import errors
 from relay.admin.auth import ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.messages import published_of
 from relay.admin.schema import channels, messages, node, sessions
 from relay.admin.schema.base import PAGE_MAX, Codec, Failed
 from relay.compat.centrifuge.protocol import codes
@@ -31,8 +33,9 @@ from relay.config._centrifuge_namespace import CentrifugeNamespace
 from relay.core.channels.history_requests import STALE
 from relay.dialects.payloads import is_json, text_or_raw
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
-from relay.http.site import Route
+from relay.http.site import Route, ShortcutResult, ShortcutRoute
 from relay.wire import kinds
+from relay.wire.message import Fields, Message
 
 if TYPE_CHECKING:
     from relay.admin.schema.channels import MessageShown
@@ -163,6 +166,18 @@ class CentrifugoMethods:
         except errors.RelayError as error:
             return {"error": _convert_error(errors.number_of(error), str(error))}
 
+    def plain_publication(self, data: bytes) -> Message | None:
+        """Convert the usual parameters of ``publish`` to a frame. Return None for all that need ``execute``."""
+        try:
+            plain = _decode_plain_publication(data)
+            if not plain.channel or not self._is_known(plain.channel):
+                return None
+            name = name_of(plain.channel)
+        except (errors.RelayError, *DECODE_ERRORS):
+            return None
+        fields: Fields | None = {kinds.IDEMPOTENCY_KEY: plain.idempotency_key} if plain.idempotency_key else None
+        return Message(kinds.PUBLISH, name, bytes(plain.data), kinds.JSON, 0, 0, fields)
+
     def parse_outbox_row(self, caller: Caller, method: str, payload: str, key: str) -> list[RowCommand]:
         """Convert a row of Centrifugo's outbox table to commands. ``key`` is the default idempotency key."""
         if method not in OUTBOX_METHODS:
@@ -180,7 +195,7 @@ class CentrifugoMethods:
 
         if not requests:
             raise errors.BadBody("broadcast: channels is needed")
-        return [partial(self._dispatcher.execute, messages.PUBLISH, request, caller) for request in requests]
+        return requests
 
     async def _execute_outbox_method(self, method: str, params: ApiParams, caller: Caller) -> None:
         try:
@@ -399,6 +414,7 @@ class CentrifugoApi:
         namespaces: GetNamespaces = tuple,
     ) -> None:
         self._methods = CentrifugoMethods(dispatcher, wall, namespaces)
+        self._dispatcher = dispatcher
         self._keys = keys
         self._limits = RouteLimits(request_bytes_max, 60.0, None)
 
@@ -406,7 +422,7 @@ class CentrifugoApi:
         """Return the API's HTTP routes."""
         return [
             Route("POST", PATH, self._handle_legacy, self._limits),
-            Route("POST", f"{PATH}/*", self._handle_request, self._limits),
+            ShortcutRoute("POST", f"{PATH}/*", self._handle_request, self._limits, shortcut=self._publish_plain),
         ]
 
     async def _handle_request(self, request: Request) -> Response:
@@ -424,14 +440,23 @@ class CentrifugoApi:
             raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is not a JSON object: {error}") from None
 
         output = await self._methods.execute(method, data, caller)
-        fault = output.get("error")
-        status = 200
-        if fault is not None and request.get(b"x-centrifugo-error-mode") == b"transport":
-            status = HTTP_STATUS_BY_CODE.get(fault["code"], 400)
-            output = fault
-        elif fault is None and method == "batch":
-            output = output["result"]
-        return Response(msgspec.json.encode(output), status, [JSON, NO_STORE])
+        if "error" in output:
+            return _error_response(request, output["error"])
+        return Response(msgspec.json.encode(output["result"] if method == "batch" else output), 200, [JSON, NO_STORE])
+
+    def _publish_plain(self, request: Request, data: bytes) -> ShortcutResult:
+        """Serve the usual request to ``publish``, with the same result as ``_handle_request``."""
+        caller = self._keys.cached_backend_caller(request)
+        frame = None if caller is None or request.rest != "publish" else self._methods.plain_publication(data)
+        if caller is None or frame is None:
+            return None
+        try:
+            receipt = self._dispatcher.publish(frame, with_trace_context(caller, request))
+        except errors.RelayError as error:
+            return _publish_failed(Failure(error), request)
+        if isinstance(receipt, dict):
+            return _encode_publish_result(receipt)
+        return receipt.addCallbacks(_encode_publish_result, _publish_failed, errbackArgs=(request,))
 
     async def _handle_legacy(self, request: Request) -> Response:
         """Handle the legacy format, in which commands and replies are written one per line or as a list."""
@@ -458,6 +483,22 @@ class CentrifugoApi:
         if not isinstance(caller, Caller):
             caller = await caller
         return with_trace_context(caller, request)
+
+
+def _error_response(request: Request, fault: Json) -> Response:
+    if request.get(b"x-centrifugo-error-mode") == b"transport":
+        return Response(msgspec.json.encode(fault), HTTP_STATUS_BY_CODE.get(fault["code"], 400), [JSON, NO_STORE])
+    return Response(msgspec.json.encode({"error": fault}), 200, [JSON, NO_STORE])
+
+
+def _encode_publish_result(reply: Fields) -> bytes:
+    return msgspec.json.encode({"result": _position(published_of(reply))})
+
+
+def _publish_failed(failure: Failure, request: Request) -> Response:
+    failure.trap(errors.RelayError)
+    assert isinstance(failure.value, errors.RelayError)
+    return _error_response(request, _convert_error(errors.number_of(failure.value), str(failure.value)))
 
 
 def _decode_params(data: bytes) -> ApiParams:

@@ -1,6 +1,7 @@
 """Publish/subscribe channels, with history, last values (retained messages) and presence.
 
 channels                                subscribe, unsubscribe and publish
+backend_publisher                       publishing for the APIs, the outbox and broker sources
 distribution                            delivering, forwarding and acknowledging a publication
 shortcuts                               the channel settings with which publications may bypass the general path
 event_filters                           per-subscription tag filters, rate limits and conflation

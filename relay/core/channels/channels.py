@@ -52,6 +52,7 @@ from relay.core.sessions.undelivered import discard_events
 from relay.core.timestamps import check_ms
 from relay.wire import kinds, names
 from relay.wire._http_hooks import HookResponse
+from relay.wire._publish_fields import FROM_BROKER
 from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_RESPONSE
 from relay.wire.audience import Audience
 from relay.wire.handshake import SubscribeOptions, write
@@ -112,7 +113,7 @@ class Channels:
         rule = self._hub.channel_rule(message.name)
         event, skip = self._build_event(rule, message, session)
         # A will has no client that could try again.
-        if self._hub.config.limits.realm_deliveries_per_s_max and not is_will:
+        if self._hub.config.limits.realm_deliveries_per_s_max and not is_will and not message.get(FROM_BROKER):
             charge_deliveries(self._hub, session.realm, len(subscribers_of(session.realm, message.name)))
         counter = self._hub.metrics.publications
         if counter is not None:

@@ -14,6 +14,7 @@ from relay.core.channels.event_filters import deliver_locally, subscribers_of
 from relay.core.internode.outbound import EMPTY_TALLY, make_reply_callback, publish_remote
 from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.wire import kinds
+from relay.wire._publish_fields import FROM_BROKER
 from relay.wire.internode import DeliveryTally, Done
 from relay.wire.message import Fields, Message
 
@@ -99,8 +100,11 @@ class Distributor:
             if awaits_last_value:
                 reply = self._last_values.when_stored(publisher, request, reply)
 
-        if forwards and publish_remote(hub, realm_name, event, request, is_stored, publisher, reply, journal_entry):
-            return reached  # The reply is sent once the other nodes have reported their counts.
+        if forwards:
+            on_counted = None if request.fields is not None and FROM_BROKER in request.fields else reply
+            is_sent = publish_remote(hub, realm_name, event, request, is_stored, publisher, on_counted, journal_entry)
+            if is_sent and on_counted is not None:
+                return reached  # The reply is sent once the other nodes have reported their counts.
         if reply is not None:
             reply(EMPTY_TALLY)
         return reached

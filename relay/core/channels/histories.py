@@ -48,6 +48,7 @@ from relay.core.stores import Stores
 from relay.interfaces import IEventHistory, IHistory, IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryResult, Publication, Retention
 from relay.wire import kinds
+from relay.wire._publish_fields import FOLLOWS
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.message import Fields, Message
 
@@ -77,6 +78,7 @@ class HistoryPolicy:
         "fast_append",
         "is_asynchronous",
         "is_shared",
+        "keeps_order",
         "options",
         "retention",
         "rule",
@@ -107,6 +109,8 @@ class HistoryPolicy:
 
         If so, the store reports each publication to every node by calling ``HistoryManager.queue_shared``.
         """
+        self.keeps_order = False
+        """Whether the store honours ``HistoryAppend._follows``. It is set when the store is opened."""
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
 
@@ -187,12 +191,14 @@ class HistoryManager:
     def store_for(self, policy: HistoryPolicy) -> IHistory:
         """Return the store for a policy, opening it if necessary. Raises ``Unavailable`` if there is none."""
         if policy.store is None:
-            store = self._hub.stores.history(policy.options.kind).open()
+            description = self._hub.stores.history(policy.options.kind)
+            store = description.open()
             if store is None:
                 raise errors.Unavailable("this node has no store for this channel")
             policy.store = store
             policy.is_shared = ISharedHistory.providedBy(store)
             policy.run_store = IRunHistory(store, None)
+            policy.keeps_order = description.keeps_order()
 
             is_plain = not policy.is_asynchronous and Shortcut.APPEND_EVENT in allowed_shortcuts(policy.rule)
             if is_plain and IEventHistory.providedBy(policy.store):
@@ -300,12 +306,15 @@ class HistoryManager:
 
         ttl_ms = policy.ttl_ms
         key = ""
+        follows = False
         if message.fields is not None:
+            follows = FOLLOWS in message.fields
             ttl_ms = min(message.fields.get(kinds.TTL_MS, ttl_ms), TTL_MS_MAX)
             key = message.fields.get(kinds.IDEMPOTENCY_KEY, "")
 
         expires_ms = now_ms + ttl_ms if ttl_ms else 0
         append = HistoryAppend(realm, message.name, encode_frame(event), now_ms, policy.retention, expires_ms)
+        append._follows = follows
         if key:
             window_s = self._hub.config.history.idempotency_window_s
             check_key(key)
@@ -404,7 +413,7 @@ class HistoryManager:
     def _portion_length(self, batch: Sequence[HistoryAppend]) -> int:
         deliveries = 0
         for index, append in enumerate(batch):
-            if deliveries >= DELIVERIES_PER_BATCH:
+            if deliveries >= DELIVERIES_PER_BATCH and not append._follows:
                 return index
             realm = self._hub.realms.get(append.realm)
             if realm is not None:

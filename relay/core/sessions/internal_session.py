@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
 SEQ = 1
 """The sequence number used for every request."""
+METHOD = "operator"
+"""The authentication method reported for API callers and other back ends."""
 
 
 class InternalSession(Session):

@@ -31,7 +31,7 @@ from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
 from relay.interfaces.problems import Problem
 from relay.node.bridges.broker_metrics import BrokerCollector
-from relay.node.bridges.outbox_rows import create_row_parser
+from relay.node.bridges.outbox_rows import create_executor
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -105,8 +105,8 @@ class BridgeService(NodeService):
         payload_chars_max = self._node.config.api.request_bytes_max
         for source in bridge.sources:
             params = self._connection_params(bridge, source)
-            parse_row = create_row_parser(self._node, source)
-            self._sources.append(PostgresSource(source, params, bridge, parse_row, payload_chars_max))
+            executor = create_executor(self._node, source)
+            self._sources.append(PostgresSource(source, params, bridge, executor, payload_chars_max))
 
     def _observe_for_sink(self, config: bridges.Sink, exporter: RecordExporter) -> None:
         if config.channel:

@@ -1,24 +1,29 @@
-"""Converts the rows of a PostgreSQL outbox into API operations."""
+"""Converts the rows of a PostgreSQL outbox into API operations, and executes them."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Any, Final
 
 import msgspec
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.messages import publication_of
 from relay.admin.schema import messages
 from relay.admin.schema.base import Operation
-from relay.bridges.brokers.interfaces import RowCommand, RowParser
+from relay.bridges.brokers.interfaces import CommandOutcome, RowCommand, RowParser
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config.bridges import Source
 from relay.core.hub import Hub
 from relay.core.internode.interfaces import Reachability
-from relay.errors import BadBody
+from relay.errors import BadBody, RelayError
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
+from relay.wire.message import Fields
 
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
     "publish": messages.PUBLISH,
@@ -28,14 +33,54 @@ OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {
 }
 
 
-def create_row_parser(node: NodeServices, source: Source) -> RowParser:
-    """Return the parser for the source's ``format``."""
+class OutboxExecutor:
+    """Executes the rows of one source. A command is either a ``Publish`` request or a coroutine function."""
+
+    def __init__(self, core: CoreService, caller: Caller, parser: RowParser) -> None:
+        self._hub = core.hub
+        self._dispatcher = core.dispatcher
+        self._publisher = core.router.backend_publisher
+        self._caller = caller
+        self._parser = parser
+
+    def parse(self, method: str, payload: str, key: str) -> Sequence[RowCommand]:
+        """Convert a row to commands. Raises ``RelayError``."""
+        return self._parser(method, payload, key)
+
+    def start(self, commands: Sequence[RowCommand]) -> Sequence[CommandOutcome | Deferred[CommandOutcome]]:
+        """Start the first command, together with further ones if they are publications. Return their outcomes."""
+        if not isinstance(commands[0], messages.Publish):
+            return [Deferred.fromCoroutine(commands[0]()).addCallbacks(lambda _: None, lambda failure: failure.value)]
+
+        requests = takewhile(lambda command: isinstance(command, messages.Publish), commands)
+        frames = map(partial(publication_of, self._hub), requests)
+        outcomes: list[CommandOutcome | Deferred[CommandOutcome]] = []
+        try:
+            for receipt, request in zip(self._publisher.publish_in_order(self._caller, frames), commands, strict=False):
+                if isinstance(receipt, dict):
+                    outcomes.append(self._audit(receipt, request))
+                else:
+                    outcomes.append(receipt.addBoth(self._audit, request))
+        except Exception:  # noqa: BLE001 - the source reports it for the row that has caused it
+            outcomes.append(self._audit(Failure(), commands[len(outcomes)]))
+        return outcomes
+
+    def _audit(self, result: Fields | Failure, request: messages.Publish) -> CommandOutcome:
+        error = result.value if isinstance(result, Failure) else None
+        if error is None or isinstance(error, RelayError):
+            self._dispatcher.audit(messages.PUBLISH, request, self._caller, error)
+        return error
+
+
+def create_executor(node: NodeServices, source: Source) -> OutboxExecutor:
+    """Return an executor for rows in the source's ``format``."""
+    core = node[CoreService]
     caller = Caller(name=f"outbox {source.name}", realm=source.realm, needs_all_nodes=True)
     for integration in BUILTIN_INTEGRATIONS:
         parser = integration.outbox_parser(node, source.format, caller)
         if parser is not None:
-            return partial(_parse_foreign_row, node[CoreService].hub, parser)
-    return partial(_parse_row, node[CoreService].dispatcher, caller)
+            return OutboxExecutor(core, caller, partial(_parse_foreign_row, core.hub, parser))
+    return OutboxExecutor(core, caller, partial(_parse_row, core.dispatcher, caller))
 
 
 def _parse_foreign_row(hub: Hub, parser: RowParser, method: str, payload: str, key: str) -> Sequence[RowCommand]:
@@ -66,11 +111,12 @@ def _parse_row(dispatcher: AdminDispatcher, caller: Caller, method: str, payload
         raise BadBody("push: give a user, a session, a queue or everybody")
     if not request.idempotency_key:
         request = msgspec.structs.replace(request, idempotency_key=key)
+    if method == "publish":
+        return [request]
     if method != "broadcast":
         return [partial(dispatcher.execute, operation, request, caller)]
 
     # Each channel has its own command, so that a retry continues with the channel that failed.
     content = msgspec.structs.asdict(request)
     channels = content.pop("channels")
-    publications = [messages.Publish(channel=channel, **content) for channel in channels]
-    return [partial(dispatcher.execute, messages.PUBLISH, publication, caller) for publication in publications]
+    return [messages.Publish(channel=channel, **content) for channel in channels]

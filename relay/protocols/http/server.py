@@ -175,7 +175,8 @@ class HttpServer:
         If the request came through a trusted proxy, first check that the client may connect.
         """
         cache = request.head_cache
-        if cache.route is not None:
+        method_and_path = request.method, request.path
+        if cache.route is not None and cache.route_for == method_and_path:
             request.rest = cache.rest
             return cache.route
 
@@ -186,6 +187,7 @@ class HttpServer:
             return self._find_uncached(request)  # not cached, because admission must be checked for each request
 
         cache.route = self._find_uncached(request)
+        cache.route_for = method_and_path
         cache.rest = request.rest
         return cache.route
 

@@ -319,7 +319,9 @@ class MemoryHistory:
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
         realms = self._realms
         quota = self._quota
-        for append in batch:
+        for index, append in enumerate(batch):
+            if append._follows and append._reject_after(batch[index - 1]):
+                continue
             channels = realms.get(append.realm)
             channel = channels.get(append.channel) if channels is not None else None
             if channel is None:

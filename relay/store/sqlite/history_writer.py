@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from relay.config.store import Store
@@ -82,13 +82,15 @@ class ChannelWriter:
                     keys.append((channel.realm.number, channel.number, append.key))
         return keys
 
-    def append(self, batch: Iterable[HistoryAppend]) -> None:
+    def append(self, batch: Sequence[HistoryAppend]) -> None:
         """Append publications. Each item without an error is stored when the transaction commits."""
         realms = self._row_cache.realms
         quota = self._row_cache.quota
         free_space = self._free_space
         rows = self._rows
-        for append in batch:
+        for index, append in enumerate(batch):
+            if append._follows and append._reject_after(batch[index - 1]):
+                continue
             realm = realms.get(append.realm)
             channel = realm.channels.get(append.channel) if realm is not None else None
             frames = [append.frame, *append.more]

@@ -286,7 +286,7 @@ class SqliteWriter:
 
     def _write_batches(self, appends: list[Sequence[HistoryAppend]], puts: list[Sequence[QueuePut]]) -> None:
         if appends:
-            self.channels.append(chain.from_iterable(appends))
+            self.channels.append(list(chain.from_iterable(appends)))
             appends.clear()
         if puts:
             self.queues.put(chain.from_iterable(puts))

@@ -151,6 +151,34 @@ class DeliveryTests(OutboxTestCase):
         self.assertEqual(self.final_history("delayed"), list(range(10)))
 
 
+class FullStoreTests(SynchronousTestCase):
+    """The second of a partition's rows does not fit into its realm, although the later ones would."""
+
+    def test_later_rows_do_not_overtake_a_rejected_one(self):
+        postgres, _ = shared_servers()
+        connection = postgres.connect()
+        self.addCleanup(connection.close)
+        outbox = Outbox(connection, "ordered_outbox")
+        outbox.create_table()
+        source = {"name": "ordered", "topic": "ordered_outbox", "retry_s_max": 0.2}
+        config = {
+            "bridges": [{"kind": "postgres", "dsn": postgres.dsn, "sources": [source]}],
+            "channels": [{"pattern": "**", "history": {"kind": "durable"}}],
+            "store": {"realm_bytes_max": 100_000},
+        }
+        bodies = [0, ["x" * 60_000], *range(1, 20)]
+        with RelayServer(config) as node:
+            node.backend.publish("filler", "x" * 60_000)
+            with connection.transaction():
+                for body in bodies:
+                    outbox.publish("news", body)
+
+            wait_until(lambda: "waits for a retry" in node.log_tail, lambda: node.log_tail)
+            self.assertEqual(read_history(node, "news"), [0])
+            node.backend.request("channel.purge", channel="filler")
+            wait_until(lambda: read_history(node, "news") == bodies, lambda: node.log_tail)
+
+
 class DriverTests(OutboxTestCase):
     """Each test rolls back ``dropped``, and commits ``VALUE``."""
 

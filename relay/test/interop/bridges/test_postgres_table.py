@@ -3,10 +3,11 @@
 import atexit
 import functools
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 
 import psycopg
 from twisted.internet import reactor
-from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import TestCase
 
 from relay.backend import Outbox
@@ -90,9 +91,10 @@ class PoolerTests(TableTestCase):
     async def test_lock_is_kept_while_a_partly_executed_row_waits(self):
         config = Source(name="app", topic="relay_outbox", poll_s=1, retry_s_min=60, retry_s_max=60)
         bridge = Bridge(kind="postgres", dsn=self.pooler.dsn)
-        commands = [lambda: succeed(None), lambda: fail(Unavailable("later"))]
+        outcomes = [None, Unavailable("later")]
+        executor = SimpleNamespace(parse=lambda *row: outcomes, start=lambda commands: commands[:1])
         params = ConnectionParams(reactor, bridge, "app", "node")
-        source = PostgresSource(config, params, bridge, lambda *row: commands, PAYLOAD_CHARS_MAX)
+        source = PostgresSource(config, params, bridge, executor, PAYLOAD_CHARS_MAX)
         self.outbox.publish("news", 1)
         source.startService()
         self.addCleanup(source.stopService)

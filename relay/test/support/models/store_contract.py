@@ -450,6 +450,28 @@ class LogContract(Contract):
         self.assertEqual(offsets, [1, 2, 3, 4, 5])
 
 
+class OrderContract(Contract):
+    """Tests for a history with ``keeps_order``. The test case must provide ``store_and_rejected_publication``."""
+
+    async def test_publications_that_follow_a_rejected_one_are_not_stored(self) -> None:
+        store, rejected = await self.store_and_rejected_publication()
+        followers = [self.publication(realm="other", _follows=True) for _ in range(300)]
+        independent = self.publication(realm="other")
+        await self.ask(store, store.history.append, [rejected, *followers, independent])
+
+        self.assertIsInstance(rejected.error, Full)
+        self.assertEqual({(append.error.temporary, append.error.outcome) for append in followers}, {(True, "not_done")})
+        self.assertEqual(independent.offset, 1)
+
+    async def test_publication_may_follow_a_conflict(self) -> None:
+        store = self.store()
+        key = {"key": "k", "key_until_ms": self.now_ms + 1000}
+        batch = [self.publication(digest=1, **key), self.publication(digest=2, **key), self.publication(_follows=True)]
+        await self.ask(store, store.history.append, batch)
+        self.assertIsInstance(batch[1].error, Conflict)
+        self.assertEqual(batch[2].offset, 2)
+
+
 class HistoryContract(LogContract):
     """The contract of histories in a node's store, which has its own limits."""
 

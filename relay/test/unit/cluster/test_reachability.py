@@ -190,6 +190,10 @@ class BrokerSourceTests(ReachabilityTestCase):
         self.deliver(channel="news", jetstream=False)
         self.assertEqual(len(self.ann.inbox), 1)
 
+    def test_core_nats_does_not_wait_for_a_slow_node(self):
+        self.stall_link()
+        self.assertIsNone(self.deliver(channel="news", jetstream=False))
+
     def test_publication_waits_for_a_congested_link(self):
         self.stall_link()
         self.deliver(b"x" * 6000, channel="news")

@@ -72,9 +72,6 @@ class HeadCacheTests(SynchronousTestCase):
         request = POST + b"Content-Length: 0\r\nAuthorization: Bearer %b\r\n\r\n"
         self.assertFalse(self.is_cache_shared(request % b"a", request % b"b"))
 
-    def test_cache_is_replaced_for_another_path(self):
-        self.assertFalse(self.is_cache_shared(GET, GET.replace(b"GET /", b"GET /mirror")))
-
 
 class RequestTests(SynchronousTestCase):
     def test_objects_provide_twisted_interfaces(self):

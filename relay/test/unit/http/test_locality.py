@@ -186,6 +186,12 @@ class ListenerTests(SynchronousTestCase):
         transport.feed(b"GET /metrics HTTP/1.1\r\n" + b"".join(b"%b: %b\r\n" % header for header in headers) + b"\r\n")
         return transport.take().partition(b"\r\n")[0]
 
+    def test_each_request_of_a_connection_gets_the_route_of_its_method_and_path(self):
+        transport = self.door(trusted=()).connect(LOOPBACK)
+        for line, status in ((b"GET /metrics", b"200"), (b"PUT /metrics", b"405"), (b"PUT /other", b"404")):
+            transport.feed(line + b" HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            self.assertEqual(transport.take().split()[1], status)
+
     def test_websocket_peer_gets_client_address(self):
         """The non-ASCII header makes Autobahn handle the handshake."""
         for extra_headers in ({}, {"X-Odd": "\xe9"}):

@@ -18,11 +18,24 @@ from relay.store.memory.store import MemoryStore
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite import connection
 from relay.test.support.fixtures.stores import InFile, InMemory
-from relay.test.support.models.store_contract import NOW_MS, HistoryContract
+from relay.test.support.models.store_contract import NOW_MS, HistoryContract, OrderContract
 from relay.test.support.models.store_contract_queues import PresenceContract, QueueContract
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message, Sender
+
+
+class QuotaOrderContract(OrderContract):
+    async def store_and_rejected_publication(self):
+        return self.store(realm_bytes_max=100_000), self.publication(bytes(100_000))
+
+
+class MemoryOrderTests(InMemory, QuotaOrderContract, TestCase):
+    """The order of dependent publications in memory."""
+
+
+class SqliteOrderTests(QuotaOrderContract, InFile):
+    """The order of dependent publications in SQLite."""
 
 
 class MemoryHistoryTests(InMemory, HistoryContract, TestCase):

@@ -1,0 +1,11 @@
+"""Internal fields of a publish request. Like the others in ``kinds.OFF_WIRE``, they are never sent."""
+
+from typing import Final
+
+FOLLOWS: Final = 143
+"""Store the publication only if the previous one in the store's batch does not have to be retried."""
+FROM_BROKER: Final = 144
+"""The publication comes from a broker, which may be unable to wait or to send it again.
+
+It does not count against the realm's delivery limit, and its reply does not wait for the counts of other nodes.
+"""
