@@ -24,6 +24,7 @@ Modules:
     sentinel              finds the primary through Sentinel
     cluster               the slot map and redirections of a Redis Cluster
     client                sends commands to a single server or a cluster, whichever it finds
+    script_sender         sends scripts by their digests, and keeps the order when Redis has forgotten one
     clock, server_clock   the time of Redis, which decides every expiry
     requirements          tries the commands that relay needs
     sweeper               deletes expired data in bounded steps

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -15,10 +16,12 @@ from zope.interface import implementer
 from relay.config.addresses import format_host_port
 from relay.redis.cluster import Address, EndpointFactory, RedisCluster, slot_of
 from relay.redis.connection import REPLICA, NotSent, OutageLog, RedisConnection, RedisCredentials, Word, limit_attempt
+from relay.redis.script_sender import ScriptSender
 from relay.redis.sentinel import SentinelEndpoint
 
 ID_LETTERS: Final = 8
 """The number of characters that are used of a server's replication ID or run ID."""
+DRAIN_S: Final = 1.0
 
 
 class RedisClient:
@@ -54,6 +57,7 @@ class RedisClient:
         self._clock = clock
         self._on_connected = connected
         self._has_connected = False
+        self._scripts = ScriptSender(self._send)
         self._dedicated: list[_DedicatedConnection] = []
         self._waiting: list[Deferred[None]] = []
         """The attempts to open a dedicated connection that are waiting to learn which server to connect to."""
@@ -124,7 +128,15 @@ class RedisClient:
         self.entry.start()
 
     def stop(self) -> Deferred[Any]:
-        """Close the connections for commands. Dedicated connections are stopped by their owners."""
+        """Send the waiting commands, and close their connections. Dedicated connections are stopped by their owners."""
+        return self.drain().addCallback(lambda _: self._close())
+
+    def drain(self) -> Deferred[None]:
+        """Wait until all commands have been sent for good, but for at most ``DRAIN_S``."""
+        drained = self._scripts.drain().addTimeout(DRAIN_S, self._clock)
+        return drained.addErrback(_ignore_timeout)
+
+    def _close(self) -> Deferred[Any]:
         closing = [self.entry.stop(), *(sentinel.stop() for sentinel in self._sentinels)]
         if self.cluster is not None:
             closing.append(self.cluster.stop())
@@ -137,7 +149,12 @@ class RedisClient:
 
         If ``durable`` is true, the reply is delayed until the configured ``Durability`` is reached, so the replies to
         later commands can overtake it.
+
+        Pass a script with EVAL and its text. ``ScriptSender`` decides whether its digest is enough.
         """
+        return self._scripts.execute(key, words, durable)
+
+    def _send(self, key: str, words: tuple[Word, ...], durable: bool) -> Deferred[Any]:
         if self.cluster is not None:
             return self.cluster.execute(key, *words, durable=durable)
         reply = self.entry.execute(*words)
@@ -222,6 +239,7 @@ class RedisClient:
 
     def _primary_up(self, protocol: object) -> None:
         self._has_connected = True
+        self._scripts.uses_digests = True  # This server may have another ACL.
         self._on_connected()
 
     def _primary_down(self) -> None:
@@ -264,6 +282,11 @@ class RedisClient:
     def _reconnect_if_moved(self, dedicated: _DedicatedConnection) -> None:
         if dedicated.address != self._owner(dedicated):
             dedicated.connection.drop(f"slot {dedicated.slot} has a new primary")
+
+
+def _ignore_timeout(failure: Failure) -> None:
+    """Give up on a server that does not answer. Closing the connection reports the failure of each command."""
+    failure.trap(DeferredTimeout)
 
 
 @attrs.define(eq=False)

@@ -7,7 +7,6 @@ replies mean that the command had no effect, so it is safe to retry::
     MOVED       the slot has a new owner          update the map and resend
     ASK         the key has already migrated      resend to the other server, after ASKING
     TRYAGAIN    the slot is partly migrated       resend after a short delay
-    NOSCRIPT    the script cache was flushed      resend with the script's text
 
 Commands with the same key take effect in the order in which they were submitted. They are normally pipelined. After one
 of the errors above, they are sent one at a time until the slot's owner accepts a command. A command whose connection
@@ -18,8 +17,6 @@ Source: https://valkey.io/topics/cluster-spec/.
 
 from __future__ import annotations
 
-import functools
-import hashlib
 from binascii import crc_hqx
 from collections import deque
 from collections.abc import Callable
@@ -256,27 +253,16 @@ class RedisCluster:
         return f"cluster primary {format_host_port(*address)}: {error}" if error else ""
 
     def _send(self, queue: _KeyQueue, command: _Command, connection: RedisConnection) -> None:
-        words = command.words
-        digest = ""
-        scripts = connection.protocol.script_hashes
-        if words[0] == "EVAL":
-            # A batch needs one call for each slot, so avoid sending and hashing the script's text every time.
-            digest = _digest(words[1])
-            if digest in scripts:
-                words = ("EVALSHA", digest, *words[2:])
-
         if command.asking is not None:
             connection.execute("ASKING").addErrback(Failure.trap, RedisError)  # the command itself then fails too
         queue.in_flight += 1
         command.connection = connection
-        connection.execute(*words).addBoth(self._reply_received, queue, command, scripts, digest)
+        connection.execute(*command.words).addBoth(self._reply_received, queue, command)
 
-    def _reply_received(self, reply: Any, queue: _KeyQueue, command: _Command, scripts: set[str], digest: str) -> None:
+    def _reply_received(self, reply: Any, queue: _KeyQueue, command: _Command) -> None:
         queue.in_flight -= 1
         failed = isinstance(reply, Failure)
         if failed and reply.check(ResponseError):
-            if reply.getErrorMessage().startswith("NOSCRIPT"):
-                scripts.clear()
             reply = self._handle_error_reply(queue, command, reply)
         else:
             # This command has run, or may have, so the earlier ones that were rejected can no longer run in order.
@@ -287,8 +273,6 @@ class RedisCluster:
             else:
                 queue.serial = queue.serial and command.asking is not None
                 self._stuck_until.pop(queue.slot, None)
-                if digest:
-                    scripts.add(digest)
             for earlier in overtaken:
                 earlier.result.errback(NotSent(f"slot {queue.slot} was briefly unavailable; try again"))
 
@@ -304,7 +288,7 @@ class RedisCluster:
         if code == "CLUSTERDOWN":
             self._is_source_suspect = True
             self.refresh_soon()
-        if code not in ("MOVED", "ASK", "TRYAGAIN", "NOSCRIPT") or self._stopped:
+        if code not in ("MOVED", "ASK", "TRYAGAIN") or self._stopped:
             return failure
 
         command.asking = None
@@ -427,8 +411,3 @@ def _resolve_address(host: str, port: int, own_host: str) -> Address:
     If its host is unknown, use ``own_host``, the reporting server's host.
     """
     return own_host if host in ("", "?") else host, port
-
-
-@functools.lru_cache(maxsize=64)
-def _digest(script: str) -> str:
-    return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from struct import Struct
 from typing import Any, Final, NamedTuple, NoReturn
 from zlib import crc32
@@ -71,16 +70,23 @@ class HistorySize(NamedTuple):
 
 
 class _PendingBatch:
-    """A batch that is being stored, and the number of its script calls that have not finished."""
+    """A batch that is being stored, and the number of its parts that have not finished."""
 
-    __slots__ = ("batch", "calls", "done")
+    __slots__ = ("batch", "done", "parts")
 
     def __init__(
-        self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None], calls: int
+        self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None], parts: int
     ) -> None:
         self.batch = batch
         self.done = done
-        self.calls = calls
+        self.parts = parts
+
+
+class _Part(NamedTuple):
+    """The appends of one batch that belong to one partition."""
+
+    pending: _PendingBatch
+    appends: list[HistoryAppend]
 
 
 @implementer(ISharedHistory, IRunHistory)
@@ -116,6 +122,8 @@ class RedisHistory:
         self._now_ms = now_ms
         self._random_bytes = random_bytes
         self._pending: deque[_PendingBatch] = deque()
+        self._unsent: dict[int, list[_Part]] = {}
+        """For each partition with an unanswered ``APPEND``, the parts that will share the next one."""
         self._rejection = ""
         self._rejected_at_ms = 0
 
@@ -143,10 +151,10 @@ class RedisHistory:
 
         The Deferred fails with ``RelayError``.
         """
-        prefix = self._prefix(self.partition(realm, channel))
-        key = f"{prefix}:h:{realm}\0{channel}"
+        partition = self.partition(realm, channel)
+        key = f"{self._prefix(partition)}:h:{realm}\0{channel}"
         reply = self._evaluate(
-            script, prefix, key, self._run_id(), self.channel_topic(realm, channel), *arguments, durable=durable
+            script, partition, key, self._run_id(), self.channel_topic(realm, channel), *arguments, durable=durable
         )
         return reply.addErrback(_raise_relay_error)
 
@@ -171,7 +179,13 @@ class RedisHistory:
             return f"?{self._client.entry.login_id}"
         return self._client.entry.info.get("run_id", "0")[:ID_LETTERS]
 
-    def _evaluate(self, script: str, prefix: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
+    def _evaluate(self, script: str, partition: int, *arguments: Word, durable: bool = False) -> Deferred[Any]:
+        """Run a script after all appends so far."""
+        if self._unsent.get(partition):
+            self._send_unsent(partition)
+        return self._call(script, self._prefix(partition), *arguments, durable=durable)
+
+    def _call(self, script: str, prefix: str, *arguments: Word, durable: bool) -> Deferred[Any]:
         key, counters_key = declared_keys(prefix)
         words = ("EVAL", script, 2, key, counters_key, *arguments, self._client.replication_id(key))
         return self._client.execute(key, *words, durable=durable)
@@ -179,23 +193,53 @@ class RedisHistory:
     # --- IHistory ---------------------------------------------------------------------------------------------------
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        """Store and publish a batch with separate script calls for each partition."""
-        parts: dict[int, list[HistoryAppend]] = {}
+        """Store and publish a batch. Batches that arrive while Redis is busy with a partition share their calls."""
+        by_partition: dict[int, list[HistoryAppend]] = {}
         for append in batch:
-            parts.setdefault(self.partition(append.realm, append.channel), []).append(append)
+            by_partition.setdefault(self.partition(append.realm, append.channel), []).append(append)
 
-        calls = [(partition, part) for partition, appends in parts.items() for part in _split_batch(appends)]
-        pending = _PendingBatch(batch, done, len(calls) + 1)
+        pending = _PendingBatch(batch, done, len(by_partition) + 1)
         self._pending.append(pending)
-        new_epoch = self._random_bytes(EPOCH_BYTES).hex()
-        topics_flag = int(self.has_channel_topics)
-        for partition, part in calls:
-            rows, frames = self._encode_appends(part)
-            prefix = self._prefix(partition)
-            arguments = (rows, f"{prefix}:h:", self._run_id(), self._idle_ms, self.topic(partition), new_epoch)
-            reply = self._evaluate(scripts.APPEND, prefix, *arguments, topics_flag, *frames, durable=True)
-            reply.addBoth(partial(self._appended, pending, part))
+        for partition, appends in by_partition.items():
+            part = _Part(pending, appends)
+            if partition in self._unsent:
+                self._unsent[partition].append(part)
+            else:
+                self._unsent[partition] = [part]
+                self._send_next(None, partition)
         self._finish(pending)
+
+    def _send_next(self, _: object, partition: int) -> None:
+        """Send the parts that have collected, and collect further ones until Redis has answered."""
+        if self._unsent[partition]:
+            self._send_unsent(partition).addBoth(self._send_next, partition)
+        else:
+            del self._unsent[partition]
+
+    def _send_unsent(self, partition: int) -> Deferred[None]:
+        """Send a partition's collected parts. The Deferred fires when they have been reported."""
+        parts = self._unsent[partition]
+        self._unsent[partition] = []
+        prefix = self._prefix(partition)
+        new_epoch = self._random_bytes(EPOCH_BYTES).hex()
+        arguments = f"{prefix}:h:", self._run_id(), self._idle_ms, self.topic(partition), new_epoch
+        topics_flag = int(self.has_channel_topics)
+
+        calls = []
+        for appends in _split_batch([append for part in parts for append in part.appends]):
+            rows, frames = self._encode_appends(appends)
+            reply = self._call(scripts.APPEND, prefix, rows, *arguments, topics_flag, *frames, durable=True)
+            calls.append((reply, appends))
+        return Deferred.fromCoroutine(self._report_parts(parts, calls))
+
+    async def _report_parts(self, parts: list[_Part], calls: list[tuple[Deferred[Any], list[HistoryAppend]]]) -> None:
+        for reply, appends in calls:
+            await reply.addBoth(self._appended, appends).addErrback(_log_failure)
+        for part in parts:
+            try:
+                self._finish(part.pending)
+            except Exception:  # noqa: BLE001 - a bug in one callback must not block the batches after it
+                _log_failure(Failure())
 
     def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
         """Accept runs of any size."""
@@ -230,40 +274,37 @@ class RedisHistory:
             rows.append(row)
         return _pack(rows), frames
 
-    def _appended(self, pending: _PendingBatch, part: list[HistoryAppend], result: Any) -> None:
-        try:
-            if isinstance(result, Failure):
-                if result.check(ResponseError, NotConfirmed):
-                    self._record_rejection(result.getErrorMessage())
-                error = to_relay_error(result)
-                for append in part:
-                    append.error = error
-                return
-            for append, (offset, epoch, status) in zip(part, msgspec.msgpack.decode(result), strict=True):
-                append.offset = offset
-                append.epoch = epoch
-                append.repeated = status == scripts.DUPLICATE
-                if status == scripts.CONFLICT:
-                    append.error = Conflict("another message was stored under that idempotency key")
-                elif status == scripts.REALM_FULL:
-                    append.error = Full(REALM_LIMIT_REACHED)
-                elif status == scripts.FAILED:
-                    self._record_rejection(epoch)
-                    append.error = Unavailable(f"redis: {epoch}", outcome="unknown")
-        finally:
-            self._finish(pending)
+    def _appended(self, result: Any, appends: list[HistoryAppend]) -> None:
+        if isinstance(result, Failure):
+            if result.check(ResponseError, NotConfirmed):
+                self._record_rejection(result.getErrorMessage())
+            error = to_relay_error(result)
+            for append in appends:
+                append.error = error
+            return
+        for append, (offset, epoch, status) in zip(appends, msgspec.msgpack.decode(result), strict=True):
+            append.offset = offset
+            append.epoch = epoch
+            append.repeated = status == scripts.DUPLICATE
+            if status == scripts.CONFLICT:
+                append.error = Conflict("another message was stored under that idempotency key")
+            elif status == scripts.REALM_FULL:
+                append.error = Full(REALM_LIMIT_REACHED)
+            elif status == scripts.FAILED:
+                self._record_rejection(epoch)
+                append.error = Unavailable(f"redis: {epoch}", outcome="unknown")
 
     def _record_rejection(self, message: str) -> None:
         self._rejection = message.partition(" script: ")[0].rstrip(".")
         self._rejected_at_ms = self._now_ms()
 
     def _finish(self, pending: _PendingBatch) -> None:
-        """Record that one script call has finished, and report any batches that are now complete.
+        """Record that one part has finished, and report any batches that are now complete.
 
         Shards reply in any order, but batches must be reported in the order in which they were submitted.
         """
-        pending.calls -= 1
-        while self._pending and not self._pending[0].calls:
+        pending.parts -= 1
+        while self._pending and not self._pending[0].parts:
             oldest = self._pending.popleft()
             oldest.done(oldest.batch)
 
@@ -296,11 +337,11 @@ class RedisHistory:
         now_ms = self._now_ms()
         # Redis also expires channels without counting them, but never within one such period.
         period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
-        prefix = self._prefix(self.partition(query.realm, query.channel))
+        partition = self.partition(query.realm, query.channel)
         epoch, first, last, rows, retained, evicted, stopped_at, trimmed_ms = await self._evaluate(
             scripts.READ,
-            prefix,
-            f"{prefix}:h:{query.realm}\0{query.channel}",
+            partition,
+            f"{self._prefix(partition)}:h:{query.realm}\0{query.channel}",
             now_ms,
             self._idle_ms,
             self._run_id(),
@@ -322,9 +363,9 @@ class RedisHistory:
 
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's history and its epoch. The next publication starts a new epoch."""
-        prefix = self._prefix(self.partition(realm, channel))
-        key = f"{prefix}:h:{realm}\0{channel}"
-        reply = self._evaluate(scripts.PURGE, prefix, key, _deletion_counter(realm, channel), durable=True)
+        partition = self.partition(realm, channel)
+        key = f"{self._prefix(partition)}:h:{realm}\0{channel}"
+        reply = self._evaluate(scripts.PURGE, partition, key, _deletion_counter(realm, channel), durable=True)
         reply.addCallbacks(lambda _: done(None), lambda failure: done(to_relay_error(failure)))
 
     async def measure(self, realm: str, channels: Iterable[str]) -> dict[str, HistorySize]:
@@ -335,7 +376,7 @@ class RedisHistory:
         async def measure_part(partition: int, part: list[str]) -> None:
             prefix = self._prefix(partition)
             rows = [(f"{prefix}:h:{realm}\0{name}", _deletion_counter(realm, name)) for name in part]
-            reply = await self._evaluate(scripts.MEASURE, prefix, _pack(rows), self._now_ms(), self._idle_ms)
+            reply = await self._evaluate(scripts.MEASURE, partition, _pack(rows), self._now_ms(), self._idle_ms)
             for name, (publications, frame_bytes) in zip(part, reply, strict=True):
                 if publications:
                     sizes[name] = HistorySize(publications, frame_bytes)
@@ -371,7 +412,7 @@ class RedisHistory:
         has_more = False
         for start in range(0, len(rows), SWEPT_CHANNELS_MAX):
             packed = _pack(rows[start : start + SWEPT_CHANNELS_MAX])
-            reply = self._evaluate(scripts.SWEEP, prefix, packed, self._now_ms(), self._idle_ms)
+            reply = self._evaluate(scripts.SWEEP, partition, packed, self._now_ms(), self._idle_ms)
             is_unfinished, errors = await reply.addErrback(_raise_relay_error)
             has_more |= bool(is_unfinished)
             for error in set(errors):
@@ -394,6 +435,10 @@ def _split_batch(appends: list[HistoryAppend]) -> Iterator[list[HistoryAppend]]:
             frame_count = 0
         frame_count += 1 + len(append.more)
     yield appends[start:]
+
+
+def _log_failure(failure: Failure) -> None:
+    log.failure("reporting stored publications failed", failure=failure)
 
 
 def _raise_relay_error(failure: Failure) -> NoReturn:

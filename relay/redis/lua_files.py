@@ -6,6 +6,6 @@ from importlib.resources import files
 
 
 def read_lua(name: str) -> str:
-    """Return the code in ``lua/NAME.lua``. Comment lines are emptied, because each call sends the script to Redis."""
+    """Return the code in ``lua/NAME.lua``. Comment lines are emptied, because a call may have to send the script."""
     source = files("relay.redis").joinpath(f"lua/{name}.lua").read_text("utf-8")
     return "".join("\n" if line.lstrip().startswith("--") else f"{line}\n" for line in source.splitlines())

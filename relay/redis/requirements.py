@@ -48,7 +48,6 @@ HISTORIES: Final = (
     "ZRANGEBYSCORE KEY 0 0",
     "ZREM KEY member",
 )
-HISTORIES_IN_CLUSTER: Final = ("EVALSHA 0 1 KEY",)
 LISTING_HISTORIES: Final = ("SCAN invalid",)
 WAIT_REPLICAS: Final = ("WAIT 0 1",)
 WAIT_AOF: Final = ("WAITAOF 0 0 1",)

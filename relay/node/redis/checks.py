@@ -124,8 +124,6 @@ class RedisCheck:
         trials: list[str] = list(requirements.LAST_SEEN)
         if self._has_histories:
             trials += requirements.HISTORIES
-            if is_cluster:
-                trials += requirements.HISTORIES_IN_CLUSTER
             if self._settings.wait_replicas:
                 trials += requirements.WAIT_REPLICAS
             if self._settings.wait_aof:

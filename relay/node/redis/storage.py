@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from typing import Any
 
 from msgspec.structs import replace
 from twisted.internet.abstract import isIPAddress, isIPv6Address
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.logger import Logger
 
@@ -58,11 +60,12 @@ class RedisClientService(NodeService):
         for client in self._clients:
             client.start()
 
-    def stopService(self) -> None:
-        """Close the connections after flushing the commands already written."""
+    def stopService(self) -> Deferred[Any]:
+        """Close the connections after flushing the commands. This does not wait for the server to close them too."""
         super().stopService()
         for client in self._clients:
             client.stop()
+        return gatherResults([client.drain() for client in self._clients])
 
 
 class RedisStorageService(RedisClientService):

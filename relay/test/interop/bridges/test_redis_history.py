@@ -100,8 +100,8 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
             await self.connection.execute("GET", "\ud800")
 
     def settled(self, store: Shared) -> Any:
-        """Wait for all earlier commands, which Redis answers in order."""
-        return self.connection.execute("PING")
+        """Wait for all earlier commands. A read follows the appends that are waiting, and Redis answers in order."""
+        return self.read(store.history, "unused").addCallback(lambda _: self.connection.execute("PING"))
 
     async def trimmed(self, store: Shared) -> None:
         """Do nothing, because reads trim the history."""

@@ -94,7 +94,6 @@ class CheckTests(RedisTestCase):
         trials = [
             *requirements.LAST_SEEN,
             *requirements.HISTORIES,
-            *requirements.HISTORIES_IN_CLUSTER,
             *requirements.LISTING_HISTORIES,
             *requirements.WAIT_REPLICAS,
             *requirements.WAIT_AOF,

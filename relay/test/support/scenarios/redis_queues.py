@@ -35,7 +35,7 @@ class RedisQueueScenarios(QueueContract):
         return await super().ask(store, method, *arguments)
 
     def settled(self, store):
-        return self.client.execute("", "PING")
+        return self.client.drain().addCallback(lambda _: self.client.execute("", "PING"))
 
     async def trimmed(self, store):
         await store.queues.trim(store.partition)

@@ -23,7 +23,7 @@ class Connection:
 
     def __init__(self):
         peer = SimpleNamespace(getPeer=lambda: SimpleNamespace(host="10.0.0.1"))
-        self.protocol = SimpleNamespace(connected=True, script_hashes=set(), transport=peer)
+        self.protocol = SimpleNamespace(connected=True, transport=peer)
         self.error = ""
         self.pending = deque()
 
