@@ -70,11 +70,10 @@ STORE: Final = (
     "ZRANGEBYLEX KEY - +",
     "ZREMRANGEBYSCORE KEY 0 0",
     "ZSCAN KEY 0",
-    "HSETNX KEY field value",
     "SADD KEY member",
     "UNLINK KEY",
 )
-"""What ``store.kind: redis`` adds to histories. HSETNX and SADD always create the key, so UNLINK comes last."""
+"""What ``store.kind: redis`` adds to histories. SADD always creates the key, so UNLINK comes last."""
 PUBSUB: Final = ("PING", "PUBLISH KEY message", "SUBSCRIBE KEY", "UNSUBSCRIBE KEY")
 """These must follow all other trials, because a connection that fails to unsubscribe accepts no other commands."""
 PUBSUB_IN_CLUSTER: Final = ("SPUBLISH KEY message", "SSUBSCRIBE KEY", "SUNSUBSCRIBE KEY")

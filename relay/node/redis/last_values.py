@@ -7,6 +7,7 @@ of a pattern first waits for the copies that any process has yet to make.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -16,14 +17,17 @@ from relay.config.types import WHOLE_MAX
 from relay.core.channels.last_value_pages import LastValuePage
 from relay.node.core import CoreService
 from relay.node.redis.history_interest import HistoryInterest
+from relay.redis.state.idle_schedule import IdleSchedule
 from relay.redis.state.last_values import RedisLastValues
 from relay.redis.state.poller import Poller
 from relay.redis.state.retaining_history import RetainingHistory
+from relay.redis.state.roster import Roster
 from relay.redis.sweeper import Sweeper
 from relay.wire.names import is_pattern
 
 FINISH_COPIES: Final = "last_values.finish_copies"
 SWEEP_INTERVAL_S: Final = 5.0
+IDLE_INTERVAL_S: Final = 30.0
 
 
 class SharedLastValues:
@@ -37,8 +41,10 @@ class SharedLastValues:
         history_interest: HistoryInterest,
         rounds: LookupRounds,
         sweeper: Sweeper,
+        roster: Roster,
     ) -> None:
-        self.poller = Poller(self._sweep, core.hub.clock, SWEEP_INTERVAL_S)
+        self.poller = Poller(self._poll, core.hub.clock, SWEEP_INTERVAL_S)
+        self._schedule = IdleSchedule(roster, store.get_primaries, core.hub.clock, IDLE_INTERVAL_S)
         self._sweeper = sweeper
         self._hub = core.hub
         self._table = core.router.last_values
@@ -75,6 +81,8 @@ class SharedLastValues:
         self._history.append([], lambda batch: finished.callback(None))  # Batches finish in order.
         return finished
 
-    async def _sweep(self) -> None:
-        await self._sweeper.sweep("last values", self._store.sweep)
+    async def _poll(self) -> None:
+        # The writer of a value sweeps when it expires. If that process ends, the roster's change makes the others look.
+        sweep = partial(self._sweeper.sweep, "last values", self._store.sweep)
+        await self._schedule.run_if_due(sweep, has_work=self._store.is_sweep_due())
         self._table.count, self._table.bytes = self._store.usage

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Final
 
 from zope.interface import implementer
 
@@ -11,12 +12,15 @@ from relay.cluster.routing.queue_transport import QueueTransport
 from relay.interfaces import IQueueRouting
 from relay.node.core import CoreService
 from relay.node.sharing import share_queues
+from relay.redis.state.idle_schedule import IdleSchedule
 from relay.redis.state.poller import Poller
 from relay.redis.state.queue_partition import QueuePartition
 from relay.redis.state.queues import RedisQueues
 from relay.redis.state.roster import Roster
 from relay.redis.sweeper import Sweeper
 from relay.util.node_ids import NodeId
+
+IDLE_INTERVAL_S: Final = 300.0
 
 
 @implementer(IQueueRouting)
@@ -34,7 +38,8 @@ class RedisQueueRouting(QueueTransport):
 
         self.pollers: dict[QueuePartition, Poller] = {}
         for partition in store.partitions:
-            self.pollers[partition] = Poller(partial(self._maintain, partition), core.hub.clock)
+            schedule = IdleSchedule(roster, partition.get_primary, core.hub.clock, IDLE_INTERVAL_S)
+            self.pollers[partition] = Poller(partial(self._maintain, partition, schedule), core.hub.clock)
             partition.on_released.append(partial(self._partition_released, partition))
         roster.observers.append(self._roster_changed)
 
@@ -61,9 +66,10 @@ class RedisQueueRouting(QueueTransport):
                 poller.wake()
         self._failover.check_leaders()
 
-    async def _maintain(self, partition: QueuePartition) -> None:
+    async def _maintain(self, partition: QueuePartition, schedule: IdleSchedule) -> None:
         if partition.is_owned:
-            await self._sweeper.sweep(partition.tag, partial(self._store.trim, partition))
+            sweep = partial(self._sweeper.sweep, partition.tag, partial(self._store.trim, partition))
+            await schedule.run_if_due(sweep, has_work=self._store.is_trim_due(partition))
             return
 
         # A process that cannot renew its entry may have been replaced, and must not take partitions back.

@@ -97,7 +97,7 @@ class RedisStateService(NodeService):
         values = last_values.RedisLastValues(client, names, lambda: core.hub.config.last_values, now_ms)
         self.history = RetainingHistory(subscribed_history, values)
         self._last_values = SharedLastValues(
-            core, values, self.history, self._history_interest, self._exchange.rounds, storage.sweeper
+            core, values, self.history, self._history_interest, self._exchange.rounds, storage.sweeper, self._roster
         )
 
         self._session_store = RedisSessions(client, names, self._roster, self._is_linked, reactor)

@@ -23,6 +23,7 @@ are assigned to other processes. It gets work again only in a new generation (``
 Modules:
     keyspace            runs scripts on a group of keys that share a hash slot
     poller              repeats a coroutine in the background
+    idle_schedule       skips the polls of keys that cannot have changed
     damage              keeps one damaged record from failing a whole page
     roster              the live processes, and the division of work among them
     queues              queues and inboxes, with ``queue_partition`` and ``queue_scripts``

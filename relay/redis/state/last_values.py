@@ -68,6 +68,7 @@ class RedisLastValues:
         self, client: RedisClient, names: str, get_limits: Callable[[], LastValues], now_ms: Callable[[], int]
     ) -> None:
         self.usage = 0, 0
+        self._sweep_due_ms: float = 0
         self._partitions = [Keyspace(client, names, f"v{number}") for number in range(PARTITIONS)]
         self._get_limits = get_limits
         self._now_ms = now_ms
@@ -91,6 +92,8 @@ class RedisLastValues:
         limits = self._get_limits()
         shares = math.ceil(limits.values_max / PARTITIONS), math.ceil(limits.bytes_max / PARTITIONS)
         writes = [partition.run(_WRITE, *shares, *words, durable=True) for partition, words in rows.items()]
+        if writes:
+            self._sweep_due_ms = 0
         for exceeded in await _gather(writes):
             if exceeded == b"maxmemory":
                 raise Full(OUT_OF_MEMORY)
@@ -106,10 +109,21 @@ class RedisLastValues:
         rows = [(name.encode(), packed)] if packed and pattern > after else []
         return LastValuePage(_decode_rows(rows), continue_after="")
 
+    def get_primaries(self) -> str:
+        """Return the replication IDs of the partitions' servers."""
+        return " ".join(partition.primary for partition in self._partitions)
+
+    def is_sweep_due(self) -> bool:
+        """Return whether this process has written since the latest ``sweep``, or a value that it saw has expired."""
+        return self._sweep_due_ms <= self._now_ms()
+
     async def sweep(self) -> bool:
         """Delete some expired values, and return whether there are more."""
         sweeps = [partition.run(_SWEEP, self._now_ms(), SWEPT_MAX) for partition in self._partitions]
-        deleted_counts, counts, sizes = zip(*await _gather(sweeps), strict=True)
+        # Race with a write that follows these calls: it resets the time, and must not be overwritten by the replies.
+        self._sweep_due_ms = math.inf
+        deleted_counts, counts, sizes, expiries = zip(*await _gather(sweeps), strict=True)
+        self._sweep_due_ms = min([self._sweep_due_ms, *filter(None, expiries)])
         self.usage = sum(counts), sum(sizes)
         return SWEPT_MAX in deleted_counts
 

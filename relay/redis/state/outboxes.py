@@ -22,11 +22,13 @@ from relay.interfaces.records import RETRY, QueueItem, QueuePut, QueueSettlement
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.lua_files import read_lua
+from relay.redis.state.idle_schedule import IdleSchedule
 from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster
 
 TAG: Final = "outbox"
+IDLE_INTERVAL_S: Final = 60.0
 ROWS_MAX: Final = 200
 
 _COMMON: Final = PRELUDE + read_lua("outboxes/common")
@@ -80,12 +82,15 @@ class RedisOutboxes:
         self._last_number = 0
         self._generation = 0
         self._flushing = DeferredLock()
+        self._schedule = IdleSchedule(roster, lambda: self._keyspace.primary, clock, IDLE_INTERVAL_S)
+        self._has_orphans = False
         self._writer = Poller(self.flush, clock)
         self.pollers = [self._writer, Poller(self._poll, clock)]
 
     def offer_orphans(self, realm: str, queue: str, adopt: Callable[[QueueItem], bool]) -> None:
         """Register the function that takes over events from lost nodes."""
         self._outbox(realm, queue).adopt = adopt
+        self._has_orphans = True  # The next poll finds out.
 
     def put(self, batch: Sequence[QueuePut], done: Callable[[Sequence[QueuePut]], None]) -> None:
         """Number the events, and store them in the background."""
@@ -165,9 +170,13 @@ class RedisOutboxes:
             raise Full(OUT_OF_MEMORY)
 
     async def _poll(self) -> None:
-        if not self._outboxes and not self._roster.is_assigned_here(TAG):
-            return
+        if self._outboxes or self._roster.is_assigned_here(TAG):
+            has_work = self._has_orphans or any(outbox.events for outbox in self._outboxes.values())
+            await self._schedule.run_if_due(self._check_outboxes, has_work=has_work)
+
+    async def _check_outboxes(self) -> None:
         generation, names = await self._keyspace.run(_LIST, self._now_ms())
+        self._has_orphans = False
         if generation != self._generation:  # Redis may have lost writes.
             self._generation = generation
             for outbox in self._outboxes.values():
@@ -176,6 +185,7 @@ class RedisOutboxes:
         for name in map(bytes.decode, names):
             holder, _, destination = name.partition("\0")
             if destination in self._outboxes and self._should_adopt(holder):
+                self._has_orphans = True
                 await self._roster.refresh()  # The holder may have only just started.
                 has_more = True
                 while has_more and self._should_adopt(holder):

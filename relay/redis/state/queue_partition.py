@@ -33,6 +33,7 @@ class QueuePartition:
 
     Attributes:
         error: The failure that last ended this process's ownership, or "" once a write has succeeded again.
+        trim_due_ms: When the partition next has something to delete, or 0 if it was used after that was determined.
         on_released: Functions to call when this process stops owning the partition.
     """
 
@@ -40,11 +41,16 @@ class QueuePartition:
         self.tag = f"q{number}"
         self.is_owned = False
         self.error = ""
+        self.trim_due_ms: float = 0
         self.on_released: list[Callable[[], object]] = []
         self._keyspace = Keyspace(client, names, self.tag)
         self._token = ""
         self._writes_sent = 0
         self._writes_confirmed = 0
+
+    def get_primary(self) -> str:
+        """Return the replication ID of the partition's server."""
+        return self._keyspace.primary
 
     async def acquire(self, should_exist: bool = False) -> list[QueueState]:
         """Take the partition from its current owner, and return its queues. Raises ``RelayError``.
@@ -116,6 +122,7 @@ class QueuePartition:
         return fail(Unavailable(self.error or "another node runs the queue now", outcome="not_done"))
 
     def _run(self, script: str, earlier_writes: int, *arguments: Word, durable: bool = False) -> Deferred[Any]:
+        self.trim_due_ms = 0  # Even a read can find a damaged queue.
         reply = self._keyspace.run(script, self._token, earlier_writes, *arguments, durable=durable)
         return reply.addErrback(self._failed)
 

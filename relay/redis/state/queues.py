@@ -115,6 +115,10 @@ class RedisQueues:
         rows = msgpack.encode([(key, number, str(digest)) for key, number, digest in keys])
         await self.partition(realm, queue).write(scripts.IMPORT_KEYS, _name(realm, queue), until_ms, rows)
 
+    def is_trim_due(self, partition: QueuePartition) -> bool:
+        """Return whether a partition has been used since the latest ``trim``, or something in it has expired."""
+        return partition.trim_due_ms <= self._now_ms()
+
     async def trim(self, partition: QueuePartition) -> bool:
         """Delete some of a partition's expired data, and return whether there is more. Raises ``RelayError``.
 
@@ -123,7 +127,11 @@ class RedisQueues:
         now_ms = self._now_ms()
         evict_from = math.ceil(self._queues_max * EVICT_SHARE)
         thresholds = now_ms, now_ms - EXPIRED_GRACE_MS, evict_from, now_ms - self._idle_ms
-        count, damaged_name = await partition.read(scripts.COUNT_TRIMMABLE, *thresholds)
+        counting = partition.read(scripts.COUNT_TRIMMABLE, *thresholds)
+        # Race with other calls: one that follows this read resets the time, and must not be overwritten by the reply.
+        partition.trim_due_ms = math.inf
+        count, damaged_name, wait_ms = await counting
+        partition.trim_due_ms = min(partition.trim_due_ms, now_ms + wait_ms)
         if count:
             await partition.write(scripts.TRIM, *thresholds, self._trim_rows, durable=False)
         if damaged_name is None:
@@ -131,7 +139,7 @@ class RedisQueues:
 
         while damaged_name is not None:
             await self._repair(partition, damaged_name.decode())
-            _, damaged_name = await partition.read(scripts.COUNT_TRIMMABLE, *thresholds)
+            _, damaged_name, _ = await partition.read(scripts.COUNT_TRIMMABLE, *thresholds)
         partition.release()  # The engine must read the repaired queues again.
         return False
 

@@ -46,6 +46,7 @@ class Roster:
         holders: The IDs of all live processes.
         nodes: The numbers of the processes that accept work.
         was_erased: Whether Redis has lost all its data while this process was running.
+        settles_at_s: The time by which all processes know of the latest change, or have lost their own entries.
         observers: Functions to call after the roster has changed.
     """
 
@@ -58,6 +59,7 @@ class Roster:
         self.on_resigned: list[Callable[[], object]] = []
         self.holders: set[str] = set()
         self.was_erased = False
+        self.settles_at_s = 0.0
         self.observers: list[Callable[[], object]] = []
         self._keyspace = Keyspace(client, names, TAG)
         self._lease_ms = int(client.timeout_s * 1000)
@@ -137,6 +139,7 @@ class Roster:
             self.holders = holders
             self.nodes = candidates
             self._assignees.clear()
+            self.settles_at_s = self._clock.seconds() + self._lease_ms / 1000
             for observer in self.observers:
                 observer()
 

@@ -66,14 +66,13 @@ class SessionPartition:
         """The sessions that this process may have become the holder of without receiving them."""
 
     @property
-    def primary(self) -> str:
-        """The replication ID of the partition's server."""
-        return self._keyspace.primary
-
-    @property
     def is_in_use(self) -> bool:
         """Whether this process may hold any of the partition's sessions."""
         return bool(self.held or self._interrupted_adoptions)
+
+    def get_primary(self) -> str:
+        """Return the replication ID of the partition's server."""
+        return self._keyspace.primary
 
     async def write(self, changes: Sequence[SessionChange]) -> None:
         """Store changes atomically."""

@@ -24,6 +24,7 @@ from relay.errors import RelayError
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISharedSessions
 from relay.redis.client import RedisClient
+from relay.redis.state.idle_schedule import IdleSchedule
 from relay.redis.state.keyspace import OrderedResults, partition_of, report_to
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster
@@ -36,6 +37,7 @@ ADOPTION_S: Final = 10.0
 """How long after a change of the roster other processes may still be adopting sessions."""
 REWRITE_S: Final = 5.0
 """How long a holder may take to store its sessions again, once it has reached Redis."""
+IDLE_INTERVAL_S: Final = 60.0
 
 
 @implementer(ISharedSessions)
@@ -63,7 +65,12 @@ class RedisSessions:
         self._last_seen: dict[SessionPartition, tuple[int, str]] = {}
         """This process's generation and each partition's primary. A change of either may mean lost writes."""
         self._doubtful_until = 0.0
-        self.pollers = [Poller(partial(self._poll, partition), clock) for partition in self._partitions]
+        self._with_strangers: set[SessionPartition] = set()
+        """The partitions that have a holder which is not in the roster, and whose end the roster would not show."""
+        self.pollers = []
+        for partition in self._partitions:
+            schedule = IdleSchedule(roster, partition.get_primary, clock, IDLE_INTERVAL_S)
+            self.pollers.append(Poller(partial(self._poll, partition, schedule), clock))
         roster.observers.append(self._roster_changed)
 
     def serve(self, core: SessionHolder) -> None:
@@ -138,7 +145,7 @@ class RedisSessions:
         return holder not in self._roster.holders or self._clock.seconds() >= self._doubtful_until
 
     def _check_for_failover(self, partition: SessionPartition) -> None:
-        current = self._roster.confirmed_generation, partition.primary
+        current = self._roster.confirmed_generation, partition.get_primary()
         if self._last_seen.get(partition, current) != current:
             self._doubtful_until = self._clock.seconds() + self._doubt_s
         self._last_seen[partition] = current
@@ -148,11 +155,21 @@ class RedisSessions:
         for poller in self.pollers:
             poller.wake()
 
-    async def _poll(self, partition: SessionPartition) -> None:
+    async def _poll(self, partition: SessionPartition, schedule: IdleSchedule) -> None:
         self._check_for_failover(partition)
-        if not partition.is_in_use and not self._roster.is_assigned_here(partition.tag):
-            return
-        for holder in await partition.poll():
+        if partition.is_in_use or self._roster.is_assigned_here(partition.tag):
+            # A process that cannot reach this one may take its sessions at any time, and only a poll reveals that.
+            has_work = partition.is_in_use or partition in self._with_strangers
+            await schedule.run_if_due(partial(self._check_holders, partition), has_work=has_work)
+
+    async def _check_holders(self, partition: SessionPartition) -> None:
+        holders = await partition.poll()
+        if holders <= self._roster.holders:
+            self._with_strangers.discard(partition)
+        else:
+            self._with_strangers.add(partition)
+
+        for holder in holders:
             if self._should_adopt(partition, holder):
                 await self._roster.refresh()  # The holder may have only just started.
             while self._should_adopt(partition, holder) and await partition.adopt_some(holder):

@@ -1,14 +1,17 @@
 local format, holder, node, lease, step_max = tonumber(ARGV[1]), ARGV[2], ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
 local generation, expects_entry = tonumber(ARGV[6]), ARGV[7] == '1'
 local processes, deadlines, generations = prefix .. 'processes', prefix .. 'deadlines', prefix .. 'generations'
-if get_number('format') > format then return {get_number('format'), 0, {}, 0} end
+local stored = redis.call('HMGET', state, 'format', 'clock', 'time', 'created')
+local stored_format = tonumber(stored[1] or 0)
+local stored_clock, stored_time = tonumber(stored[2] or 0), tonumber(stored[3] or 0)
+if stored_format > format then return {stored_format, 0, {}, 0} end
 begin_writing()
 
 local now = math.floor(microseconds() / 1000)
 -- The step is limited, or the first heartbeat after an outage would expire all other entries.
-local clock = get_number('clock') + math.max(0, math.min(now - get_number('time'), step_max))
-redis.call('HSET', state, 'format', format, 'clock', text(clock), 'time', text(now))
-redis.call('HSETNX', state, 'created', text(now))
+local clock = stored_clock + math.max(0, math.min(now - stored_time, step_max))
+local created = tonumber(stored[4] or now)
+redis.call('HSET', state, 'format', format, 'clock', text(clock), 'time', text(now), 'created', text(created))
 
 local stored_node = redis.call('HGET', processes, holder)
 local stored_generation = tonumber(redis.call('HGET', generations, holder)) or 0
@@ -22,7 +25,7 @@ end
 if generation ~= stored_generation then redis.call('HSET', generations, holder, generation) end
 
 local has_changed = stored_node ~= node
-redis.call('HSET', processes, holder, node)
+if has_changed then redis.call('HSET', processes, holder, node) end
 redis.call('ZADD', deadlines, text(clock + lease), holder)
 for _, expired in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', text(clock))) do
   redis.call('ZREM', deadlines, expired)
@@ -36,4 +39,4 @@ if has_changed then
   end
   announce_change()
 end
-return {format, get_number('created'), redis.call('HGETALL', processes), generation}
+return {format, created, redis.call('HGETALL', processes), generation}
