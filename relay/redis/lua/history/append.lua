@@ -32,8 +32,18 @@ local function set_limits(state, now, cm, bm, am)
   redis.call('PERSIST', state.stream)
   state.needs_expiry = true
 end
+-- Readers trim before they read, so a writer may leave a few small entries above the limit, and delete them together.
+local function may_skip_trim(state)
+  local EXCESS_MAX, EXCESS_BYTES_MAX = 16, 16384
+  -- `needs_expiry` covers new channels and new limits, for which the sweeper has yet to be scheduled.
+  if state.needs_expiry or (state.d or math.huge) <= state.u or (state.bm > 0 and state.b > state.bm) then
+    return false
+  end
+  local excess = state.cm > 0 and state.count - state.cm or 0
+  return excess <= math.min(state.cm / 4, EXCESS_MAX, EXCESS_BYTES_MAX * state.count / state.b)
+end
 local function save(state)
-  trim(state, state.u)
+  if may_skip_trim(state) then state.trim_at = math.huge else trim(state, state.u) end
   expire_last_value(state, state.u)
   redis.call('HSET', state.name, 'l', text(state.l), 'b', text(state.b), 'u', text(state.u),
     'tm', text(state.tm), 'td', text(state.td), 'tl', text(state.l), 'tt', text(state.tt))

@@ -39,7 +39,8 @@ end
 -- Formatting is slow, and a batch has the same times and limits many times.
 local texts = {}
 local function text(number)
-  texts[number] = texts[number] or string.format('%.0f', number)
+  -- '%d' is several times faster, but has only 32 bits on some servers.
+  texts[number] = texts[number] or string.format(math.abs(number) < 2 ^ 31 and '%d' or '%.0f', number)
   return texts[number]
 end
 local function number(text) return tonumber(text) or 0 end

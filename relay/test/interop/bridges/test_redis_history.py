@@ -59,6 +59,23 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
         await until_twisted(reactor, lambda: len(times) >= 2)
         self.assertEqual(times, [5, 5])
 
+    async def count_stored_after_each(self, store, count, frame):
+        lengths = []
+        for _ in range(count):
+            append = HistoryAppend("r", "c", frame, self.now_ms, Retention(messages_max=8))
+            await self.ask(store, store.history.append, [append])
+            lengths.append(await self.connection.execute("XLEN", "test:h:r\0c\0s"))
+        return lengths
+
+    async def test_small_publications_are_trimmed_together_but_never_read(self):
+        store = self.store()
+        self.assertEqual((await self.count_stored_after_each(store, 13, b"x"))[7:], [8, 9, 10, 8, 9, 10])
+        page = await self.ask(store, store.history.read, HistoryQuery("r", "c", limit=20))
+        self.assertEqual([row.offset for row in page.publications], list(range(6, 14)))
+
+    async def test_large_publications_are_trimmed_at_once(self):
+        self.assertEqual(max(await self.count_stored_after_each(self.store(), 10, b"x" * 20_000)), 8)
+
     async def test_runs_get_consecutive_offsets_and_are_trimmed(self):
         store = self.store()
         frames = [b"%03d" % number for number in range(1, 301)]
