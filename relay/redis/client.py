@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import attrs
@@ -119,7 +119,7 @@ class RedisClient:
         they may not call INFO themselves.
         """
         info = self.entry.info if self.cluster is None else self.cluster.server_info(key)
-        return info.get("master_replid", info.get("run_id", ""))[:ID_LETTERS]
+        return replication_id_of(info)
 
     def start(self) -> None:
         """Connect, and reconnect after every failure."""
@@ -282,6 +282,11 @@ class RedisClient:
     def _reconnect_if_moved(self, dedicated: _DedicatedConnection) -> None:
         if dedicated.address != self._owner(dedicated):
             dedicated.connection.drop(f"slot {dedicated.slot} has a new primary")
+
+
+def replication_id_of(info: Mapping[str, str]) -> str:
+    """Return the start of the replication ID in a server's reply to INFO, or "" if there is none."""
+    return info.get("master_replid", info.get("run_id", ""))[:ID_LETTERS]
 
 
 def _ignore_timeout(failure: Failure) -> None:

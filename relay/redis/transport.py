@@ -43,9 +43,10 @@ from zope.interface import implementer
 
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
-from relay.redis.client import RedisClient
-from relay.redis.connection import RETRY_S_MIN, RedisConnection
+from relay.redis.client import RedisClient, replication_id_of
+from relay.redis.connection import RETRY_S_MIN, RedisConnection, Word
 from relay.redis.missing_nodes import MissingNodes
+from relay.redis.script_sender import ScriptSender
 from relay.redis.shard_inboxes import ShardInboxes
 from relay.util.log_throttle import LogThrottle
 from relay.wire.internode import node_of, worker_of
@@ -221,6 +222,8 @@ class RedisTransport:
         self.waiting = 0
         self.ignored_frames = 0  # ignored frames: malformed, or from stale links or unknown nodes
         self._publisher = connect(self._publisher_up, self._publisher_down)
+        # All commands use one key, so that no frame overtakes a script that has to be repeated.
+        self._commands = ScriptSender(lambda key, words, durable: self._publisher.execute(*words))
         self._names = names
         self._extra_channels = others
         self._link_channel_prefixes = tuple(map(str.encode, (f"{names}:nodes", f"{names}:to:", cluster_prefix(names))))
@@ -342,7 +345,7 @@ class RedisTransport:
     def _publish(self, name: str, content: bytes) -> Any:
         if self._publisher.cluster:
             return self._publisher.execute("SPUBLISH", f"{cluster_prefix(self._names)}:{name}", content)
-        return self._publisher.execute("PUBLISH", f"{self._names}:{name}", content)
+        return self._commands.execute("", ("PUBLISH", f"{self._names}:{name}", content), durable=False)
 
     def _published(self, node: int, inbox: str, size: int, recipients: int) -> None:
         """Handle the reply to PUBLISH, dropping the link if the frame had no recipients."""
@@ -371,6 +374,38 @@ class RedisTransport:
             self._publisher.drop(failure.getErrorMessage())  # the slot has moved, and no frame may follow a lost one
         elif self._log_throttle.check("refused") is not None:
             log.error("cannot publish to redis: {why}", why=failure.getErrorMessage())
+
+    # --- scripts that publish frames on a single server --------------------------------------------------------------
+
+    @property
+    def replication_id(self) -> str:
+        """The replication ID of the server on which ``run_script`` runs."""
+        return replication_id_of(self._publisher.info)
+
+    @property
+    def frame_header(self) -> bytes:
+        """The bytes that must precede each frame."""
+        return _HEADER.pack(self.node, self._publisher_generation)
+
+    def find_inbox(self, node: int) -> str:
+        """Return the pub/sub channel for the frames to ``node``, or "" if it has no link through Redis."""
+        peer = self._peers.get(node)
+        return f"{self._names}:to:{peer.inbox}" if peer is not None and peer.up else ""
+
+    def run_script(self, words: tuple[Word, ...], size: int) -> Deferred[Any]:
+        """Run a script with ``size`` bytes of records, in order with other frames. Its result is None if it fails."""
+
+        def succeeded(reply: object) -> object:
+            self.waiting -= size
+            return reply
+
+        self.waiting += size
+        reply = self._commands.execute("", words, durable=False)
+        return reply.addCallbacks(succeeded, partial(self._publish_failed, size))
+
+    def report_unreceived(self, node: int, channel: str) -> None:
+        """Drop the link to ``node``, because a script's frame had no recipients on a channel from ``find_inbox``."""
+        self._unlink(node, channel.rpartition(":")[2])
 
     # --- the publisher connection -----------------------------------------------------------------------------------
 

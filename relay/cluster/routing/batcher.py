@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -35,6 +34,15 @@ CONGESTED_RETRY_S: Final = 0.05
 """The delay before retrying interest changes on a congested link."""
 
 
+class PostponedRecords(NamedTuple):
+    """Records that wait for earlier lookups. They are for the link that was current when they were queued."""
+
+    peer: PeerNode
+    link_number: int
+    records: bytes
+    record_count: int
+
+
 class RecordBatcher:
     """Buffers and flushes the records for all peer nodes.
 
@@ -54,7 +62,7 @@ class RecordBatcher:
         at_turn_end: Callable[[Callable[[], None]], object],
         queue_bytes_max: int,
     ) -> None:
-        self._postpone: Callable[[Callable[[], object]], None] | None = None
+        self._postpone: Callable[[PostponedRecords], None] | None = None
         self.postponed_bytes = 0
         self.congested_mask: NodeMask = 0
         self._peers = peers
@@ -74,17 +82,19 @@ class RecordBatcher:
             self.send_now(peer, record, count)
         else:
             self.postponed_bytes += len(record)
-            self._postpone(partial(self._send_postponed, peer, peer.link_number, record, count))
+            self._postpone(PostponedRecords(peer, peer.link_number, record, count))
 
-    def start_postponing(self, after_lookups: Callable[[Callable[[], object]], None]) -> None:
-        """Make new records wait. ``after_lookups`` must call its argument when the lookups so far have finished."""
-        self._postpone = after_lookups
+    def start_postponing(self, postpone: Callable[[PostponedRecords], None]) -> None:
+        """Pass new records to ``postpone``, which must have them sent after the lookups so far."""
+        self._postpone = postpone
 
     def stop_postponing(self) -> None:
         """Queue new records at once again."""
         self._postpone = None
 
-    def _send_postponed(self, peer: PeerNode, link_number: int, record: bytes, count: int) -> None:
+    def send_postponed(self, postponed: PostponedRecords) -> None:
+        """Queue records whose wait is over, unless their link has been replaced."""
+        peer, link_number, record, count = postponed
         self.postponed_bytes -= len(record)
         if peer.link_number == link_number:
             self.send_now(peer, record, count)
@@ -130,6 +140,13 @@ class RecordBatcher:
     def waiting_bytes(self, peer: PeerNode) -> int:
         """Return the number of unsent bytes for a peer, here and in the transport."""
         return self.postponed_bytes + peer.record_bytes + self._transport.waiting_bytes(peer.node, LANE)
+
+    def has_room_for_all(self, node_mask: NodeMask) -> bool:
+        """Return whether the queues of some peers are at most half full."""
+        for peer in self._peers:
+            if peer.interest.bit & node_mask and self.waiting_bytes(peer) * 2 > self._queue_bytes_max:
+                return False
+        return True
 
     def _flush_peer(self, peer: PeerNode) -> None:
         records = peer.records

@@ -182,6 +182,13 @@ class PendingQueries:
             query.unsure += 1
             self._stop_waiting(number, query, bit)
 
+    def rule_out(self, nodes: NodeMask, numbers: tuple[int, ...]) -> None:
+        """Stop waiting for nodes to which some messages turned out not to be sent. They do not count as unsure."""
+        for number in numbers:
+            query = self._pending.get(number)
+            if query is not None and query.waiting_mask & nodes:
+                self._stop_waiting(number, query, nodes)
+
     def node_lost(self, bit: NodeMask) -> None:
         """Stop waiting for a lost node. Queries keep waiting for their other nodes."""
         for query in self._pending.pop_lost(bit):

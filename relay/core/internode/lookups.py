@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from hashlib import blake2b
 from struct import Struct
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -16,6 +16,17 @@ NameKey = tuple[int, str, str]
 PROCESS_ID_BYTES: Final = 8
 ENTRY: Final = Struct(f"{PROCESS_ID_BYTES}sB")
 """A process's ID, and its flags for one name."""
+
+ForwardedRow = tuple[NameKey | None, int, bytes]
+"""A name or None, the bits of the peers that are receivers whatever the table says, and the records for them."""
+
+
+class LinkedPeer(NamedTuple):
+    """A peer's number on the links, its ID in the table, and its bit in the masks of this process."""
+
+    node: int
+    process: bytes
+    bit: int
 
 
 def process_id_of(session_prefix: str) -> bytes:
@@ -58,6 +69,16 @@ class SharedNameTable(Protocol):
         self, writes: Mapping[NameKey, int], reads: Collection[NameKey], results: Listings
     ) -> list[Deferred[Any]]:
         """Write this process's flags and read names. ``results`` is complete when all the Deferreds have fired."""
+
+    def forward(
+        self, peers: Sequence[LinkedPeer], flag: int, frame_start: bytes, rows: Sequence[ForwardedRow]
+    ) -> Deferred[Sequence[int] | None] | None:
+        """Send each of ``peers`` one frame with the rows for whose names it has ``flag``, after all earlier frames.
+
+        Returns:
+            None if the table cannot do that now. Otherwise, a Deferred that fires with the bits of each row's
+            receivers, or with None if those are not known.
+        """
 
     def scan(self, kind: int) -> AsyncIterator[list[NameKey]]:
         """Yield all names of one kind, in pages. Raises ``RelayError``."""

@@ -253,7 +253,6 @@ class RedisLookupService(RedisService):
         super().__init__(node, SHARED_STORE_NODES_MAX)
         client = node[RedisOnlyStorageService].routing_client
         self.on_store_changed: list[Callable[[str], object]] = []
-        self.name_table = RedisNameTable(client, self._stores.names, process_id_of(self._core.prefix), node.reactor)
         create_links = partial(
             self._create_links,
             others={f"{self._stores.names}:changes".encode(): self._store_changed},
@@ -263,13 +262,16 @@ class RedisLookupService(RedisService):
         )
 
         worker = node.worker
+        transport: INodeTransport
         if worker is None:
-            self._connect(node, create_links(_random_number()), self.name_table)
+            transport = create_links(_random_number())
         else:
             worker.node = worker.node or _random_number()  # Secondary workers inherit the number.
             links = create_links(process_of(worker.node, worker.number))
-            self.worker_transport = RedisWorkerTransport(worker.node, links)
-            self._connect(node, self.worker_transport, self.name_table)
+            transport = self.worker_transport = RedisWorkerTransport(worker.node, links)
+        process = process_id_of(self._core.prefix)
+        self.name_table = RedisNameTable(client, self._stores.names, process, node.reactor, self.links)
+        self._connect(node, transport, self.name_table)
         self.connector.migrations.set_catch_up(self._catch_up)
 
     def _subscription_changed(self, is_subscribed: bool) -> None:

@@ -14,22 +14,27 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 from txredisapi import RedisError
 
-from relay.core.internode.lookups import Listings, NameKey
+from relay.core.internode.lookups import ForwardedRow, LinkedPeer, Listings, NameKey
 from relay.redis.client import RedisClient
 from relay.redis.cluster import SLOTS, slot_of
 from relay.redis.connection import Word
 from relay.redis.history import to_relay_error
 from relay.redis.lua_files import read_lua
+from relay.redis.transport import RedisTransport
 
 PARTITIONS: Final = 32
 """The number of partitions in a Redis Cluster. With more, a batch of lookups would take more commands."""
 PAGE_NAMES: Final = 250
+FORWARDING_BIT_MAX: Final = 1 << 30
+"""The highest bit of a peer to which a script can forward. Lua's bit operations have 32 bits and a sign."""
 
 _COMMON: Final = read_lua("name_table/common")
 
 _WRITE: Final = _COMMON + read_lua("name_table/write")
 
 _JOIN: Final = _COMMON + read_lua("name_table/join")
+
+_FORWARD: Final = read_lua("name_table/forward")
 
 _SCAN: Final = read_lua("name_table/scan")
 
@@ -39,9 +44,12 @@ _REMOVE: Final = _COMMON + read_lua("name_table/remove")
 
 
 class RedisNameTable:
-    """Implements ``SharedNameTable`` for the process with the ID ``process``."""
+    """Implements ``SharedNameTable`` for the process with the ID ``process``, whose frames travel on ``links``."""
 
-    def __init__(self, client: RedisClient, names: str, process: bytes, clock: IReactorTime) -> None:
+    def __init__(
+        self, client: RedisClient, names: str, process: bytes, clock: IReactorTime, links: RedisTransport
+    ) -> None:
+        self._links = links
         self.process = process
         self._client = client
         self._partitions = [NamePartition(client, names, tag, process, clock) for tag in _evenly_spaced_tags()]
@@ -80,6 +88,15 @@ class RedisNameTable:
             partition.access(keys, bytes(flags_by_partition[partition]), results)
             for partition, keys in keys_by_partition.items()
         ]
+
+    def forward(
+        self, peers: Sequence[LinkedPeer], flag: int, frame_start: bytes, rows: Sequence[ForwardedRow]
+    ) -> Deferred[Sequence[int] | None] | None:
+        """Look names up and publish frames with one script, if one server has both the table and all the links."""
+        is_sharded = self._client.cluster is not None or self._client.entry.requires_hash_tags
+        if is_sharded or not peers or peers[-1].bit > FORWARDING_BIT_MAX:
+            return None
+        return self._partitions[0].forward(self._links, peers, flag, frame_start, rows)
 
     async def scan(self, kind: int) -> AsyncIterator[list[NameKey]]:
         """Yield all names of one kind, in pages. Raises ``RelayError``."""
@@ -140,6 +157,46 @@ class NamePartition:
         else:
             reply = self._client.execute(self._key, "HMGET", self._key, b"!" + self._process, *fields)
         return reply.addCallbacks(received, failed)
+
+    def forward(
+        self,
+        links: RedisTransport,
+        peers: Sequence[LinkedPeer],
+        flag: int,
+        frame_start: bytes,
+        rows: Sequence[ForwardedRow],
+    ) -> Deferred[Sequence[int] | None] | None:
+        """Implement ``SharedNameTable.forward``, unless the entries may be incomplete."""
+        # The links have their own connection, which may be the first or the last to reach a new primary.
+        has_same_primary = self._replication_id == self._client.replication_id(self._key) == links.replication_id
+        if not has_same_primary or self._clock.seconds() < self._doubtful_until_s:
+            return None
+
+        words: list[Word] = [b"!" + self._process, links.frame_header + frame_start, flag, len(peers)]
+        inboxes = []
+        for node, process, bit in peers:
+            inbox = links.find_inbox(node)
+            if not inbox:
+                return None
+            inboxes.append(inbox)
+            words += process, bit, inbox
+        size = 0
+        for key, node_mask, records in rows:
+            words += b"" if key is None else _encode_key(key), node_mask, records
+            size += len(records)
+
+        def received(reply: list[int] | None) -> Sequence[int] | None:
+            if reply is None:
+                return None
+            has_marker, unreceived_mask, *masks = reply
+            self._check_for_loss(has_marker=bool(has_marker))
+            if unreceived_mask:
+                for peer, inbox in zip(peers, inboxes, strict=True):
+                    if peer.bit & unreceived_mask:
+                        links.report_unreceived(peer.node, inbox)
+            return masks
+
+        return links.run_script(("EVAL", _FORWARD, 1, self._key, *words), size).addCallback(received)
 
     def verify(self) -> Deferred[None]:
         """Update ``has_all_names``, as every access does."""

@@ -4,6 +4,7 @@
 
     exchange    creates the components below and connects them
     rounds      batches reads and writes of the table, and keeps outgoing records in order meanwhile
+    forwarding  has the table send a round's records on, where it can
     hosts       translates the table's entries into peers
     announcer   lists this process's names in the table
     outbound    sends messages and queries to the processes that a lookup finds, and announces logins to them

@@ -14,6 +14,7 @@ from relay.cluster.routing.codec import OCCUPANCY
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.interest import KEYS_PER_STEP, Key
 from relay.cluster.routing.lookups.announcer import ListingAnnouncer
+from relay.cluster.routing.lookups.forwarding import RoundForwarder
 from relay.cluster.routing.lookups.hosts import LOOKUPS, HostResolver
 from relay.cluster.routing.lookups.occupancy import OccupancyReporter, OnOccupancy
 from relay.cluster.routing.lookups.outbound import LookupRemoteNodes
@@ -58,7 +59,8 @@ class LookupExchange(MessageExchange):
     ) -> None:
         peers = self.peers
         self.hosts = HostResolver(peers, self.directory)
-        self.rounds = LookupRounds(self._table, peers.batcher, wheel, at_turn_end, self._round_finished)
+        forwarder = RoundForwarder(self._table, peers, self.hosts, lambda: self.remote_nodes.queries)
+        self.rounds = LookupRounds(self._table, forwarder, peers.batcher, wheel, at_turn_end, self._round_finished)
         self.announcer = ListingAnnouncer(peers, self.interest, wheel, self.rounds)
         watched = WatchedOccupancy(self.remote_presence)
         self.announcer.channel_observers.append(watched.channel_changed)

@@ -8,7 +8,7 @@ from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, SESSION, USER, WATCHED, Key
 from relay.cluster.routing.peers import PeerNodes
 from relay.core.authorization import USER_CHANNEL_PREFIX
-from relay.core.internode.lookups import ENTRY, Listings, process_id_of
+from relay.core.internode.lookups import ENTRY, LinkedPeer, Listings, process_id_of
 from relay.util.node_ids import NodeMask
 
 LOOKUPS: Final = "lookups"
@@ -55,10 +55,12 @@ class HostResolver:
         self._peers = peers
         self._directory = directory
         self._masks: dict[tuple[bytes, int], NodeMask] = {}
+        self._described: tuple[NodeMask, list[LinkedPeer]] = (0, [])
 
     def refresh_peers(self) -> None:
         """Take note of peers that have appeared, restarted or expired."""
         self._masks.clear()
+        self._described = (0, [])
         self.bits_by_process = {}
         self.announcing_mask = 0
         for peer in self._peers.all:
@@ -114,6 +116,24 @@ class HostResolver:
             return self._peers.usable_mask
         unlisted_mask = self._directory.unlisted_mask & self._peers.usable_mask
         return self.find_known(listings, key, flag) | unlisted_mask
+
+    def find_without_table(self, key: Key) -> NodeMask:
+        """Return the usable peers that get the messages for a user or channel even if the table does not list them."""
+        node_mask = self._directory.unlisted_mask
+        if self._directory.realms:
+            node_mask |= self._find_announced(key, HERE)
+        return node_mask & self._peers.usable_mask
+
+    def describe_peers(self, node_mask: NodeMask) -> list[LinkedPeer]:
+        """Return some peers as the table needs them. One that has not introduced itself matches no entry."""
+        if self._described[0] != node_mask:
+            processes = {bit: process for process, bit in self.bits_by_process.items()}
+            described = []
+            for peer in self._peers.in_mask(node_mask):
+                bit = peer.interest.bit
+                described.append(LinkedPeer(peer.node, processes.get(bit, b"?%d" % bit), bit))
+            self._described = node_mask, described
+        return self._described[1]
 
     def any_peer(self) -> NodeMask:
         """Return one usable peer. For an unknown session, it gives the error that the sender is permitted to see."""

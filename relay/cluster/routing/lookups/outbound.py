@@ -15,6 +15,7 @@ from relay.cluster.routing.directory import InterestDirectory
 from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, SESSION, USER, WATCHED, Key
 from relay.cluster.routing.lookups.announcer import ListingAnnouncer
 from relay.cluster.routing.lookups.calls import LookupCall
+from relay.cluster.routing.lookups.forwarding import NamedRecords
 from relay.cluster.routing.lookups.hosts import HostResolver, key_of_channel, key_of_session
 from relay.cluster.routing.lookups.occupancy import OccupancyReporter
 from relay.cluster.routing.lookups.rounds import LookupRounds
@@ -196,6 +197,9 @@ class LookupRemoteNodes(RemoteNodes):
             # Race with a new subscriber, which is listed and then reads the last value. Storing before the lookup
             # ensures that at least one side sees the other.
             self._rounds.read_after_stores(key, looked_up)
+        elif flag == HERE and kind != SESSION and message.kind != kinds.UPDATED and on_routed is None:
+            awaited_counts = [] if done is None else [((number,), lambda part, tally: done(tally))]
+            self._rounds.route(NamedRecords(key, record, 1, awaited_counts), looked_up)
         else:
             self._rounds.read(key, looked_up)
         return True
@@ -272,7 +276,7 @@ class LookupRemoteNodes(RemoteNodes):
         return LinkRoute(op, self._encode_realm(realm), target, self._peers.usable_mask, bytes_max, send)
 
     def _send_records(self, key: Key, on_absent: Callable[[], object] | None, records: bytes, count: int) -> None:
-        awaited_counts = self._awaited_counts
+        named = NamedRecords(key, records, count, self._awaited_counts, on_absent)
         self._awaited_counts = []
 
         def looked_up(listings: Listings) -> None:
@@ -280,14 +284,13 @@ class LookupRemoteNodes(RemoteNodes):
             node_mask = self._hosts.find_possible(listings, key, HERE)
             for peer in self._peers.in_mask(node_mask):
                 self._batcher.send_now(peer, records, count)
-            for numbers, done in awaited_counts:
+            for numbers, done in named.awaited_counts:
                 self._collect_run(numbers, node_mask, done)
-            if not node_mask and on_absent is not None:
-                for _ in range(count - sum(len(numbers) for numbers, _ in awaited_counts)):
-                    on_absent()
+            if not node_mask:
+                named.report_absence()
 
         self._batcher.postponed_bytes += len(records)
-        self._rounds.read(key, looked_up)
+        self._rounds.route(named, looked_up)
 
     # --- presence and logins ----------------------------------------------------------------------------------------
 

@@ -5,6 +5,8 @@ Its callbacks run when it and all earlier rounds have finished.
 
 While any round is unfinished, the batcher's records wait among those callbacks. A record therefore never overtakes a
 message whose receivers are being looked up, or a subscription that is being written.
+
+A round that has nothing but records is handed to ``forwarding`` if possible, and its callbacks are then not needed.
 """
 
 from __future__ import annotations
@@ -16,8 +18,9 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
-from relay.cluster.routing.batcher import RecordBatcher
+from relay.cluster.routing.batcher import PostponedRecords, RecordBatcher
 from relay.cluster.routing.interest import Key
+from relay.cluster.routing.lookups.forwarding import NamedRecords, Outgoing, RoundForwarder
 from relay.core.internode.lookups import Listings, SharedNameTable
 from relay.util.timer_wheel import TimerWheel
 
@@ -37,6 +40,7 @@ class _Round:
         "late_listings",
         "late_reads",
         "listings",
+        "outgoing",
         "pending_count",
         "reads",
         "writes",
@@ -47,6 +51,8 @@ class _Round:
         self.writes: dict[Key, int] = {}
         self.reads: set[Key] = set()
         self.callbacks: list[OnListings] = []
+        self.outgoing: list[Outgoing] = []
+        """The records of those callbacks that do nothing but send them."""
         self.listings = Listings()
         self.late_reads: set[Key] = set()
         self.late_listings: Listings | None = None
@@ -63,6 +69,7 @@ class LookupRounds:
     def __init__(
         self,
         table: SharedNameTable,
+        forwarder: RoundForwarder,
         batcher: RecordBatcher,
         wheel: TimerWheel,
         at_turn_end: Callable[[Callable[[], None]], object],
@@ -70,6 +77,7 @@ class LookupRounds:
     ) -> None:
         self.store_flushers: list[Callable[[], Deferred[Any]]] = []
         self._table = table
+        self._forwarder = forwarder
         self._batcher = batcher
         self._wheel = wheel
         self._at_turn_end = at_turn_end
@@ -97,6 +105,13 @@ class LookupRounds:
         current.reads.add(key)
         current.callbacks.append(callback)
 
+    def route(self, named: NamedRecords, send: OnListings) -> None:
+        """Have records forwarded to their receivers, or else look their name up and call ``send``."""
+        current = self._open_round or self._open()
+        current.reads.add(named.key)
+        current.callbacks.append(send)
+        current.outgoing.append(named)
+
     def read_after_stores(self, key: Key, callback: OnListings) -> None:
         """Look a name up only after the last values so far have been stored."""
         current = self._open_round or self._open()
@@ -115,10 +130,15 @@ class LookupRounds:
         else:
             function()
 
+    def _postpone(self, postponed: PostponedRecords) -> None:
+        latest = self._rounds[-1]
+        latest.callbacks.append(lambda listings: self._batcher.send_postponed(postponed))
+        latest.outgoing.append(postponed)
+
     def _open(self) -> _Round:
         current = self._open_round = _Round()
         self._rounds.append(current)
-        self._batcher.start_postponing(self.when_finished)
+        self._batcher.start_postponing(self._postpone)
         if len(self._rounds) == 1:
             self._at_turn_end(self._submit)
         self._schedule_tick()
@@ -130,7 +150,9 @@ class LookupRounds:
             return
         current.deadline_tick = self._tick_count + TIMEOUT_TICKS + 1
         try:
-            for operation in self._table.access(current.writes, current.reads, current.listings):
+            for operation in self._forward(current) or self._table.access(
+                current.writes, current.reads, current.listings
+            ):
                 self._add_operation(current, operation)
             if current.late_listings is not None:
                 late_read = self._read_late(current.late_reads, current.late_listings)
@@ -138,6 +160,20 @@ class LookupRounds:
         finally:
             self._open_round = None
         self._release()
+
+    def _forward(self, current: _Round) -> list[Deferred[Any]]:
+        """Forward the records of a round, if they have nothing to wait for. Return the operation, or an empty list."""
+        if current is not self._rounds[0] or current.writes or current.pending_count or not current.reads:
+            return []
+        self._batcher.flush()  # Earlier records go first. This also adds the counts that are due to the round.
+        count = len(current.outgoing)
+        if count != len(current.callbacks):
+            return []
+        operation = self._forwarder.forward(current.outgoing[:count])
+        if operation is None:
+            return []
+        del current.callbacks[:count]
+        return [operation]
 
     async def _read_late(self, keys: set[Key], results: Listings) -> None:
         for flush in self.store_flushers:

@@ -1,5 +1,8 @@
 """Tests for processes that look names up in a real Redis. Links and the clock are simulated."""
 
+import os
+from functools import partial
+
 from twisted.internet.defer import Deferred
 
 from relay.cluster.routing.interest import PROCESS_KEY, UNLISTED
@@ -9,6 +12,7 @@ from relay.core.internode.lookups import process_id_of
 from relay.core.lifecycle_subjects import Subject, SubjectFinder
 from relay.errors import Unavailable
 from relay.redis.state.name_table import RedisNameTable
+from relay.redis.transport import RedisTransport
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.peers_contract import PeersContract
 from relay.test.support.fixtures.core import FakeClient
@@ -23,7 +27,9 @@ class LookupCluster(MessageCluster):
         super().__init__()
 
     def create_exchange(self, core, node, boot, prefix, *arguments):
-        table = RedisNameTable(self.client, "relay:0", process_id_of(prefix), self.clock)
+        # These links never start, so the table cannot forward, and all frames use the simulated ones.
+        links = RedisTransport(node, partial(self.client.connect, "links"), "relay:0", self.clock, os.urandom, 0, 60)
+        table = RedisNameTable(self.client, "relay:0", process_id_of(prefix), self.clock, links)
         self.tables.append(table)
         return LookupExchange(table, core.router.presence.deliver_occupancy, node, boot, prefix, *arguments)
 

@@ -70,6 +70,9 @@ class RoutingTests(SynchronousTestCase):
         async def run_checks(nodes):
             for check in (
                 self.check_names_stay_local,
+                self.check_message_needs_no_separate_lookup,
+                self.check_only_nodes_with_receivers_can_be_unsure,
+                self.check_order_holds_across_names_and_flushed_scripts,
                 self.check_history_is_received_only_while_subscribed,
                 self.check_last_values_are_read_in_pages,
                 self.check_last_value_waits_for_redis,
@@ -104,6 +107,42 @@ class RoutingTests(SynchronousTestCase):
             await first.subscribe(f"own.{number}")
         self.assertEqual((await second.publish("own.7", 1)).reached, 1)
         self.assertLess(total(second, "relay_cluster_messages_names"), 5)
+
+    async def check_message_needs_no_separate_lookup(self, first, second):
+        def count_lookups():
+            return int(self.redis.info("INFO", "commandstats")["cmdstat_hmget"].split(",")[0].removeprefix("calls="))
+
+        await first.subscribe("forwarded")
+        publisher = await second.client()
+        before = count_lookups()
+        for number in range(200):
+            self.assertEqual((await publisher.publish("forwarded", number)).reached, 1)
+        self.assertLess(count_lookups() - before, 100)  # The nodes' polls use that command too.
+
+    async def check_only_nodes_with_receivers_can_be_unsure(self, first, second):
+        await first.subscribe("awaited")
+        publisher = await second.client()
+        with frozen(first):
+            results = [await publisher.publish(channel, 1) for channel in ("unused", "awaited")]
+        self.assertEqual([(result.reached, result.unsure) for result in results], [(0, 0), (0, 1)])
+
+    async def check_order_holds_across_names_and_flushed_scripts(self, first, second):
+        received = []
+        subscriber = await first.client()
+        for name in ("ordered.listed", "ordered.announced.*"):
+            await subscriber.subscribe(name, lambda event: received.append(event.value))
+        publisher = await second.client()
+
+        publications = []
+        for number in range(300):
+            channel = "ordered.listed" if number % 2 else "ordered.announced.1"
+            flags = ["retained"] if number % 50 == 49 else []  # A last value needs a separate lookup.
+            publications.append(asyncio.create_task(publisher.publish(channel, number, flags=flags)))
+            if number % 7 == 0:
+                self.redis.call("SCRIPT", "FLUSH")
+                await asyncio.sleep(0)
+        await asyncio.gather(*publications)
+        await assert_receives(received, list(range(300)))
 
     async def check_history_is_received_only_while_subscribed(self, first, second):
         def topics():
