@@ -26,7 +26,7 @@ class HistoryStore:
         is_in_memory: Whether the publications are in the memory of a relay process, so that batching gains nothing.
         backs_sessions: Whether a restored persistent session reads what it has missed from this store.
         tracks_positions: Whether the store itself finds and fetches the publications that this process has missed.
-        keeps_order: Returns whether the open store honours ``HistoryAppend._follows``.
+        keeps_order: Returns whether the store honours ``HistoryAppend._follows``.
         accepts_forwarded: Whether to store the publications that nodes with separate stores forward to this one.
         confirm_page: Takes a realm and channel, a callback, and a page that was read for a persistent session. It
             passes the page to the callback once that is durable, or else a page with an error.

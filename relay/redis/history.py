@@ -55,8 +55,9 @@ MEASURED_CHANNELS_MAX: Final = 200
 """The most channels that are measured at once. Redis serves no other client while a script runs."""
 SWEPT_CHANNELS_MAX: Final = 50
 APPENDED_FRAMES_MAX: Final = 200
-"""A batch is split after this many publications. A run is never split, because its offsets must be consecutive."""
+"""A batch is split after this many publications. A run is never split, nor are those that follow each other."""
 REALM_LIMIT_REACHED: Final = "the realm's limit is reached (store.realm_bytes_max); delete data, or raise the limit"
+OVERTAKING: Final = "an earlier publication has to be stored first"
 _BROADCAST: Final = Struct(">IdddHHH")
 _LENGTH_BYTES: Final = 4
 _pack: Final = msgspec.msgpack.Encoder().encode
@@ -132,6 +133,11 @@ class RedisHistory:
         """The error with which Redis has recently rejected a write, or "" if there is none."""
         return self._rejection if self._now_ms() - self._rejected_at_ms < REJECTION_MS else ""
 
+    @property
+    def keeps_order(self) -> bool:
+        """Whether all channels share one script call, which ``HistoryAppend._follows`` needs."""
+        return self._client.cluster is None
+
     def partition(self, realm: str, channel: str) -> int:
         """Return the partition of a channel. A single Redis has only partition 0."""
         return 0 if self._client.cluster is None else _checksum(realm, channel) % PARTITIONS
@@ -196,6 +202,9 @@ class RedisHistory:
         """Store and publish a batch. Batches that arrive while Redis is busy with a partition share their calls."""
         by_partition: dict[int, list[HistoryAppend]] = {}
         for append in batch:
+            if append._follows and not self.keeps_order:  # The client has only just found out that Redis is a cluster.
+                append.error = Unavailable(OVERTAKING, outcome="not_done")
+                continue
             by_partition.setdefault(self.partition(append.realm, append.channel), []).append(append)
 
         pending = _PendingBatch(batch, done, len(by_partition) + 1)
@@ -268,6 +277,7 @@ class RedisHistory:
                 _deletion_counter(append.realm, append.channel),
                 append.realm in self.full_realms,
                 append.retained,
+                append._follows,
             )
             if append.key:
                 row += (append.key, append.key_until_ms, str(append.digest))
@@ -290,6 +300,8 @@ class RedisHistory:
                 append.error = Conflict("another message was stored under that idempotency key")
             elif status == scripts.REALM_FULL:
                 append.error = Full(REALM_LIMIT_REACHED)
+            elif status == scripts.SKIPPED:
+                append.error = Unavailable(OVERTAKING, outcome="not_done")
             elif status == scripts.FAILED:
                 self._record_rejection(epoch)
                 append.error = Unavailable(f"redis: {epoch}", outcome="unknown")
@@ -429,7 +441,7 @@ def _split_batch(appends: list[HistoryAppend]) -> Iterator[list[HistoryAppend]]:
     start = 0
     frame_count = 0
     for index, append in enumerate(appends):
-        if frame_count >= APPENDED_FRAMES_MAX:
+        if frame_count >= APPENDED_FRAMES_MAX and not append._follows:
             yield appends[start:index]
             start = index
             frame_count = 0

@@ -72,6 +72,8 @@ CONFLICT: Final = 2
 REALM_FULL: Final = 3
 FAILED: Final = 4
 """Redis rejected one of the row's commands. Its error message takes the place of the epoch."""
+SKIPPED: Final = 5
+"""The row follows one that has to be sent again."""
 
 READ: Final = COMMON + read_lua("history/read")
 """The script that reads one page of a channel's history.

@@ -117,7 +117,7 @@ class BackendPublisher:
         store = self._histories.store_for(policy)
         if self._hub.remote_nodes is not None and not policy.is_shared:
             return None
-        return store if policy.keeps_order else None
+        return store if policy.keeps_order() else None
 
     def _submit(self, backend: Backend, message: Message) -> Receipt:
         hub = self._hub

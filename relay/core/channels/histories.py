@@ -109,8 +109,7 @@ class HistoryPolicy:
 
         If so, the store reports each publication to every node by calling ``HistoryManager.queue_shared``.
         """
-        self.keeps_order = False
-        """Whether the store honours ``HistoryAppend._follows``. It is set when the store is opened."""
+        self.keeps_order = store.keeps_order
         self.retention = Retention(options.messages_max, options.bytes_max, int(options.age_s_max * 1000))
         self.ttl_ms = int(options.ttl_s * 1000)
 
@@ -191,14 +190,12 @@ class HistoryManager:
     def store_for(self, policy: HistoryPolicy) -> IHistory:
         """Return the store for a policy, opening it if necessary. Raises ``Unavailable`` if there is none."""
         if policy.store is None:
-            description = self._hub.stores.history(policy.options.kind)
-            store = description.open()
+            store = self._hub.stores.history(policy.options.kind).open()
             if store is None:
                 raise errors.Unavailable("this node has no store for this channel")
             policy.store = store
             policy.is_shared = ISharedHistory.providedBy(store)
             policy.run_store = IRunHistory(store, None)
-            policy.keeps_order = description.keeps_order()
 
             is_plain = not policy.is_asynchronous and Shortcut.APPEND_EVENT in allowed_shortcuts(policy.rule)
             if is_plain and IEventHistory.providedBy(policy.store):

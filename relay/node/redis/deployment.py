@@ -50,7 +50,11 @@ class RedisDeployment(Deployment):
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
         stores = super().create_stores(node, run_id, node_id)
-        stores.histories["redis"] = HistoryStore(lambda: node[RedisStorageService].history, tracks_positions=True)
+        stores.histories["redis"] = HistoryStore(
+            lambda: node[RedisStorageService].history,
+            tracks_positions=True,
+            keeps_order=lambda: node[RedisStorageService].history.keeps_order,
+        )
         stores.last_seen = node[RedisStorageService].presence
         return stores
 
@@ -89,6 +93,7 @@ class RedisStoreDeployment(RedisDeployment):
             lambda: node[RedisStateService].history,
             backs_sessions=True,
             tracks_positions=True,
+            keeps_order=lambda: node[RedisStorageService].history.keeps_order,
             accepts_forwarded=False,
             confirm_page=lambda key, done, page: node[RedisService].confirm_page(key, done, page),
         )

@@ -1,4 +1,4 @@
-local STORED, DUPLICATE, CONFLICT, REALM_FULL, FAILED = 0, 1, 2, 3, 4
+local STORED, DUPLICATE, CONFLICT, REALM_FULL, FAILED, SKIPPED = 0, 1, 2, 3, 4, 5
 local batch, prefix, idle, new_epoch = cmsgpack.unpack(ARGV[1]), ARGV[2], tonumber(ARGV[4]), ARGV[6]
 -- Redis checks maxmemory only at a script's first write, and only if that command can use memory.
 redis.call('HINCRBY', prefix .. batch[1][1] .. '\0' .. batch[1][2], 'l', '0')
@@ -55,8 +55,10 @@ local function save(state)
   end
 end
 
-local function append(realm, channel, first, last, now, expires, cm, bm, am, slot, is_realm_full, retained, key,
-    key_until, digest)
+local has_previous_failed = false
+local function append(realm, channel, first, last, now, expires, cm, bm, am, slot, is_realm_full, retained,
+    follows, key, key_until, digest)
+  if follows and has_previous_failed then return 0, '', SKIPPED end
   local name = prefix .. realm .. '\0' .. channel
   local state = states[name] or open(name, now, slot)
   local epoch = state.e .. '.' .. run
@@ -124,6 +126,7 @@ local answers = {}
 for index, row in ipairs(batch) do
   local has_succeeded, result, epoch, status = pcall(append, unpack(row))
   answers[index] = has_succeeded and {result, epoch, status} or {0, result.err or result, FAILED}
+  has_previous_failed = answers[index][3] >= REALM_FULL
 end
 local publish = is_cluster and 'SPUBLISH' or 'PUBLISH'
 -- Readers cannot notice that a stored entry was not sent, so nothing that can fail may come before this.

@@ -18,7 +18,7 @@ from relay.redis.presence import RedisPresence
 from relay.store.memory.store import MemoryStore
 from relay.test.support.fixtures.redis import RedisTestCase
 from relay.test.support.fixtures.redis_acls import ACL_0_3, LOGIN
-from relay.test.support.models.store_contract import LogContract
+from relay.test.support.models.store_contract import LogContract, OrderContract
 from relay.test.support.models.store_contract_queues import PresenceContract
 from relay.test.support.polling import until_twisted
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
@@ -34,7 +34,7 @@ class Shared:
         self.presence = presence
 
 
-class RedisTests(LogContract, PresenceContract, RedisTestCase):
+class RedisTests(LogContract, OrderContract, PresenceContract, RedisTestCase):
     async def setUp(self) -> None:
         """Connect in advance, so that ``store`` need not wait."""
         super().setUp()
@@ -44,6 +44,11 @@ class RedisTests(LogContract, PresenceContract, RedisTestCase):
     def store(self, channel_idle_s: float = 1000.0, users_max: int = 1000, **settings: Any) -> Shared:
         history = RedisHistory(self.client, "test", int(channel_idle_s * 1000), lambda: self.now_ms, os.urandom)
         return Shared(history, RedisPresence(self.client, "test", users_max, None))
+
+    async def store_and_rejected_publication(self):
+        store = self.store()
+        store.history.full_realms = frozenset({"r"})
+        return store, self.publication()
 
     async def test_presence_without_redis(self) -> None:
         """The node's own store also records last-seen times."""
@@ -153,6 +158,18 @@ class CatalogTests(RedisTestCase):
         counts = Deferred()
         self.catalog.counts("r", [*self.channels, "unused"], counts.callback)
         self.assertEqual(await counts, dict.fromkeys(self.channels, 1))
+
+    async def test_cluster_rejects_a_publication_that_depends_on_another(self):
+        cluster = RedisClusterProcesses(shards=1, replicas=False)
+        self.addCleanup(cluster.close)
+        await self.create_channels(cluster.start().primaries[0])
+        self.assertFalse(self.store.keeps_order)
+
+        batch = [HistoryAppend("r", "c", b"x", 1, Retention(), _follows=follows) for follows in (False, True)]
+        stored = Deferred()
+        self.store.append(batch, stored.callback)
+        self.assertEqual([append.offset for append in await stored], [1, 0])
+        self.assertTrue(batch[1].error.temporary)
 
     async def test_long_scan_is_reused_for_a_while(self):
         self.patch(history_catalog, "KEYS_PER_STEP", 2)
