@@ -64,7 +64,7 @@ def production_rows(rows: Sequence[production.Row], revision: str, build: Path) 
     name, source = sources(revision, build)
     changed: list[production.Row] = []
     for row in rows:
-        if not isinstance(row, production.Comparison) or row.relay.deployment not in deployments.NODES_OF_REVISION:
+        if not isinstance(row, production.Comparison) or row.relay.deployment not in deployments.FOR_REVISIONS:
             raise ConfigError(f"the row {row.name} cannot run on another revision; leave it out of --only")
         deployment = deployments.add_revision(row.relay.deployment, name, source)
         baseline = attrs.evolve(row.relay, deployment=deployment, label=name)

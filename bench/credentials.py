@@ -1,6 +1,7 @@
 """Issues the keys and tokens for the production comparison: one user for each connection, with equal permissions.
 
-relay and nats-server both verify an Ed25519 signature for each connection, and take the permissions from the token.
+Both sides of a row get the same kind of token. Beside nats-server, it has an Ed25519 signature and the permissions.
+Beside Centrifugo, it has an HS256 signature, and the permissions are in the server's configuration.
 """
 
 from __future__ import annotations
@@ -21,19 +22,26 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 LIFETIME_S = 86_400
 PUBLISH = ("room", "user", "durable")
 """The prefixes of the channels that everyone may publish to. Users may subscribe to rooms and to their own channel."""
+PERMISSIONS = {
+    "publish": [f"{prefix}.**" for prefix in PUBLISH],
+    "subscribe": ["room.**", "user.{user}"],
+    "push": ["*"],
+    "call": ["service.**"],
+    "register": ["service.**"],
+}
 
 Issue = Callable[[str], str]
 """Returns the token for a user name."""
 
 
-def user_names(count: int) -> list[str]:
+def user_names(count: int, prefix: str = "u") -> list[str]:
     """Return the names of the first ``count`` users."""
-    return [f"u{number}" for number in range(count)]
+    return [f"{prefix}{number}" for number in range(count)]
 
 
-def write_logins(path: Path, issue: Issue, count: int) -> Path:
+def write_logins(path: Path, issue: Issue, count: int, prefix: str) -> Path:
     """Write the file for the load generator's ``-logins`` option, and return its path."""
-    path.write_text("".join(f"{user} {issue(user)}\n" for user in user_names(count)))
+    path.write_text("".join(f"{user} {issue(user)}\n" for user in user_names(count, prefix)))
     return path
 
 
@@ -62,14 +70,7 @@ class RelayIssuer:
 
     def token(self, user: str) -> str:
         """Return a token for ``user``."""
-        permissions = {
-            "publish": [f"{prefix}.**" for prefix in PUBLISH],
-            "subscribe": ["room.**", "user.{user}"],
-            "push": ["*"],
-            "call": ["service.**"],
-            "register": ["service.**"],
-        }
-        return jwt.encode({"sub": user, "exp": expiry(), "permissions": permissions}, self._key, "EdDSA")
+        return jwt.encode({"sub": user, "exp": expiry(), "permissions": PERMISSIONS}, self._key, "EdDSA")
 
 
 class NatsOperator:

@@ -178,7 +178,8 @@ def relay_on_redis(
         "redis": {"address": redis.addresses["tcp"].replace("//", ""), "prefix": f"relay{secrets.token_hex(2)}"},
         "channels": [{"pattern": "room.**", "history": history}] if has_history else [],
     }
-    with relay(nodes, production, **sections) as deployment:
+    start = relay_beside_centrifugo if production else functools.partial(relay, production=False)
+    with start(nodes, **sections) as deployment:
         yield attrs.evolve(deployment, stores=[redis])
 
 
@@ -196,23 +197,25 @@ def relay_with_rules() -> AbstractContextManager[Deployment]:
     return relay(channels=rules, limits={})
 
 
-def relay_with_api_key() -> AbstractContextManager[Deployment]:
-    """Run relay with a key for publishing over HTTP."""
+@contextlib.contextmanager
+def relay_beside_centrifugo(nodes: int = 1, **sections: Any) -> Iterator[Deployment]:
+    """Run relay with the credentials that Centrifugo gets: HS256 tokens, and a key for publishing over HTTP."""
+    secret = secrets.token_hex(32)
+    permissions = credentials.PERMISSIONS | {"presence": ["room.**"]}
+    auth = {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permissions}]}
     key_hash = "sha256$" + hashlib.sha256(API_KEY.encode()).hexdigest()
-    return relay(api={"keys": [{"name": "bench", "role": "publish", "hash": key_hash}]})
+    api = {"keys": [{"name": "bench", "role": "publish", "hash": key_hash}]}
+    with relay(nodes, auth=auth, api=api, **sections) as deployment:
+        yield attrs.evolve(deployment, issue=functools.partial(credentials.hs256_token, secret))
 
 
 @contextlib.contextmanager
 def relay_for_centrifuge() -> Iterator[Deployment]:
-    """Run relay for Centrifuge clients with HS256 tokens. Every channel has presence and an in-memory history."""
-    secret = secrets.token_hex(32)
-    permissions = {action: ["room.**"] for action in ("publish", "subscribe", "presence")}
-    auth = {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permissions}]}
+    """Run relay for Centrifuge clients. Every channel has presence and an in-memory history."""
     history = {"kind": "memory", "messages_max": HISTORY_MESSAGES, "age_s_max": HISTORY_S}
-    with relay(auth=auth, channels=[{"pattern": "room.**", "history": history}]) as deployment:
+    with relay_beside_centrifugo(channels=[{"pattern": "room.**", "history": history}]) as deployment:
         address = deployment.address("wss").removesuffix("/ws") + "/connection/websocket"
-        issue = functools.partial(credentials.hs256_token, secret)
-        yield attrs.evolve(deployment, dialects={"wss": "centrifuge"}, issue=issue, options={"address": address})
+        yield attrs.evolve(deployment, dialects={"wss": "centrifuge"}, options={"address": address})
 
 
 def relay_with_plugin(name: str, production: bool) -> AbstractContextManager[Deployment]:
@@ -414,15 +417,15 @@ def mosquitto() -> Iterator[Deployment]:
             yield Deployment("Mosquitto", version, [server], {"tcp": "mqtt"}, issue=lambda user: password)
 
 
-STARTERS: dict[str, Callable[[], AbstractContextManager[Deployment]]] = {
+STARTERS: dict[str, Callable[..., AbstractContextManager[Deployment]]] = {
     "relay": relay,
-    "relay-cluster": lambda: relay(nodes=3),
+    "relay-cluster": functools.partial(relay, nodes=3),
     "relay-gc": lambda: relay_with_plugin("PauseRecorder", production=True),
     "relay-plain": lambda: relay(production=False),
     "relay-plain-cluster": lambda: relay(nodes=3, production=False),
     "relay-rules": relay_with_rules,
     "relay-rules-baseline": relay_with_rules,  # A second process, so that the sides do not share their caches.
-    "relay-api": relay_with_api_key,
+    "relay-hs256": relay_beside_centrifugo,
     "relay-centrifuge": relay_for_centrifuge,
     "relay-sampling": relay_with_sampling,
     "relay-live-trace": relay_with_live_trace,
@@ -450,14 +453,14 @@ STARTERS_ON_REDIS: dict[str, Callable[[Server], AbstractContextManager[Deploymen
     "bullmq": bullmq,
 }
 """The deployments that share the server of the deployment "redis"."""
-NODES_OF_REVISION = {"relay": 1, "relay-cluster": 3}
-"""The deployments that another revision can run too, with their numbers of nodes."""
+FOR_REVISIONS = ("relay", "relay-cluster", "relay-hs256")
+"""The deployments that another revision can run too."""
 
 
 def add_revision(deployment: str, revision: str, source: Path) -> str:
     """Add a copy of ``deployment`` that runs the code in ``source``, and return its name."""
     name = f"{deployment}@{revision}"
-    STARTERS[name] = functools.partial(relay, nodes=NODES_OF_REVISION[deployment], source=source)
+    STARTERS[name] = functools.partial(STARTERS[deployment], source=source)
     return name
 
 
@@ -470,6 +473,7 @@ class Pool:
 
     def __init__(self) -> None:
         self.versions: set[str] = set()
+        self._with_clients: set[str] = set()
         self._running: dict[str, tuple[Deployment, ExitStack]] = {}
 
     def get(self, name: str) -> Deployment:
@@ -485,10 +489,17 @@ class Pool:
             self.versions.add(f"{deployment.name} {deployment.version}")
         return self._running[name][0]
 
+    def keep_beside(self, name: str, clients: AbstractContextManager[object]) -> None:
+        """Enter ``clients`` unless the deployment already has such clients, and leave it when that stops."""
+        if name not in self._with_clients:
+            self._running[name][1].enter_context(clients)
+            self._with_clients.add(name)
+
     def stop(self, keep: Sequence[str] = ()) -> None:
         """Stop all deployments except those in ``keep``."""
         if any(name in STARTERS_ON_REDIS for name in keep):
             keep = [*keep, "redis"]
         with ExitStack() as stopping:
             for name in [name for name in self._running if name not in keep]:
+                self._with_clients.discard(name)
                 stopping.push(self._running.pop(name)[1])

@@ -3,17 +3,18 @@
     python bench/outbox.py [--rows 20000] [--rounds 3] [--partitions 1 8] [--batch ROWS] [--redis]
 
 Each round commits all rows at once and waits until the table is empty. The servers take turns, are woken by NOTIFY, and
-use their default batch sizes unless ``--batch`` is given. Histories are in memory, or in Redis.
+use their default batch sizes unless ``--batch`` is given. Histories are in memory, or in Redis. The cost of a row is
+the CPU time of the server and of Redis, but not of PostgreSQL. Each row has an idempotency key.
 """
 
 import argparse
 import json
 import statistics
-import time
 from contextlib import ExitStack, closing
 
 import peers
 
+from relay.bench.server import cpu_s
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.postgres_process import PostgresProcess
 from relay.test.support.servers.redis_process import RedisProcess
@@ -26,7 +27,11 @@ CREATE_TABLE = "CREATE TABLE {table} (id bigserial PRIMARY KEY, method text, pay
 INSERT_ROWS = """
     INSERT INTO {table} (method, payload, partition)
     SELECT 'publish',
-        jsonb_build_object('channel', 'room' || mod(n, 64), 'data', jsonb_build_object('text', repeat('x', 100))),
+        jsonb_build_object(
+            'channel', 'room' || mod(n, 64),
+            'idempotency_key', gen_random_uuid(),
+            'data', jsonb_build_object('items', jsonb_build_array(jsonb_build_object('id', n, 'name', repeat('x', 80))))
+        ),
         mod(n, %s)
     FROM generate_series(1, %s) AS n
 """
@@ -73,8 +78,9 @@ def start_centrifugo(stack, dsn, redis, batch, partitions):
     return server
 
 
-def measure_rate(connection, table, rows, partitions):
-    """Fill a table, and return the rows per second at which it is emptied."""
+def measure_cost(connection, table, rows, partitions, processes):
+    """Fill a table, and return the microseconds of CPU time that ``processes`` spend on each row."""
+    used_before_s = sum(cpu_s(process.pid) for process in processes)
     with connection.transaction():
         connection.execute(f"TRUNCATE {table}")
         connection.execute(INSERT_ROWS.format(table=table), (partitions, rows))
@@ -82,17 +88,16 @@ def measure_rate(connection, table, rows, partitions):
         for partition in range(partitions):
             connection.execute("SELECT pg_notify(%s, %s)", (table, str(partition)))
 
-    started_at = time.perf_counter()
     query = f"SELECT max(id) FROM {table}"
     wait_until(lambda: connection.execute(query).fetchone() == (None,), f"{table} to empty its table")
-    return rows / (time.perf_counter() - started_at)
+    return (sum(cpu_s(process.pid) for process in processes) - used_before_s) / rows * 1e6
 
 
 def compare(options, postgres, partitions):
-    rates = {"relay": [], "centrifugo": []}
+    costs = {"relay": [], "centrifugo": []}
     with ExitStack() as stack:
         connection = stack.enter_context(postgres.connect())
-        for table in rates:
+        for table in costs:
             connection.execute(CREATE_TABLE.format(table=table))
             stack.callback(connection.execute, f"DROP TABLE {table}")
         redis = stack.enter_context(closing(RedisProcess())).start() if options.redis else None
@@ -100,16 +105,17 @@ def compare(options, postgres, partitions):
         centrifugo = start_centrifugo(stack, postgres.dsn, redis, options.batch, partitions)
 
         for _ in range(options.rounds):
-            for table, table_rates in rates.items():
-                table_rates.append(measure_rate(connection, table, options.rows, partitions))
+            for table, server in (("relay", relay), ("centrifugo", centrifugo)):
+                processes = [server, redis] if redis else [server]
+                costs[table].append(measure_cost(connection, table, options.rows, partitions, processes))
         # Both servers also remove the rows that they reject.
         assert "relay_failed" not in relay.log, relay.log
         assert '"level":"error"' not in centrifugo.log, centrifugo.log
 
-    relay_rate, centrifugo_rate = map(statistics.median, rates.values())
+    relay_us, centrifugo_us = map(statistics.median, costs.values())
     print(
-        f"{partitions} partitions: relay {relay_rate:,.0f} rows/s, Centrifugo {centrifugo_rate:,.0f} rows/s, "
-        f"ratio {relay_rate / centrifugo_rate:.2f}",
+        f"{partitions} partitions: relay {relay_us:.0f} µs, Centrifugo {centrifugo_us:.0f} µs, "
+        f"ratio {centrifugo_us / relay_us:.2f}",
         flush=True,
     )
 

@@ -10,6 +10,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import attrs
@@ -26,6 +27,8 @@ WARMUP_S = 0.05
 INTEREST_S = 0.5
 """The time allowed for subscriptions to reach other nodes or workers."""
 PLACEMENT_ATTEMPTS = 20
+IDLE_SESSIONS = 10_000
+"""The number of further sessions that a deployment with tokens holds while it is measured."""
 PYTHON_CLIENTS = (sys.executable, str(Path(__file__).parent / "peers" / "python_clients.py"))
 JOB_CLIENTS = ("node", str(Path(__file__).parent / "peers" / "job_clients.mjs"))
 
@@ -54,6 +57,7 @@ HANDSHAKES = {"workload": "join", "connections": 10_000, "members": 10, "window"
 CHANNELS = {"workload": "rooms", "connections": 200, "members": 1, "window": 50, "users": 200}
 SCATTER = {"workload": "scatter", "window": 200, "users": 1}
 EVENTS = {"workload": "events", "connections": 500, "window": 20, "users": 501}
+WEB = {"workload": "post", "connections": 200, "members": 1, "window": 16, "users": 200, "api-key": API_KEY}
 JOBS = {"window": 100, "users": 2}
 WARMUP_JOBS = 10_000
 """Enough jobs for Node.js to optimize the clients' code."""
@@ -69,6 +73,7 @@ class Settings:
     seconds: float
     baseline: str
     sessions: int
+    idle_sessions: int
 
 
 @attrs.frozen
@@ -126,6 +131,8 @@ class Comparison:
         results: tuple[list[Round], list[Round]] = [], []
         for name in self.deployments:
             pool.get(name)  # This may build the server, which takes longer than an idle connection stays open.
+        for name in self.deployments:
+            pool.keep_beside(name, self._idle_sessions(pool.get(name), settings.idle_sessions))
         with (
             self._connected(pool, self.relay, settings, 0) as ours,
             self._connected(pool, self.baseline, settings, 1) as theirs,
@@ -160,6 +167,15 @@ class Comparison:
         if self.is_end_to_end:
             return (result.generator_cpu_s + result.server_cpu_s) / result.count * 1e6
         return (result.generator_cpu_s if self.client else result.server_cpu_s) / result.count * 1e6
+
+    def _idle_sessions(self, deployment: Deployment, count: int) -> AbstractContextManager[object]:
+        """Return a context in which ``count`` users are connected, each with a subscription to a quiet room."""
+        if deployment.issue is None or deployment.dialects.get("tcp") == "mqtt" or not count:
+            return contextlib.nullcontext()
+        channel = f"{(COMMON | self.options)['channel']}.idle".replace("durable", "room")
+        options = {"workload": "sessions", "connections": count, "users": count, "user": "idle", "members": 10}
+        transport = "tcp" if "tcp" in deployment.dialects else "wss"
+        return rounds.connected(deployment, transport, options | {"channel": channel})
 
     @contextlib.contextmanager
     def _connected(self, pool: Pool, side: Side, settings: Settings, number: int) -> Iterator[Generator]:
@@ -243,8 +259,8 @@ def _many_channels(name: str, count: int) -> Row:
 
 def _http_publishing(rooms: int, members: int) -> Row:
     clients = rooms * members
-    workload = {"workload": "post", "connections": clients, "members": members, "users": clients, "api-key": API_KEY}
-    sides = Side("relay-api"), Side("centrifugo")
+    workload = WEB | {"connections": clients, "members": members, "users": clients}
+    sides = Side("relay-hs256"), Side("centrifugo")
     return Comparison(f"http-{members}", f"HTTP publishing to {members}", workload, Target(1.0, 1.5), *sides)
 
 
@@ -257,7 +273,7 @@ def _redis_history(name: str, title: str, workload: Options) -> Row:
     sides = Side("relay-redis"), Side("centrifugo-redis")
     # Fill the histories first, so that each publication also evicts one.
     deliveries = int(str(workload["connections"])) * HISTORY_MESSAGES
-    return Comparison(name, title, {**workload, **ACK}, Target(1.0, 1.5), *sides, longer=2, warmup_count=deliveries)
+    return Comparison(name, title, workload, Target(1.0, 1.5), *sides, longer=2, warmup_count=deliveries)
 
 
 def _redis_jobs(name: str, title: str, deployment: str) -> Row:
@@ -275,7 +291,7 @@ def _redis_jobs(name: str, title: str, deployment: str) -> Row:
     )
 
 
-_CENTRIFUGO = {"baseline": Side("centrifugo")}
+_CENTRIFUGO = {"relay": Side("relay-hs256"), "baseline": Side("centrifugo")}
 _CLUSTERS = Side("relay-cluster"), Side("nats-cluster")
 _FOUR_ON_REDIS = Side("relay-redis-4"), Side("centrifugo-redis-4")
 _MQTT = {"baseline": Side("mosquitto"), "transport": "tcp"}
@@ -370,9 +386,10 @@ GROUPS: dict[str, Sequence[Row]] = {
         ),
     ),
     "redis": (
-        _redis_history("redis-stream", "Stream, history in Redis", STREAM),
-        _redis_history("redis-rooms", "Rooms, history in Redis", ROOMS),
-        _redis_history("redis-channels", "Channels, history in Redis", CHANNELS),
+        _redis_history("redis-stream", "Stream, history in Redis", STREAM | ACK),
+        _redis_history("redis-rooms", "Rooms, history in Redis", ROOMS | ACK),
+        _redis_history("redis-channels", "Channels, history in Redis", CHANNELS | ACK),
+        _redis_history("redis-web", "Web: HTTP to users' channels, history in Redis", WEB),
         Comparison(
             "redis-4-logins", "New sessions, four nodes on Redis", HANDSHAKES, Target(1.0, 1.5), *_FOUR_ON_REDIS
         ),

@@ -94,11 +94,12 @@ def connected(
     flags = {"address": deployment.address(transport), "dialect": deployment.dialects[transport], **options}
     flags |= deployment.options
     users = int(str(flags.pop("users")))
+    prefix = str(flags.get("user", "u"))
     with temp_directory() as directory:
         if transport == "wss":
             flags["ca"] = deployment.ca
         if deployment.issue is not None:
-            flags["logins"] = credentials.write_logins(Path(directory, "logins"), deployment.issue, users)
+            flags["logins"] = credentials.write_logins(Path(directory, "logins"), deployment.issue, users, prefix)
         argv = [
             *(command or load.choose_generator()[0]),
             "-rounds",

@@ -25,8 +25,10 @@ type httpConn struct {
 	input *bufio.Reader
 }
 
-func (r *run) dialHTTPS() (*httpConn, error) {
-	address, err := url.Parse(r.address)
+// dialHTTPS connects to one of the nodes, which are numbered in turn.
+func (r *run) dialHTTPS(node int) (*httpConn, error) {
+	addresses := strings.Split(r.address, ",")
+	address, err := url.Parse(addresses[node%len(addresses)])
 	if err != nil {
 		return nil, err
 	}
@@ -41,8 +43,8 @@ func (r *run) dialHTTPS() (*httpConn, error) {
 // request returns the body of the response, or an error if its status is not 200.
 func (c *httpConn) request(method, path, authorization string, body []byte) (io.Reader, error) {
 	const format = "%s %s HTTP/1.1\r\nHost: %s\r\nUser-Agent: load\r\nAuthorization: %s\r\n" +
-		"Content-Type: application/json\r\nContent-Length: %d\r\n\r\n%s"
-	if _, err := fmt.Fprintf(c, format, method, path, c.host, authorization, len(body), body); err != nil {
+		"X-Request-Id: %016x\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%s"
+	if _, err := fmt.Fprintf(c, format, method, path, c.host, authorization, rand.Uint64(), len(body), body); err != nil {
 		return nil, err
 	}
 	response, err := http.ReadResponse(c.input, nil)
@@ -77,8 +79,8 @@ func (api publishAPI) publish(c *httpConn, key, channel string, body []byte) err
 	return err
 }
 
-// post divides the connections into rooms. Each room has a back end that publishes over HTTP, and does so again once it
-// has the response and all members have the message.
+// post divides the connections into rooms. Up to window back ends share the rooms, and publish to them in turn over
+// HTTP. Each does so again once it has the response and all members have the message.
 func (r *run) post(members int, key string) error {
 	subscribers, err := r.openRooms(members)
 	if err != nil {
@@ -88,22 +90,31 @@ func (r *run) post(members int, key string) error {
 	if _, isCentrifuge := subscribers[0].inner.(*centrifuge); isCentrifuge {
 		api = centrifugoAPI
 	}
-	for room := range len(subscribers) / members {
-		backend, err := r.dialHTTPS()
+	rooms := len(subscribers) / members
+	undelivered := make([]sync.WaitGroup, rooms)
+	for room := range rooms {
+		r.listen(subscribers[room*members:][:members], members, func(_ *conn, n int) {
+			r.count.Add(int64(n))
+			undelivered[room].Add(-n)
+		})
+	}
+	backends := min(r.window, rooms)
+	for number := range backends {
+		// Subscribers alternate between two nodes, so half of the messages then cross to the other node.
+		backend, err := r.dialHTTPS(number / 2)
 		if err != nil {
 			return err
 		}
-		var undelivered sync.WaitGroup
-		r.listen(subscribers[room*members:][:members], members, func(_ *conn, n int) {
-			r.count.Add(int64(n))
-			undelivered.Add(-n)
-		})
 		go func() {
+			room := number
 			for r.gate.wait(); !r.ending.Load(); r.gate.wait() {
-				undelivered.Add(members)
+				undelivered[room].Add(members)
 				r.sent.Add(1)
 				r.check(api.publish(backend, key, r.room(room), r.stamp(nil, r.now())))
-				undelivered.Wait()
+				undelivered[room].Wait()
+				if room += backends; room >= rooms {
+					room = number
+				}
 			}
 		}()
 	}
@@ -115,7 +126,7 @@ func (r *run) events() error {
 	channel := r.room(0)
 	var undelivered sync.WaitGroup
 	for range r.connections {
-		c, err := r.dialHTTPS()
+		c, err := r.dialHTTPS(0)
 		if err != nil {
 			return err
 		}

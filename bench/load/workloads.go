@@ -43,15 +43,26 @@ type run struct {
 
 const stampBytes = 16
 
-// setBody prepares the body that all messages share: letters, or a JSON object with a timestamp and a text.
+// setBody prepares the body that all messages share: letters, or a JSON object with a timestamp and an array of records.
 func (r *run) setBody() {
 	if !r.options.json {
 		r.body = []byte(strings.Repeat("x", max(r.payload, stampBytes)))
 		return
 	}
-	const words, start, end = "the quick brown fox jumps over the lazy dog ", `{"t":"0000000000000000","text":"`, `"}`
-	size := max(r.payload-len(start)-len(end), 0)
-	r.body, r.stampAt = []byte(start+strings.Repeat(words, size/len(words)+1)[:size]+end), len(`{"t":"`)
+	const start, end = `{"t":"0000000000000000","items":[`, `],"note":""}`
+	var records []string
+	size := len(start) + len(end) - len(",")
+	for id := 1000; ; id++ {
+		record := fmt.Sprintf(`{"id":%d,"name":"item %d","price":%d.95,"tags":["new","sale"],"sold":false}`, id, id, id%90+10)
+		if size+len(",")+len(record) > r.payload {
+			break
+		}
+		size += len(",") + len(record)
+		records = append(records, record)
+	}
+	body := start + strings.Join(records, ",") + end
+	padding := strings.Repeat("x", max(r.payload-len(body), 0))
+	r.body, r.stampAt = []byte(strings.TrimSuffix(body, `"}`)+padding+`"}`), len(`{"t":"`)
 }
 
 // stamp returns a body with a timestamp, in hexadecimal so that every protocol can carry it as text.

@@ -20,7 +20,7 @@ class CompareTests(SynchronousTestCase):
         require("checkout")
         path = Path(self.mktemp()).absolute()
         result = subprocess.run(
-            [sys.executable, CHECKOUT / "bench" / "compare", "--json", path, *arguments],
+            [sys.executable, CHECKOUT / "bench" / "compare", "--json", path, "--idle", "100", *arguments],
             env={**os.environ, "RELAY_BENCH_PYTHON": sys.executable},
             capture_output=True,
             text=True,
