@@ -13,5 +13,6 @@ A handler is an ``async (request) -> response`` function that knows nothing abou
     static_memory     serving files from memory
     static_directory  serving files from a directory
     client_address    finding the client's address behind proxies
+    _cached_headers   the headers on which a connection's cached caller and route depend
     origin            Origin checks for WebSockets
 """
