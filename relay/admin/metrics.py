@@ -21,6 +21,7 @@ from prometheus_client.registry import Collector
 from relay.core.fastpath.route_cache import count_paths
 from relay.core.queues.metrics import EVENTS
 from relay.core.queues.overdue import overdue_ms
+from relay.http._content_coding import accepts_gzip
 from relay.http.message import Request, Response
 from relay.util.platforms import MAXRSS_UNIT_BYTES
 from relay.wire import kinds
@@ -389,12 +390,3 @@ class MetricsEndpoint:
             headers.append((b"Content-Encoding", b"gzip"))
             text = gzip.compress(text, GZIP_LEVEL, mtime=0)
         return Response(text, headers=headers)
-
-
-def accepts_gzip(accepted: bytes) -> bool:
-    """Return True if an ``Accept-Encoding`` header allows gzip."""
-    for encoding in accepted.lower().split(b","):
-        name, _, weight = encoding.replace(b" ", b"").partition(b";q=")
-        if name == b"gzip":
-            return not weight or weight.strip(b"0.") != b""
-    return False

@@ -11,6 +11,7 @@ A handler is an ``async (request) -> response`` function that knows nothing abou
     response_writer   writing responses with backpressure
     sse               server-sent events
     static_memory     serving files from memory
+    _content_coding   negotiating compression
     static_directory  serving files from a directory
     client_address    finding the client's address behind proxies
     _cached_headers   the headers on which a connection's cached caller and route depend

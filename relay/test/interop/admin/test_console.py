@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gzip
 import json
 import os
 import re
@@ -24,7 +23,6 @@ from relay.test.tools.console_types import declarations
 from relay.test.tools.console_world import BOSS, CONFIG, PAGES, VIEWER, Talker, operate, sign_in
 
 CONSOLE = Path(str(files("relay") / "admin" / "console"))
-COMPRESSED_BYTES_MAX = 100_000
 TYPESCRIPT = {"typescript": "5.9.3"}
 CHECKED = (
     "--allowJs",
@@ -47,9 +45,8 @@ HTML_NAME = "<img src=x onerror=alert(1)> שרה"
 
 
 class FileTests(SynchronousTestCase):
-    def test_console_is_small_and_self_contained(self):
+    def test_console_is_self_contained(self):
         written = [path.read_text("utf-8") for path in CONSOLE.iterdir()]
-        self.assertLess(sum(len(gzip.compress(text.encode())) for text in written), COMPRESSED_BYTES_MAX)
         links = {link for text in written for link in re.findall(r"https?://[^\s\"']+", text)}
         self.assertEqual(links, {"http://www.w3.org/2000/svg"})
 

@@ -15,6 +15,7 @@ from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import HttpConversation, ParsedResponse
 
 ALL_PAGES = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
+CONSOLE_BYTES_MAX = 100_000
 
 
 class SiteTests(SynchronousTestCase):
@@ -42,6 +43,25 @@ class SiteTests(SynchronousTestCase):
             self.assertEqual(answer.headers[b"cache-control"], b"no-cache")
             self.assertIn(b"frame-ancestors 'none'", answer.headers[b"content-security-policy"])
             self.assertEqual(self.get(f"/{path}", If_None_Match=answer.headers[b"etag"].decode()).status, 304)
+
+    def test_static_files_are_compressed_for_clients_that_accept_it(self):
+        plain = self.get("/console/console.css")
+        compressed = self.get("/console/console.css", Accept_Encoding="gzip, br")
+        self.assertNotIn(b"content-encoding", plain.headers)
+        self.assertEqual(compressed.headers[b"content-encoding"], b"gzip")
+        self.assertEqual(gzip.decompress(compressed.body), plain.body)
+
+    def test_caches_keep_the_compressed_and_the_plain_file_apart(self):
+        compressed = self.get("/relay.js", Accept_Encoding="gzip")
+        tag = compressed.headers[b"etag"].decode()
+        self.assertEqual(compressed.headers[b"vary"], b"Accept-Encoding")
+        self.assertEqual(self.get("/relay.js", Accept_Encoding="gzip", If_None_Match=tag).status, 304)
+        self.assertEqual(self.get("/relay.js", If_None_Match=tag).status, 200)
+
+    def test_console_is_small_as_it_is_served(self):
+        paths = [path for path, (name, _) in STATIC.items() if name.startswith(CONSOLE_PAGES)]
+        size = sum(len(self.get(f"/{path}", Accept_Encoding="gzip").body) for path in paths)
+        self.assertLess(size, CONSOLE_BYTES_MAX)
 
     def test_browser_module_uses_listeners_websocket_path(self):
         """The path is relative, so that it works under a proxy's prefix."""
