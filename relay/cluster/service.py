@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -171,6 +172,7 @@ class ClusterService(Service):
         )
 
     def _create_transport(self, purpose: int, options: LinkOptions) -> DialBackTransport:
+        previous_secret = str(self.config.previous_secret).encode()
         return DialBackTransport(
             self.identity.node,
             self._reactor,
@@ -183,7 +185,8 @@ class ClusterService(Service):
             random_bytes=self._random_bytes,
             options=options,
             purpose=purpose,
-            secret_for=self._secret_for,
+            secret_for=partial(self._secret_for, self._secret),
+            previous_secret_for=partial(self._secret_for, previous_secret) if previous_secret else None,
         )
 
     # --- IService -----------------------------------------------------------------------------------------------------
@@ -371,9 +374,9 @@ class ClusterService(Service):
             features=tuple(features),
         )
 
-    def _secret_for(self, hello: Hello) -> bytes:
+    def _secret_for(self, secret: bytes, hello: Hello) -> bytes:
         claims = token_claims_of(hello)
-        return self._secret if claims is None else claims.derive_key(self._secret, self.identity.cluster)
+        return secret if claims is None else claims.derive_key(secret, self.identity.cluster)
 
     def _check_hello(self, hello: Hello) -> tuple[int, str] | None:
         identity = self.identity

@@ -212,6 +212,13 @@ class Cluster(Section, frozen=True, kw_only=True):
             "`listen` is local"
         ),
     ] = ""
+    previous_secret: Annotated[
+        Secret,
+        Meta(
+            description="while you change `secret`: the former one, which nodes and join tokens may still use until "
+            "you remove it"
+        ),
+    ] = ""
     profile: Annotated[
         Literal["lan", "wan"],
         Meta(description="timing: `lan` heartbeats 50 ms, elections after 300 to 600 ms; `wan` 300 ms, 2.5 to 5 s"),

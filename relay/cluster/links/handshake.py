@@ -39,6 +39,10 @@ configured, the node ignores the refusal unless it carries a valid proof.
 An attacker who obtained a proof could use it to test guesses of the secret. The acceptor therefore sends its own proof
 only after it has verified the dialler's proof.
 
+**Changing the secret.** An acceptor that also has a previous secret checks the dialler's proof against both, and
+continues with the one that matches. A dialler that is refused with code 5 dials again with its previous secret. The
+frames are the same as with one secret, so the other node can be of any version.
+
 This module generates no randomness. The caller supplies 32 fresh random bytes for each handshake's ephemeral key.
 
 **Derivation.** ``·`` is concatenation, and H is the SHA-256 of the dialler's hello followed by that of the acceptor's,
@@ -179,6 +183,7 @@ class Handshake:
         version: The protocol version with which a dialler starts.
         secret_for: Given a peer's hello, returns the secret that is shared with that peer. It is needed only if peers
             have different secrets.
+        previous_secret_for: Like ``secret_for``, for a second secret that an acceptor also accepts.
     """
 
     __slots__ = (
@@ -187,6 +192,7 @@ class Handshake:
         "_dialled_node",
         "_ephemeral",
         "_keys",
+        "_previous_secret_for",
         "_purpose",
         "_received_hello",
         "_secret",
@@ -207,12 +213,14 @@ class Handshake:
         purpose: int = RAFT,
         version: int = VERSION,
         secret_for: Callable[[Hello], bytes] | None = None,
+        previous_secret_for: Callable[[Hello], bytes] | None = None,
     ) -> None:
         assert len(ephemeral) == (KEY_BYTES if secret else 0)
         self.peer: Hello | None = None
         self.done = False
         self._secret = secret
         self._secret_for = secret_for
+        self._previous_secret_for = previous_secret_for
         self._ephemeral = ephemeral
         self._build_hello = make
         self._check_hello = check
@@ -287,11 +295,12 @@ class Handshake:
         return self._encode_own_hello(hello.node)
 
     def _receive_proof(self, message: Proof) -> bytes | None:
-        expected = self._mac(b"acceptor" if self._dialled_node else b"dialler")
-        if not hmac.compare_digest(message.proof, expected):
+        assert self.peer is not None
+        if not self._is_valid_proof(message) and self._previous_secret_for is not None and not self._dialled_node:
+            self._secret = self._previous_secret_for(self.peer)
+        if not self._is_valid_proof(message):
             raise LinkRefused(REFUSED_SECRET, "the two nodes have different secrets (cluster.secret)")
 
-        assert self.peer is not None
         # Check again, because another node with the same ID may have authenticated first.
         code, reason = self._check_hello(self.peer) or (0, "")
         if code == REFUSED_INCARNATION and self._secret and not self._dialled_node:
@@ -305,6 +314,9 @@ class Handshake:
             self._keys = self._derive_keys()
         self.done = True
         return None if self._dialled_node else _encode(Proof(self._mac(b"acceptor")))
+
+    def _is_valid_proof(self, message: Proof) -> bool:
+        return hmac.compare_digest(message.proof, self._mac(b"acceptor" if self._dialled_node else b"dialler"))
 
     def _check_version(self, hello: Hello) -> tuple[int, str] | None:
         if min(hello.version, self.version) < max(hello.least, VERSION_MIN):

@@ -49,6 +49,7 @@ from zope.interface import implementer
 from relay.cluster.links.frames import KEEPALIVE
 from relay.cluster.links.handshake import (
     RAFT,
+    REFUSED_SECRET,
     REFUSED_VERSION,
     VERSION,
     VERSION_MIN,
@@ -102,6 +103,7 @@ class TcpTransport:
         check: Examines a peer's hello, and returns ``(code, reason)`` to refuse the peer or None to accept it.
         on_hello: Called with the peer's hello after each successful handshake.
         refused: Called when the handshake of an outgoing link is refused.
+        previous_secret_for: While the secret is being changed, returns the previous one that is shared with a peer.
     """
 
     def __init__(
@@ -117,6 +119,7 @@ class TcpTransport:
         options: LinkOptions | None = None,
         purpose: int = RAFT,
         secret_for: Callable[[Hello], bytes] | None = None,
+        previous_secret_for: Callable[[Hello], bytes] | None = None,
     ) -> None:
         self.reactor = reactor
         self.purpose = purpose
@@ -131,6 +134,7 @@ class TcpTransport:
         self.refusals = 0  # links that were refused or ended with a protocol error
         self._secret = secret
         self._secret_for = secret_for
+        self._previous_secret_for = previous_secret_for
         self._hello = hello
         self._check = check
         self._on_hello = on_hello
@@ -141,6 +145,11 @@ class TcpTransport:
         self.link_log = LinkLog(reactor, self.options.repeat_s, "" if purpose == RAFT else " for messages")
         self._poller = LoopingCall(self._poll)
         self._poller.clock = reactor
+
+    @property
+    def has_previous_secret(self) -> bool:
+        """Whether the secret is being changed, so that a peer may know only the previous one."""
+        return self._previous_secret_for is not None
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 
@@ -289,11 +298,22 @@ class TcpTransport:
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
-    def create_handshake(self, node: NodeId = 0, version: int = VERSION) -> Handshake:
+    def create_handshake(
+        self, node: NodeId = 0, version: int = VERSION, *, use_previous_secret: bool = False
+    ) -> Handshake:
         """Create the handshake for a link to ``node``, or for an incoming link if ``node`` is 0."""
         ephemeral = self._random_bytes(KEY_BYTES) if self._secret else b""
-        secret_for = self._secret_for
-        return Handshake(self._secret, ephemeral, self._hello, self._check, node, self.purpose, version, secret_for)
+        return Handshake(
+            self._secret,
+            ephemeral,
+            self._hello,
+            self._check,
+            node,
+            self.purpose,
+            version,
+            secret_for=self._previous_secret_for if use_previous_secret else self._secret_for,
+            previous_secret_for=self._previous_secret_for,
+        )
 
     def linked(self, node: NodeId, hello: Hello) -> None:
         """Report that the link to ``node`` is established."""
@@ -400,6 +420,7 @@ class Dialer:
         "_stopped",
         "_transport",
         "_use_alternative",
+        "_use_previous_secret",
         "_version",
         "address",
         "established_count",
@@ -424,6 +445,7 @@ class Dialer:
         self._probing = False  # this attempt decides whether the node is unreachable
         self._stopped = False
         self._version = VERSION  # the protocol version for the next attempt
+        self._use_previous_secret = False  # this attempt follows one in which the current secret was refused
         self._dial_call: IDelayedCall | None = None
         self._connecting: Deferred[Any] | None = None
 
@@ -493,7 +515,9 @@ class Dialer:
     def build_link(self, address: object) -> OutgoingLink:
         """Build the protocol for a new connection."""
         self._peer_address = address
-        handshake = self._transport.create_handshake(self.node, self._version)
+        handshake = self._transport.create_handshake(
+            self.node, self._version, use_previous_secret=self._use_previous_secret
+        )
         self._version = VERSION
         return OutgoingLink(handshake, self._transport.options.lane_bytes_max, self._link_up, self._link_lost)
 
@@ -508,6 +532,7 @@ class Dialer:
 
     def _connect_failed(self, failure: Failure) -> None:
         self._connecting = None
+        self._use_previous_secret = False
         if self._stopped or failure.check(CancelledError):
             return
 
@@ -529,13 +554,20 @@ class Dialer:
 
     def _link_lost(self, link: OutgoingLink, error: RemoteProtocolError | None) -> None:
         self.link = None
+        used_previous_secret = self._use_previous_secret
+        self._use_previous_secret = False
         if link.was_up:
             self._established_link_lost(error)
             return
         if self._stopped:
             return
-        is_version_refused = isinstance(error, LinkRefused) and error.by_peer and error.refusal == REFUSED_VERSION
-        if is_version_refused and self._downgrade(link):
+        refusal = error.refusal if isinstance(error, LinkRefused) and error.by_peer else None
+        if refusal == REFUSED_VERSION and self._downgrade(link):
+            self._use_previous_secret = used_previous_secret
+            self.dial()
+            return
+        if refusal == REFUSED_SECRET and not used_previous_secret and self._transport.has_previous_secret:
+            self._use_previous_secret = True
             self.dial()
             return
 

@@ -222,6 +222,7 @@ class PeerFinder:
         self._is_permanent = is_permanent
         self._node_by_address: dict[str, int] = {}  # which node was found at an address
         self._probes: dict[str, AddressProbe] = {}
+        self._is_stopped = False
         self._advertised: Mapping[int, PathAdvertisement] = {}
         self._absences = AbsenceTracker(links.reactor.seconds, options.forget_s)
         self._log_throttle = LogThrottle(links.reactor, REPEAT_S)
@@ -242,6 +243,7 @@ class PeerFinder:
 
     def stop(self) -> None:
         """Abort all probes."""
+        self._is_stopped = True
         for probe in list(self._probes.values()):
             probe.end()
 
@@ -296,19 +298,22 @@ class PeerFinder:
             if node != self._node and node not in links.dialers:
                 del self._node_by_address[address]
 
-    def _probe(self, address: str) -> None:
+    def _probe(self, address: str, use_previous_secret: bool = False) -> None:
+        handshake = self._links.create_handshake(ANY_NODE, use_previous_secret=use_previous_secret)
+        has_other_secret = self._links.has_previous_secret and not use_previous_secret
+
         def done(node: NodeId, reason: str) -> None:
             del self._probes[address]
             if node:
                 self._node_by_address[address] = node
                 if node != self._node and node not in self._links.dropped:
                     self._links.add(node, endpoint_of(address))
+            elif has_other_secret and handshake.peer is not None and not self._is_stopped:
+                self._probe(address, use_previous_secret=True)  # A node answered, but did not accept this one.
             elif self._log_throttle.check(address) is not None:
                 log.info("no node answers at {address}: {why}", address=address, why=reason)
 
-        probe = self._probes[address] = AddressProbe(
-            address, self._links.create_handshake(ANY_NODE), self._links.reactor, done
-        )
+        probe = self._probes[address] = AddressProbe(address, handshake, self._links.reactor, done)
         probe.begin()
 
 

@@ -53,6 +53,10 @@ def check_cluster(config: Config) -> Iterator[str]:
             f"cluster.secret: expected at least {SECRET_BYTES_MIN} bytes of random data; "
             "a weak secret can be guessed from a captured handshake"
         )
+    if cluster.previous_secret and not cluster.secret:
+        yield "cluster.previous_secret: only together with cluster.secret, which replaces it"
+    elif isinstance(cluster.previous_secret, str) and 0 < len(cluster.previous_secret.encode()) < SECRET_BYTES_MIN:
+        yield f"cluster.previous_secret: expected the former cluster.secret, of at least {SECRET_BYTES_MIN} bytes"
 
     if cluster.is_member:
         yield from _check_joining_member(cluster)

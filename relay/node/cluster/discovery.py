@@ -16,13 +16,16 @@ def create_discovery_backends(node: NodeServices, section: Mesh | Cluster) -> li
     backends: list[IRegistry] = []
     section_name = type(section).__name__.lower()
     if MULTICAST in section.find:
-        secret = str(section.secret).encode()
+        secrets = [section.secret]
+        if isinstance(section, Cluster) and section.previous_secret:
+            secrets.append(section.previous_secret)  # Each backend sends and accepts announcements with one secret.
         group = multicast_group(section.group)
-        backends.append(
+        backends += [
             MulticastDiscovery(
-                secret, section.name, group, section.interface, section.look_s, node.reactor, section_name
+                str(secret).encode(), section.name, group, section.interface, section.look_s, node.reactor, section_name
             )
-        )
+            for secret in secrets
+        ]
 
     if REGISTRY in section.find:
         from relay.node.bridges.registry import RegistryService  # only needed with a registry

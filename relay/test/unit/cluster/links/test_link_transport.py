@@ -19,9 +19,11 @@ from relay.cluster.links.handshake import (
     HELLO_BYTES_MAX,
     REFUSED_CLUSTER,
     REFUSED_INCARNATION,
+    REFUSED_SECRET,
     Hello,
     LinkRefused,
     Refusal,
+    refusal_frame,
 )
 from relay.cluster.links.link import LENGTH, Deframer, IncomingLink
 from relay.cluster.links.link_log import LinkLog
@@ -125,6 +127,28 @@ class TransportTests(SynchronousTestCase):
     def fail_dial(self) -> None:
         """Let the latest dial attempt fail."""
         self.factory().clientConnectionFailed(None, Failure(ConnectionRefusedError()))
+
+    def refuse_secret(self) -> None:
+        """Let the latest dial attempt reach a node that does not accept the secret."""
+        link = self.factory().buildProtocol(None)
+        link.makeConnection(StringTransport())
+        link.dataReceived(framed(refusal_frame(LinkRefused(REFUSED_SECRET, "different secrets"))))
+        link.connectionLost(Failure(ConnectionDone()))
+
+    def test_refused_secret_is_followed_by_the_previous_one_once(self):
+        self.transport._previous_secret_for = lambda hello: b"previous"
+        self.refuse_secret()
+        self.assertEqual((len(self.reactor.tcpClients), self.refused), (2, []))
+        self.refuse_secret()
+        self.assertEqual((len(self.reactor.tcpClients), self.refused), (2, [(2, REFUSED_SECRET)]))
+
+        self.reactor.advance(1)
+        self.connect()  # This node knows only the current secret.
+        self.assertEqual(self.receiver.told, [("linked", 2)])
+
+    def test_refused_secret_is_not_retried_at_once_without_a_previous_one(self):
+        self.refuse_secret()
+        self.assertEqual((len(self.reactor.tcpClients), self.refused), (1, [(2, REFUSED_SECRET)]))
 
     def test_frames_are_sent_on_dialled_link(self):
         self.assertFalse(self.transport.send(2, URGENT, b"x"))
