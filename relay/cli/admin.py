@@ -169,6 +169,7 @@ cluster.add_command(cluster_backup.verify)
 cluster.add_command(init)
 cluster.add_command(status)
 cluster.add_command(token)
+direct: Final = group("direct", "List peer-to-peer conversations and their paths.")
 drain: Final = group("drain", "Move a node's clients to other nodes, or stop draining.")
 listener: Final = group("listener", "Start and stop listeners while a node runs.")
 logger: Final = group("logger", "Change log levels while a node runs.")
@@ -178,8 +179,23 @@ proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")
 room: Final = group("room", "Create and list game rooms, and test their migration.")
 session: Final = group("session", "List and end sessions, or request new tokens from them.")
 tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")
+turn: Final = group("turn", "List TURN allocations.")
 user: Final = group("user", "List online users, or look one up.")
 webhook: Final = group("webhook", "List webhooks and retry their pending deliveries.")
 admin: Final = admin_group(
-    channel, cluster, drain, listener, logger, node, procedure, proxy, room, session, tunnel, user, webhook
+    channel,
+    cluster,
+    direct,
+    drain,
+    listener,
+    logger,
+    node,
+    procedure,
+    proxy,
+    room,
+    session,
+    tunnel,
+    turn,
+    user,
+    webhook,
 )

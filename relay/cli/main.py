@@ -82,6 +82,8 @@ SECTIONS: Final = {
         "drain": ("relay.cli.admin:drain", "Move a node's clients to other nodes, or stop draining."),
         "proxy": ("relay.cli.admin:proxy", "Manage the reverse proxy's routes and backends."),
         "tunnel": ("relay.cli.admin:tunnel", "List tunnels, and open and close them on clients."),
+        "direct": ("relay.cli.admin:direct", "List peer-to-peer conversations and their paths."),
+        "turn": ("relay.cli.admin:turn", "List TURN allocations."),
         "webhook": ("relay.cli.admin:webhook", "List webhooks and retry their pending deliveries."),
         "admin": ("relay.cli.admin:admin", "Run any operation of the admin API."),
     },

@@ -16,8 +16,8 @@ from relay.errors import Denied
 from relay.nat.address_proofs import AddressProofs
 from relay.nat.ice.nat_detection import Kind
 from relay.nat.ice.strategies import Method, StrategyStats
-from relay.nat.signaling import PREFIX, SignalingService
-from relay.wire.signaling import CallInvite, Credentials, Ways
+from relay.nat.signaling import _FRAMES, PREFIX, SignalingService
+from relay.wire.signaling import CallInvite, Credentials, Ways, _ReportedPath
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -27,6 +27,8 @@ RESULTS_MAX: Final = 4
 
 Name = Annotated[str, Meta(max_length=255)]
 CallId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,63}$")]
+_Reason = Annotated[str, Meta(max_length=200, pattern=r"\A[^\x00-\x1f\x7f-\x9f]*\Z")]
+"""Excludes control characters, because the command line prints it on an operator's terminal."""
 
 
 @app.route(PREFIX)
@@ -75,7 +77,7 @@ class DirectProcedures:
 
         The body consists of the call ID, a space and the payload.
         """
-        await self._signaling.forward(ctx.session, "$direct.frames", text, ctx.message.codec)
+        await self._signaling.forward(ctx.session, _FRAMES, text, ctx.message.codec)
 
     @app.pull
     def end(self, ctx: app.Context, call: Name) -> None:
@@ -98,6 +100,13 @@ class DirectProcedures:
         leg.results += 1
         if leg.results <= RESULTS_MAX:
             self._strategy_stats.record(caller, callee, method, opened)
+
+    @app.pull
+    def path(self, ctx: app.Context, call: Name, path: _ReportedPath, reason: _Reason = "") -> None:
+        """Report which path the client sends on, and why. Operators see the latest report, and nothing else uses it."""
+        leg = self._signaling.get_leg(ctx.session, call)
+        leg.path = path
+        leg.path_reason = reason
 
     @app.pull
     def servers(self, ctx: app.Context) -> dict[str, object]:

@@ -27,8 +27,8 @@ and needs no state on any node: the clients recognize each other.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import attrs
 import msgspec
@@ -47,7 +47,7 @@ from relay.util.node_ids import NodeMask
 from relay.wire import handshake, internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
-from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, CallAccepted, CallInvite
+from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, CallAccepted, CallInvite, _ReportedPath
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -57,6 +57,7 @@ if TYPE_CHECKING:
 PREFIX: Final = "$direct"
 RING: Final = "$direct.ring"
 END: Final = "$direct.end"
+_FRAMES: Final = "$direct.frames"
 CHECK: Final = "$direct.check"
 """Asks another node whether it still has a leg. It is not passed on to the client."""
 REJOIN_TIMEOUT_S: Final = 5.0
@@ -87,6 +88,12 @@ class CallLeg:
     """The number of hole punching results that the session has reported."""
     can_rejoin: bool = False
     """Whether both clients support ``$direct.rejoin``."""
+    peer_user: str = ""
+    path: _ReportedPath | Literal["unknown"] = "unknown"
+    """What the client has reported. Like ``path_reason``, it is only displayed."""
+    path_reason: str = ""
+    relayed_bytes: int = 0
+    """The size of the frames that the session has sent through this node."""
 
 
 class CallLegRecord(msgspec.Struct, frozen=True):
@@ -97,6 +104,9 @@ class CallLegRecord(msgspec.Struct, frozen=True):
     is_caller: bool
     results: int
     can_rejoin: bool
+    peer_user: str = ""
+    path: _ReportedPath | Literal["unknown"] = "unknown"
+    path_reason: str = ""
 
 
 @implementer(ISignaling)
@@ -154,7 +164,7 @@ class SignalingService:
             local_attempt = Deferred.fromCoroutine(self._invite(realm, target))
             accepted = await first_accepted([local_attempt, *attempts], combined_error)
             self._require_local(caller)
-            self._establish(leg, accepted.session, can_rejoin=_can_rejoin(details.ways, accepted.ways))
+            self._establish(leg, accepted.session, accepted.user, can_rejoin=_can_rejoin(details.ways, accepted.ways))
         finally:
             accepted_by = leg.peer_session_id if leg.call_id in self._legs_by_session.get(caller, ()) else ""
             self._end_local_legs(_end_message(leg.call_id), accepted_by)
@@ -193,7 +203,7 @@ class SignalingService:
             if not self._pending_rejoins[sender]:
                 del self._pending_rejoins[sender]
 
-        self._add_rejoined_leg(call, sender, accepted.session)
+        self._add_rejoined_leg(call, sender, accepted)
         return self._with_local_servers(accepted)
 
     def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
@@ -203,6 +213,8 @@ class SignalingService:
         ``RelayError``.
         """
         leg = self.get_leg(sender, _parse_call_id(text))
+        if name == _FRAMES:
+            leg.relayed_bytes += len(text)
         message = Message(kinds.PUSH, name, text, kinds.RAW if codec == kinds.RAW else kinds.TEXT, sender=sender.sender)
 
         def peer_gone(failure: Failure) -> Failure:
@@ -226,6 +238,14 @@ class SignalingService:
         if leg is None or not leg.peer_session_id:
             raise errors.NoReceiver(f"there is no call {call!r}: it has ended or has not been accepted yet")
         return leg
+
+    def _call_ids(self) -> Iterable[str]:
+        """Return the IDs of the calls that have a local leg, including those that are still ringing."""
+        return self._calls.keys()
+
+    def _established_legs(self, call: str) -> list[CallLeg]:
+        """Return the local legs of a call that has been accepted."""
+        return [leg for leg in self._calls.get(call, {}).values() if leg.peer_session_id]
 
     def leave(self, session: Session, call: str, *, is_lost: bool = False) -> None:
         """End one of the session's calls and notify the other party. ``is_lost`` is set if its session was lost."""
@@ -253,7 +273,16 @@ class SignalingService:
         for leg in list(self._legs_by_session.get(session, {}).values()):
             self._remove_leg(leg)
             if leg.peer_session_id:
-                record = CallLegRecord(leg.call_id, leg.peer_session_id, leg.is_caller, leg.results, leg.can_rejoin)
+                record = CallLegRecord(
+                    leg.call_id,
+                    leg.peer_session_id,
+                    leg.is_caller,
+                    leg.results,
+                    leg.can_rejoin,
+                    leg.peer_user,
+                    leg.path,
+                    leg.path_reason,
+                )
                 records.append(record)
         return msgspec.json.encode(records) if records else b""
 
@@ -261,10 +290,12 @@ class SignalingService:
         """Restore the legs of a session that has migrated here. Those beyond ``calls_max`` are reported as lost."""
         for record in msgspec.json.decode(state, type=list[CallLegRecord]):
             leg = CallLeg(record.call_id, session, record.peer_session_id, record.is_caller, record.results)
+            leg.path = record.path
+            leg.path_reason = record.path_reason
             has_capacity = self._has_capacity_for(leg.call_id)
             self._index_leg(leg)
             if has_capacity:
-                self._establish(leg, record.peer_session_id, can_rejoin=record.can_rejoin)
+                self._establish(leg, record.peer_session_id, record.peer_user, can_rejoin=record.can_rejoin)
             else:
                 self.leave(session, leg.call_id, is_lost=True)
                 self._notify_end(leg, is_lost=True)
@@ -303,7 +334,8 @@ class SignalingService:
             path_types = handshake.read(reply, CallAccepted).ways if reply.body.startswith(b"{") else ()
             self._require_local(leg.session)
             # The leg is established now, because the client's very next frame may use the call.
-            self._establish(leg, target.ring.session, can_rejoin=_can_rejoin(target.ring.ways, path_types))
+            can_rejoin = _can_rejoin(target.ring.ways, path_types)
+            self._establish(leg, target.ring.session, target.ring.user, can_rejoin=can_rejoin)
             return _describe_session(leg.session, call, path_types)
 
         sessions = eligible_sessions(self._hub, realm, target)[:INVITED_SESSIONS_MAX]
@@ -323,7 +355,7 @@ class SignalingService:
 
         async def invite_session(session: Session) -> CallInvite:
             await self._node.pull_session(session, message, REJOIN_TIMEOUT_S)
-            self._add_rejoined_leg(call, session, target.ring.session)
+            self._add_rejoined_leg(call, session, target.ring)
             return _describe_session(session, call, ())
 
         sessions = eligible_sessions(self._hub, realm, target)
@@ -403,9 +435,9 @@ class SignalingService:
         self._index_leg(leg)
         return leg
 
-    def _add_rejoined_leg(self, call: str, session: Session, peer_session_id: str) -> None:
+    def _add_rejoined_leg(self, call: str, session: Session, peer: CallInvite) -> None:
         self._require_local(session)
-        self._establish(self._add_leg(call, session), peer_session_id, can_rejoin=True)
+        self._establish(self._add_leg(call, session), peer.session, peer.user, can_rejoin=True)
 
     def _has_capacity_for(self, call: str) -> bool:
         return call in self._calls or len(self._calls) < self.config.calls_max
@@ -420,7 +452,8 @@ class SignalingService:
         """Return False if the leg has been removed, or replaced by a rejoin."""
         return self._calls.get(leg.call_id, {}).get(leg.session.id) is leg
 
-    def _establish(self, leg: CallLeg, peer_session_id: str, *, can_rejoin: bool) -> None:
+    def _establish(self, leg: CallLeg, peer_session_id: str, peer_user: str, *, can_rejoin: bool) -> None:
+        leg.peer_user = peer_user
         leg.peer_session_id = peer_session_id
         leg.can_rejoin = can_rejoin
         # For clients that cannot rejoin, a brief loss of the link between the nodes would end an idle call.

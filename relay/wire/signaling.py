@@ -5,7 +5,7 @@ See ``docs/reference/service-protocols.md``.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -24,6 +24,10 @@ _REJOIN: Final = "$direct.rejoin"
 """The procedure that restores a call. A client calls it on the node, and the node calls it on the other client."""
 _LOST: Final = b"lost"
 """Follows the call ID in a ``$direct.end`` push if the other client has not asked to end the call."""
+
+_REPORT_PATH: Final = "$direct.path"
+"""The procedure with which a client tells its node which path it sends on, for the console."""
+_ReportedPath = Literal["direct", "turn", "node"]
 
 Ways = Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=8)]
 

@@ -25,6 +25,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from relay.admin.schema import (
+    _network,
     channels,
     cluster,
     drain,
@@ -68,6 +69,7 @@ SUBJECTS: Final = (
     proxy,
     tunnels,
     rooms,
+    _network,
 )
 
 OPERATIONS: Final[dict[str, Operation[Any, Any]]] = {

@@ -73,7 +73,12 @@ export class Direct extends EventTarget {
     this._rejoinKey = calling ? `${client.session} ${ring.session}` : `${ring.session} ${client.session}`;
     this._interruption = null; // {timer, error} from the loss of either session until the call has been rejoined.
     this._msWithoutPath = 0;
-    this._watching = setInterval(() => this._checkPath(), WATCH_MS);
+    this._whyRelayed = "no attempt to open a direct path has finished yet";
+    this._lastReport = "";
+    this._watching = setInterval(() => {
+      this._checkPath();
+      this._reportPath();
+    }, WATCH_MS);
     if (calling) this._attempt(1);
   }
 
@@ -183,6 +188,7 @@ export class Direct extends EventTarget {
       throw failure(CODES.conflict, "a client has reconnected as another user, so the conversation cannot continue");
     }
     this._stopRejoining();
+    this._lastReport = ""; // The node keeps nothing of the call from before the rejoin.
     this.session = peer.session;
     this._setServers(peer);
 
@@ -215,6 +221,24 @@ export class Direct extends EventTarget {
       this._fail(failure(CODES.connectionClosed, cause ? `${text}: ${cause.message}` : text));
     }
     this._msWithoutPath += WATCH_MS;
+  }
+
+  /** Tells the node which path is in use, if that has changed. The console shows it. */
+  async _reportPath() {
+    const { path, reason } = await this._describePath();
+    if (this.closed || !this.relayed || this._interruption || this.client.state !== "open") return;
+    if (this._lastReport === `${path} ${reason}`) return;
+    this._lastReport = `${path} ${reason}`;
+    this.client.call("$direct.path", { call: this.call, path, reason }).catch(() => {
+      // A node before 0.5 has no such procedure, and the conversation does not depend on it.
+    });
+  }
+
+  async _describePath() {
+    if (typeof RTCPeerConnection === "undefined") return { path: "node", reason: "a client has no WebRTC" };
+    if (this.path !== "direct") return { path: "node", reason: this._whyRelayed };
+    if (await usesTurn(this.connection)) return { path: "turn", reason: "WebRTC found no path without TURN" };
+    return { path: "direct", reason: "WebRTC succeeded" };
   }
 
   // --- choosing a path -----------------------------------------------------------------------------------------------
@@ -292,7 +316,10 @@ export class Direct extends EventTarget {
       this._endWithoutPath();
       return;
     }
-    if (path === "node") this._lines = [];
+    if (path === "node") {
+      this._lines = [];
+      this._whyRelayed = "the direct path broke";
+    }
     this._counted.again();
     this.dispatchEvent(new CustomEvent("path", { detail: { path } }));
   }
@@ -420,6 +447,7 @@ export class Direct extends EventTarget {
 
   _broken(connection) {
     if (this.closed || this.connection !== connection) return;
+    if (this.path !== "direct") this._whyRelayed = "WebRTC failed";
     this._use("node");
     if (this.closed || !this.calling || this._retrying) return;
     this._retrying = setTimeout(() => {
@@ -507,6 +535,17 @@ export class Direct extends EventTarget {
       if (!this.closed) this._send(unsendableFrame(seq, cause)).catch((error) => this.client._complain(message, error));
     }
   }
+}
+
+/** Returns whether either end of the candidate pair that `connection` has selected is on a TURN server. */
+async function usesTurn(connection) {
+  // Some browsers reject this once the connection has closed, and the conversation is then about to change its path.
+  const stats = await connection.getStats().catch(() => new Map());
+  const entries = [...stats.values()];
+  const selectedId = entries.find((entry) => entry.type === "transport")?.selectedCandidatePairId;
+  const pair = stats.get(selectedId) ?? entries.find((entry) => entry.selected); // Firefox marks the pair instead.
+  const candidates = [stats.get(pair?.localCandidateId), stats.get(pair?.remoteCandidateId)];
+  return candidates.some((candidate) => candidate?.candidateType === "relay" || candidate?.relayProtocol);
 }
 
 /** Inserts the node's host into a URL of the form `SCHEME::PORT`. */

@@ -26,9 +26,11 @@ from relay.client.direct.interfaces import AttemptResult, DirectPath, PathOwner
 from relay.client.direct.sequencing import FrameEncoding, Line, SequencedChannel
 from relay.client.direct.timers import Timers
 from relay.client.driver import Driver
+from relay.client.events import compose
 from relay.errors import ConnectionClosed, NoReceiver, RelayError, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.signaling import _REPORT_PATH
 
 AGAIN_S: Final = (0.5, 2.0, 4.0, 8.0, 15.0, 30.0, 60.0, 120.0, 300.0)
 """The delay before the next attempt, indexed by the number of consecutive failures."""
@@ -44,6 +46,8 @@ HASTE_S: Final = 4.0
 Such a caller is not backing off, and each attempt forces the other client to open sockets and send probes.
 """
 _ERROR_CHARACTERS_MAX: Final = 200
+_REPORT_S: Final = 1.0
+"""The minimum time between two reports of the path. Shorter conversations are not reported."""
 
 
 class PathListener(Protocol):
@@ -107,10 +111,12 @@ class PathSelector:
         self._attempt_times: deque[float] = deque(maxlen=ATTEMPTS_KEPT)
         self._failures = 0
         self._is_flush_scheduled = False
+        self._last_report: tuple[str, str] | None = None
 
     def start(self) -> None:
         """Start monitoring the session and, on the calling side, start the first attempt."""
         self._check_session()
+        self._timers.after("report", _REPORT_S, self._report_path)
         if self._is_caller:
             self._start_attempt()
 
@@ -222,6 +228,38 @@ class PathSelector:
 
     # --- internals --------------------------------------------------------------------------------------------------
 
+    def _report_path(self) -> None:
+        """Tell the node which path is in use, if that has changed. A node before 0.5 refuses, which does no harm."""
+        self._timers.after("report", _REPORT_S, self._report_path)
+        if not self._can_relay or self._is_interrupted or self._driver.core.link.state != "ready":
+            return
+        path = "direct" if self.direct else "node"
+        reason = self._explain_path()
+        if (path, reason) != self._last_report:
+            self._last_report = path, reason
+            report = {"call": self._call_id, "path": path, "reason": reason}
+            relayed_path.request_from_node(self._driver, compose(kinds.PULL, _REPORT_PATH, report, {}))
+
+    def _explain_path(self) -> str:
+        if not self._options.attempts:
+            return "direct paths are turned off in a client (direct.attempts)"
+        if self._path_factory is None:
+            return "a Python client needs aiortc to reach a browser directly"
+        if not self.attempts:
+            return "no attempt to open a direct path has finished yet"
+
+        attempt = self.attempts[-1]
+        if attempt.opened and not self.direct:
+            return "the direct path broke"
+        method = "WebRTC" if attempt.method == "webrtc" else f"hole punching ({attempt.method})"
+        if attempt.opened:
+            return f"{method} succeeded"
+        if "silent" in (attempt.own, attempt.other):
+            return f"{method} failed: a client reaches no STUN server, so UDP may be blocked"
+        if attempt.own:
+            return f"{method} failed between NATs of the types {attempt.own} and {attempt.other}"
+        return f"{method} failed"
+
     def _probe_node(self) -> None:
         self._driver._expect_traffic()
 
@@ -249,6 +287,7 @@ class PathSelector:
             return
         self._session = self._current_session_id()
         self._is_interrupted = False
+        self._last_report = None  # The node keeps nothing of the call from before the rejoin.
         self.node.clear()
         self._retransmit()
         if self._is_caller and not self.direct:

@@ -35,6 +35,7 @@ from relay.nat.turn_keys import NodeKeys
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.key_files import load_identity
+from relay.node.nat._direct_admin import DirectOperations
 from relay.node.nat.ice_urls import stun_urls, turn_urls
 from relay.node.process.fd_limit import cap_at_half_fd_limit
 from relay.node.service import NodeService, NodeServices
@@ -78,6 +79,7 @@ class DirectPathService(NodeService):
         core.provide(DirectProcedures(self._signaling, stats))
         core.provide(AddressProofProcedures(self.address_proofs))
         core.provide(TurnProcedures(core.hub, self._issue_credentials))
+        DirectOperations(core.dispatcher, node.reactor, self._signaling, lambda: self.turn)
 
     def collaborators(self, collaborators: HubCollaborators) -> HubCollaborators:
         return attrs.evolve(collaborators, signaling=self._signaling)

@@ -98,6 +98,8 @@ class Allocation:
     """
 
     __slots__ = (
+        "_bytes_to_client",
+        "_bytes_to_peers",
         "account",
         "allocate_reply",
         "channels",
@@ -133,6 +135,7 @@ class Allocation:
         self.claims = parse_claims(username)
         self.account = account
         self.traffic = traffic
+        self._bytes_to_client = self._bytes_to_peers = 0
         self.expires_at = self.expires_at_max = self.next_expiry_at = 0.0
         self.allocate_reply = b"", b""
         self.permissions: dict[str, tuple[float, Verdict]] = {}
@@ -187,6 +190,7 @@ class Allocation:
             local_allocation.forward_to_client([(data, self.relayed_address) for data in payloads])
         traffic.packets += len(payloads)
         traffic.bytes += size
+        self._bytes_to_peers += size
 
     def forward_to_client(self, batch: Sequence[tuple[bytes, HostPort]]) -> None:
         """Forward datagrams from the relayed port to the client."""
@@ -194,6 +198,7 @@ class Allocation:
         traffic = self.traffic
         transport = self.transport
         frames: list[bytes] = []
+        relayed_bytes = 0
         for data, peer in batch:
             size = len(data)
             if peer[0] not in self.permissions or size > DATA_BYTES_MAX:
@@ -213,9 +218,11 @@ class Allocation:
                 frames.append(_pack(channel.number, size) + data + bytes(-size % 4))
             else:
                 frames.append(_pack(channel.number, size) + data)
-            traffic.bytes += size
+            relayed_bytes += size
 
         if frames:
+            self._bytes_to_client += relayed_bytes
+            traffic.bytes += relayed_bytes
             traffic.packets += len(frames)
             transport.send(frames, self.client)
 

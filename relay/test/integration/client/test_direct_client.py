@@ -202,9 +202,16 @@ class ConversationChecks:
             lambda direct: direct.register("who", lambda call: call.sender_session), NOT_RESUMABLE
         )
         old_session = bob.session
+        await self.until(self.have_both_reported)
         self.cut_connection(ann)
         self.case.assertEqual((await ann.call("who")).value, bob.session)
         self.case.assertNotEqual(bob.session, old_session)
+        await self.until(self.have_both_reported)
+
+    async def have_both_reported(self) -> bool:
+        """Return whether the node knows from both clients that their direct paths are turned off."""
+        rows = (await self.clients[-1].call("$admin.direct.list", {})).value["conversations"]
+        return ["turned off" in side["reason"] for row in rows for side in row["sides"]] == [True, True]
 
     async def check_close_during_an_interruption(self) -> None:
         ann, bob = await self.pair(lambda direct: None, NOT_RESUMABLE)

@@ -104,6 +104,11 @@ class BrowserCase(SynchronousTestCase):
     def paths(self) -> list[str]:
         return [self.call_page(user, "state")["path"] for user in ("ann", "bob")]
 
+    def reported_paths(self, user: str) -> list[tuple[str, str]]:
+        """Return the path and the reason of each of the user's conversations, as the console shows them."""
+        page = self.loop.run(self.client.call("$admin.direct.list", {"search": user})).value
+        return [(row["path"], row["reason"]) for row in page["conversations"]]
+
 
 class DirectBrowserTests(BrowserCase):
     """Both NATs preserve ports, as most home routers do."""
@@ -114,8 +119,10 @@ class DirectBrowserTests(BrowserCase):
         self.call_page("bob", "burst", 1, 2000, 10)
         self.assertEqual(self.call_page("ann", "ask", 21), 42)
         self.until("both send directly", lambda: self.paths() == ["direct", "direct"])
+        self.until("the node knows", lambda: self.reported_paths("ann") == [("direct", "WebRTC succeeded")])
         self.lab.nft(2, CUT)
         self.until("both are back on the node", lambda: self.paths() == ["node", "node"])
+        self.until("the node knows", lambda: [path for path, _ in self.reported_paths("ann")] == ["node"])
         self.assertEqual(self.call_page("bob", "ask", 4), 8)
         self.call_page("ann", "burst", 2001, 4000, 10)
         self.lab.nft(2, "delete table ip cut")
@@ -146,6 +153,7 @@ class TurnRelayTests(BrowserCase):
         self.call_page("bob", "ring")
         self.call_page("ann", "ring", "bob-video")
         self.until("both see a picture", lambda: all(self.call_page(user, "seen")["width"] for user in ("ann", "bob")))
+        self.until("the node knows", lambda: [path for path, _ in self.reported_paths("ann-video")] == ["turn"])
 
     async def check_python_conversation(self, user: str, calling: bool) -> None:
         """Exchange numbers while the data channel opens, and then a message that is too large for it."""

@@ -7,7 +7,7 @@ import socket
 from relay.bench.turn import TurnClient
 from relay.errors import Unavailable
 from relay.nat.ice import stun
-from relay.test.interop.topologies.behaviour import TIMEOUT_S, behaviour, fails_with
+from relay.test.interop.topologies.behaviour import TIMEOUT_S, assert_equal, behaviour, fails_with
 from relay.test.interop.topologies.endpoints import HOST, new_user
 from relay.test.support.polling import until
 
@@ -29,6 +29,8 @@ async def turn_credentials_are_valid_anywhere_until_revoked(fleet):
     client = await fleet.a.client(user, claims={"jti": user})
     login = (await client.call("$turn.credentials")).value
     await until(lambda: can_allocate(fleet.b, login), "an allocation", timeout_s=TIMEOUT_S, interval_s=0.5)
+    for endpoint in fleet.endpoints:
+        assert_equal([row["user"] for row in (await endpoint.api("turn.list", search=user))["allocations"]], [user])
 
     async def has_no_allocations():
         return not (await asyncio.to_thread(fleet.b.node.metrics))["relay_turn_allocations"]

@@ -20,6 +20,7 @@ from relay.test.interop.topologies.behaviour import (
     subscribe_through_balancer,
 )
 from relay.test.interop.topologies.endpoints import http_request, new_user, token_for
+from relay.test.support.polling import until
 from relay.test.support.scenarios.workers import Values
 
 
@@ -79,6 +80,25 @@ async def peers_exchange_signals(fleet):
     caller = await fleet.a.client(options=options)
     async with await caller.direct(user) as direct:
         assert (await direct.call("ready")).value
+
+
+@behaviour("admin api")
+async def conversations_are_listed_with_both_sides(fleet):
+    user = new_user()
+    options = ClientOptions(direct=DirectSettings(attempts=False))
+    callee = await fleet.b.client(user, options=options)
+    callee.on_direct(lambda direct: None)
+    caller = await fleet.a.client(options=options)
+
+    async def have_all_reported():
+        first = await fleet.c.api("direct.list", search=user, limit=1)
+        second = await fleet.c.api("direct.list", search=user, limit=1, after=first["next"])
+        rows = first["conversations"] + second["conversations"]
+        assert_equal(len({row["call"] for row in rows}), 2)
+        return all([side["path"] for side in row["sides"]] == ["node", "node"] for row in rows)
+
+    async with await caller.direct(user), await caller.direct(user):
+        await until(have_all_reported, "both sides' reports", interval_s=0.2)
 
 
 @behaviour("presence and rooms")

@@ -564,7 +564,7 @@ ROLES = {
         channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
         user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
         node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
-        drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list
+        drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list direct.list turn.list
     """,
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge

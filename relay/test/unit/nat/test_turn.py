@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -17,17 +16,14 @@ from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocations import Revocations
 from relay.nat.ice import stun
 from relay.nat.ice.binding import AlternateAddresses, build_binding_response
-from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn import accounts
-from relay.nat.ice.turn.allocation import Allocation
 from relay.nat.ice.turn.claims import TurnClaims
 from relay.nat.ice.turn.peer_policy import PeerPolicy
 from relay.node.checks.config import problems
-from relay.test.support.fixtures.turn import ALSO_OWN, OWN, SECRET, TurnHarness, _ids
+from relay.test.support.fixtures.turn import ALSO_OWN, OWN, SECRET, UDP, TurnClient, TurnHarness
 from relay.test.support.strategies import runs
 
 PEER = ("93.184.1.1", 5000)
-UDP = {stun.REQUESTED_TRANSPORT: 17}
 
 # The error codes of STUN and TURN
 BAD_REQUEST = 400
@@ -41,55 +37,6 @@ WRONG_CREDENTIALS = 441
 UNSUPPORTED_TRANSPORT = 442
 QUOTA_REACHED = 486
 INSUFFICIENT_CAPACITY = 508
-
-
-class TurnClient:
-    """A client that has been given a nonce."""
-
-    def __init__(self, harness: TurnHarness, name: str = "ann", realm: str = "default", login=None) -> None:
-        self.world = harness
-        self.place = ("93.184.2.2", 2000 + next(_ids) % 60_000)
-        self.username, self.password = harness.server.credentials(realm, name, login=login)
-        self.nonce = ""
-        self.nonce = self.ask(stun.ALLOCATE, UDP)[stun.NONCE]
-
-    @property
-    def allocation(self) -> Allocation:
-        return self.world.allocations[self.place]
-
-    def ask(self, method: int, attributes: dict[int, Any], transaction: bytes = b"") -> dict[int, Any]:
-        """Send a request, and return the response's attributes. A success must be signed."""
-        key = hashlib.md5(f"{self.username}:relay:{self.password}".encode()).digest() if self.nonce else b""
-        credentials = {stun.USERNAME: self.username, stun.REALM: "relay", stun.NONCE: self.nonce} if key else {}
-        request = StunMessage(method, stun.REQUEST, transaction or next(_ids).to_bytes(12), attributes | credentials)
-        self.world.server.receive(self.world, stun.encode(request, key), self.place)
-        datagram = self.world.got.pop()[0]
-        answer = stun.decode(datagram)
-        assert answer.kind == stun.ERROR or stun.is_signed(datagram, answer, key)
-        return answer.attributes
-
-    def code(self, method: int, attributes: dict[int, Any]) -> int:
-        """Send a request, and return the error code, or 0 for success."""
-        return int(self.ask(method, attributes).get(stun.ERROR_CODE, (0,))[0])
-
-    def allocate(self) -> int:
-        return self.code(stun.ALLOCATE, UDP)
-
-    def permit(self, *hosts: str) -> int:
-        return self.code(stun.CREATE_PERMISSION, {stun.XOR_PEER_ADDRESS: [(host, 1) for host in hosts]})
-
-    def bind(self, peer: HostPort, number: int = 0x4000) -> int:
-        return self.code(stun.CHANNEL_BIND, {stun.CHANNEL_NUMBER: number, stun.XOR_PEER_ADDRESS: [peer]})
-
-    def send(self, peer: HostPort, data: bytes) -> None:
-        indication = StunMessage(
-            stun.SEND, stun.INDICATION, bytes(12), {stun.XOR_PEER_ADDRESS: [peer], stun.DATA: data}
-        )
-        self.world.server.receive(self.world, stun.encode(indication), self.place)
-
-    def sent(self) -> list[tuple[bytes, HostPort]]:
-        """Return the datagrams that were sent from the relayed port."""
-        return self.world.ports[self.allocation.relayed_address[1]].sent
 
 
 def allocated(harness: TurnHarness, name: str = "ann", realm: str = "default") -> TurnClient:
