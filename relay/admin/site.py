@@ -23,6 +23,7 @@ CONSOLE: Final = (
     "api", "attention", "banner", "channels", "chart", "cluster", "confirm", "detail", "dom", "format", "list",
     "log", "main", "maintenance", "nodes", "overview", "polled", "procedures", "queues", "reader", "reference",
     "rooms", "rows", "sessions", "settings", "tokens", "trace", "try", "users", "value", "webhooks",
+    "network", "table", "topology",
 )  # fmt: skip
 """The console's JavaScript modules."""
 STATIC: Final[dict[str, tuple[str, str]]] = {

@@ -9,6 +9,8 @@ import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, duration, several } from "./format.js";
 import { nodeLabel, nodeName, rememberNames } from "./nodes.js";
 import { Polled } from "./polled.js";
+import { table } from "./table.js";
+import { topology } from "./topology.js";
 
 const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. See docs/deployment/cluster.md.";
 
@@ -29,7 +31,7 @@ export class Cluster extends Polled {
     rememberNames(views);
     const up = found.nodes.filter((each) => each.up).length;
     update(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} up${BY[found.by] ?? ""}`);
-    update(this.body, health(found, views), found.by !== "alone" && this.#links(found), perNode(views), found.groups.length > 0 && this.#groups(found, views), found.by === "cluster" && state(found));
+    update(this.body, found.by !== "alone" && topology(found, views), health(found, views), found.by !== "alone" && this.#links(found), perNode(views), found.groups.length > 0 && this.#groups(found, views), found.by === "cluster" && state(found));
   }
 
   /** @param {ClusterShown} found */
@@ -121,7 +123,9 @@ function votes(found, node, comes) {
   const up = voters.filter((each) => each.up).length;
   const needed = Math.floor(voters.length / 2) + 1;
   const text = `The cluster will have ${several(voters.length, "voter")}, and writes will need ${needed} of them.`;
-  return up < needed ? h("strong", {}, `${text} Only ${count(up)} can be reached, so all writes would fail. The leader refuses such a change.`) : text;
+  if (up >= needed) return text;
+  const force = h("span", {}, " To force it anyway, run ", h("code", {}, `relay cluster remove --node ${node.node} --force`), ".");
+  return h("span", {}, h("strong", {}, `${text} Only ${count(up)} can be reached, so all writes would fail. The leader refuses such a change.`), !comes && force);
 }
 
 /** @param {NodeSeen} each */
@@ -135,21 +139,6 @@ function perNode(views) {
   const warnings = [...new Set(views.flatMap((view) => view.health.per_node))];
   return warnings.length > 0 && h("section", { class: "card", "data-id": "per-node", "data-part": "per-node" },
     h("h2", {}, "Not shared between nodes"), ...warnings.map((warning) => h("p", {}, warning)));
-}
-
-/**
- * @template Row
- * @param {string} part
- * @param {readonly Row[]} rows
- * @param {([string, string, (each: Row) => import("./dom.js").Child] | false)[]} wanted each column's title, CSS classes and cell renderer
- * @param {(each: Row) => string} id
- */
-function table(part, rows, wanted, id) {
-  const columns = wanted.filter((each) => each !== false);
-  return h("section", { class: "card sheet still", "data-id": part, "data-part": part }, h("table", {},
-    h("thead", {}, h("tr", {}, ...columns.map(([title, kind]) => h("th", { scope: "col", class: kind }, h("span", { class: "cell" }, title))))),
-    h("tbody", {}, ...rows.map((each) => h("tr", { "data-id": id(each) }, ...columns.map(([title, kind, cell], number) =>
-      h(number ? "td" : "th", { class: kind, scope: !number && "row", "data-title": title }, cell(each))))))));
 }
 
 /** Render each node's readiness, problems and resource usage. @param {ClusterShown} found @param {readonly View[]} views */

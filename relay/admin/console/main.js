@@ -14,6 +14,7 @@ import { Cluster } from "./cluster.js";
 import { h, pairs, put, svg } from "./dom.js";
 import { Log, Refusals } from "./log.js";
 import { Maintenance } from "./maintenance.js";
+import { Network } from "./network.js";
 import { Overview } from "./overview.js";
 import { procedures } from "./procedures.js";
 import { queues } from "./queues.js";
@@ -44,6 +45,7 @@ const GROUPS = [
   ["Monitor", {
     overview: ["Overview", (_, state) => new Overview(state)], sessions: ["Sessions", sessions], users: ["Users", users], channels: ["Channels", channels],
     procedures: ["Procedures", procedures], queues: ["Queues", queues], rooms: ["Rooms", rooms], webhooks: ["Webhooks", webhooks], cluster: ["Cluster", () => new Cluster()],
+    network: ["Network", (_, state) => new Network(state)],
   }],
   ["Develop", {
     trace: ["Trace", (_, state) => new Trace(state)], try: ["Try", (_, state) => new Try(state)], tokens: ["Tokens", () => new Tokens()], api: ["API", (_, state) => new Reference(state)],
@@ -58,6 +60,7 @@ const ICONS = {
   overview: "M1 9h3l2-6 4 10 2-5h3", sessions: "M2 3h12v8H2zM5 14h6", users: "M8 8a3 3 0 1 0-.1 0M2 15c1-6 11-6 12 0", channels: "M7 2 5 14m6-12L9 14M3 6h11M2 10h11",
   procedures: "M2 5h12l-3-3m3 9H2l3 3", queues: "M2 4v8m4-8v8m3-4h6l-3-3m3 3-3 3", webhooks: "M7 3H2v11h11V9M7 9l7-7h-4m4 0v4", cluster: "M6 1h4v4H6zM1 11h4v4H1zm10 0h4v4h-4zM3 11l5-6 5 6",
   rooms: "M2 2h12v12H2zM5 5h1m1.5 3h1m1.5 3h1",
+  network: "M8 2a6 6 0 1 0 .1 0M2 8h12M8 2c-3.5 3-3.5 9 0 12c3.5-3 3.5-9 0-12",
   trace: "M2 3h6M5 8h6m-2 5h5", try: "M4 2v12l9-6z", tokens: "M5 8a3 3 0 1 0 .1 0M7 9l7-7m-2 2 2 2", api: "M5 4 1 8l4 4m6-8 4 4-4 4",
   refusals: "M8 2a6 6 0 1 0 .1 0M4 4l8 8", log: "M3 1h10v14H3zm3 4h4M6 8h4m-4 3h2", maintenance: "M2 14l6-6a4 4 0 0 1 3-6v3h3A4 4 0 0 1 8 8", settings: "M2 5h12M2 11h12M6 3v4m4 2v4",
 };

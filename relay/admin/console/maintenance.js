@@ -128,7 +128,7 @@ export class Maintenance extends Polled {
 }
 
 /** @param {string[]} titles @param {HTMLElement} body */
-const table = (titles, body) => h("table", { class: "small" }, h("thead", {}, h("tr", {}, ...titles.map((each) => h("th", { scope: "col", class: each === "Connections" ? "number" : "" }, each)))), body);
+const table = (titles, body) => h("table", { class: "small" }, h("thead", {}, h("tr", {}, ...titles.map((each) => h("th", { scope: "col", class: each === "Connections" ? "number" : "" }, each || h("span", { class: "unseen" }, "Actions"))))), body);
 
 /** @param {DrainShown} drain @param {number} connected */
 function progress(drain, connected) {

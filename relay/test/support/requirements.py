@@ -19,6 +19,7 @@ import re
 import shutil
 import socket
 import subprocess
+import sys
 import sysconfig
 import tempfile
 from collections.abc import Callable
@@ -113,6 +114,16 @@ def _can_create_namespaces():
     return can_create_network()
 
 
+def _has_unprivileged_python():
+    """Return whether a user other than root can run this Python, which is not so if it is in root's home."""
+    if os.geteuid() != 0:
+        return True
+    try:
+        return subprocess.run([os.path.realpath(sys.executable), "-c", ""], user="nobody", cwd="/").returncode == 0
+    except PermissionError:
+        return False
+
+
 def _has_ipv6():
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
@@ -152,9 +163,10 @@ REQUIREMENTS = {
     "node": Requirement("Node.js 20.10 or later", lambda: _version_at_least((20, 10), "node", "--version"), "nodejs"),
     "npm": _program("npm", "npm", after=("node",)),
     "uvloop": Requirement("uvloop", lambda: importlib.util.find_spec("uvloop"), hint="pip install uvloop"),
-    # The browser.
+    # Browsers.
     "chromium": _program("chromium", "chromium chromium-driver fonts-dejavu-core", "chromedriver", label="Chromium"),
     "chromedriver": _program("chromedriver", "chromium-driver", after=("chromium",)),
+    "firefox": _program("firefox-esr", "firefox-esr", label="Firefox"),
     # Brokers and service registries.
     "redis-server": _program("redis-server", "redis-server", label="Redis"),
     "postgres": Requirement("PostgreSQL", _postgres, "postgresql"),
@@ -191,6 +203,9 @@ REQUIREMENTS = {
     "mount": Requirement("permission to mount a tmpfs", _can_mount, hint="run as root with CAP_SYS_ADMIN"),
     # The system and the source tree.
     "root": Requirement("root privileges", lambda: os.geteuid() == 0, hint="run as root"),
+    "unprivileged-python": Requirement(
+        "a Python that every user may run", _has_unprivileged_python, hint="create .venv with the system's Python"
+    ),
     "ipv6": Requirement("IPv6", _has_ipv6, hint="add ::1 to the loopback interface"),
     "procfs": _file("/proc", "/proc/self/stat", hint="run on Linux"),
     "dev-full": _file("/dev/full", "/dev/full", hint="run on Linux"),

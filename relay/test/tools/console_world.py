@@ -52,6 +52,7 @@ PAGES: Final = (
     "rooms",
     "webhooks",
     "cluster",
+    "network",
     "trace?channel=orders.*",
     "try",
     "tokens",
@@ -223,11 +224,7 @@ def main(folder: Path, seconds: float, pages: Sequence[str]) -> None:
         for theme in ("light", "dark"):
             tab.driver.execute_script("localStorage.setItem('relay-console-theme', arguments[0])", theme)
             for width in WIDTHS if theme == "light" else WIDTHS[::2]:
-                # Not the window's size: Chromium's windows are at least 500 px wide.
-                tab.driver.execute_cdp_cmd(
-                    "Emulation.setDeviceMetricsOverride",
-                    {"width": width, "height": HEIGHT, "deviceScaleFactor": 1, "mobile": width < 500},
-                )
+                tab.resize(width, HEIGHT)
                 tab.driver.refresh()
                 for page in pages:
                     tab.driver.get(f"{node.page}console#/{page}")

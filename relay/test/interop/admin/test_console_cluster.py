@@ -5,16 +5,17 @@ import signal
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.test.support.accessibility import violations
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
-from relay.test.support.servers.browsers import Tab
+from relay.test.support.servers.browsers import DESKTOP, PHONE, Tab
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.tools.console_world import CONFIG, Talker, operate, sign_in
 
 
 class ClusterConsoleTests(SynchronousTestCase):
     def setUp(self):
-        require("chromium")
+        require("chromium", "npm")
         # The clients do not answer pings, so the heartbeat must outlast a test.
         cluster = ClusterProcesses(3, **CONFIG, timing={"heartbeat_s": 600})
         self.addCleanup(cluster.close)
@@ -57,3 +58,20 @@ class ClusterConsoleTests(SynchronousTestCase):
 
         self.tab.driver.execute_script("location.hash = '#/cluster'")
         self.tab.wait(lambda: {"no answer" in lag for lag in self.tab.texts("td[data-title=Lag]")} == {True})
+        self.assert_drawing_shows_the_dead_node()
+        self.assert_dialog_says_how_to_force_a_removal()
+
+    def assert_drawing_shows_the_dead_node(self):
+        tab = self.tab
+        tab.wait(lambda: sorted(tab.texts(".topology .role")) == ["leader", "unreachable", "voter"])
+        tab.wait(lambda: [len(tab.texts(f".topology .link.{state}")) for state in ("up", "broken")] == [1, 2])
+        self.assertRegex(tab.one(".topology figcaption").text, r"3\)? is unreachable")
+        for size in (PHONE, DESKTOP):
+            tab.resize(*size)
+            self.assertEqual((violations(tab), tab.scrolls_sideways()), ([], False))
+
+    def assert_dialog_says_how_to_force_a_removal(self):
+        tab = self.tab
+        tab.driver.execute_script("document.querySelector('[data-part=links] button:enabled').click()")
+        tab.wait(lambda: bool(tab.texts("dialog code")))
+        self.assertRegex(tab.texts("dialog code")[0], r"^relay cluster remove --node [12] --force$")

@@ -1,4 +1,4 @@
-"""Drives Debian's headless Chromium through chromedriver and Selenium."""
+"""Drives Debian's headless Chromium and Firefox through Selenium."""
 
 from __future__ import annotations
 
@@ -14,8 +14,12 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
 from relay.test.support.requirements import require
+from relay.test.support.servers.conda import conda_prefix
 
 WAIT_S = 20.0
+DESKTOP = (1366, 900)
+PHONE = (390, 844)
+GECKODRIVER = "geckodriver=0.36.0"
 T = TypeVar("T")
 QUIET = (
     "--headless",
@@ -88,6 +92,16 @@ class Tab:
         """Wait until ``condition()`` is true, or fail after ``seconds``."""
         WebDriverWait(self.driver, seconds, poll_frequency=0.05).until(lambda _: condition())
 
+    def resize(self, width: int, height: int) -> None:
+        """Set the size of the viewport. Chromium's windows themselves are at least 500 px wide."""
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+
+    def scrolls_sideways(self) -> bool:
+        """Return whether the page is wider than the viewport."""
+        script = "const { scrollWidth, clientWidth } = document.documentElement; return scrollWidth > clientWidth"
+        return bool(self.driver.execute_script(script))
+
     def complaints(self) -> list[str]:
         """Return the messages in the browser's console."""
         return [entry["message"] for entry in self.driver.get_log("browser")]
@@ -95,6 +109,19 @@ class Tab:
     def close(self) -> None:
         """Quit the browser."""
         self.driver.quit()
+
+
+class FirefoxTab(Tab):
+    """Like ``Tab``, except that ``resize`` and ``complaints`` are not available."""
+
+    def __init__(self) -> None:
+        options = webdriver.FirefoxOptions()
+        options.add_argument("--headless")
+        options.binary_location = require("firefox")
+        # Firefox would otherwise announce the candidates of WebRTC to the local network by mDNS.
+        options.set_preference("media.peerconnection.ice.obfuscate_host_addresses", False)
+        service = webdriver.FirefoxService(str(conda_prefix(GECKODRIVER) / "bin" / "geckodriver"))
+        self.driver = webdriver.Firefox(options=options, service=service)
 
 
 class Loop:
