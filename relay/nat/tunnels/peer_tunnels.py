@@ -5,6 +5,7 @@ A node fetches a peer's list of tunnels when the peer reports a change, and chec
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 from hashlib import sha256
 from itertools import chain
@@ -208,7 +209,7 @@ class PeerTunnels:
                 self._serve(tunnels)
             except (errors.RelayError, OSError) as error:
                 if name not in self._unserved_names:
-                    log.warn("visitors cannot reach the tunnel {name} here: {error}", name=name, error=str(error))
+                    _log_unserved(tunnels[0], error)
                 self._unserved_names.add(name)
             else:
                 self._unserved_names.discard(name)
@@ -243,6 +244,20 @@ class PeerTunnels:
             self._registry.close(tunnel)
         else:
             self._registry.close(tunnel, str(conflict))
+
+
+def _log_unserved(tunnel: TunnelDescription, error: Exception) -> None:
+    name = tunnel.request.name
+    if tunnel.is_loopback and isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
+        # This is normal for a trial cluster, whose nodes share one loopback interface.
+        log.info(
+            "another process, probably a node on this machine, has the port {port} of the tunnel {name}; "
+            "this node takes it over when it is free",
+            port=tunnel.port,
+            name=name,
+        )
+    else:
+        log.warn("visitors cannot reach the tunnel {name} here: {error}", name=name, error=str(error))
 
 
 def _fits(tunnel: TunnelDescription, endpoint: TunnelEndpoint) -> bool:
