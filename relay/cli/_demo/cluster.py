@@ -23,7 +23,8 @@ from relay.cli._config_generator import LOOPBACK, ApiKeys, Node
 from relay.errors import RelayError, Unavailable
 from relay.testing import _process, watchdog
 
-NODE_COUNT: Final = 3
+NODE_NAMES: Final = ("alpha", "beta", "gamma")
+NODE_COUNT: Final = len(NODE_NAMES)
 WAIT_S: Final = 120.0
 POLL_S: Final = 0.05
 LOG_TAIL_CHARACTERS: Final = 1000
@@ -103,7 +104,7 @@ class Cluster:
         ]
         settings = yaml.safe_load("\n".join(sections))
         settings["channels"].append({"pattern": "orders", "history": {"kind": "durable", "messages_max": 10_000}})
-        settings["tunnels"] = {"interface": LOOPBACK, "quota": {"ports": [self.tunnel_port]}}
+        settings["tunnels"] = {"host": LOOPBACK, "interface": LOOPBACK, "quota": {"ports": [self.tunnel_port]}}
         (self.directory / "relay.yaml").write_text(yaml.safe_dump(settings, sort_keys=False), "utf-8")
 
     def _spawn(self, node: Node) -> None:
@@ -112,6 +113,7 @@ class Cluster:
         # The user's own RELAY_ variables would override the file, and could point to real data or open a public port.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("RELAY_")}
         environment |= node.variables(first)
+        environment["RELAY_NODE_NAME"] = NODE_NAMES[node.number - 1]
         with self._log_path(node).open("ab") as log:
             self._processes[node] = _process.spawn(
                 command, log, cwd=self.directory, env=environment, process_group=self._process_group

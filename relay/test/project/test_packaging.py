@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import os
+import pwd
 import re
 import shlex
 import shutil
@@ -14,15 +15,21 @@ import tempfile
 import urllib.request
 import venv
 import zipfile
+from http.client import HTTPException
 from pathlib import Path
 
 from packaging.requirements import Requirement
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.site import STATIC
+from relay.backend import Backend
+from relay.errors import RelayError
 from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
 from relay.test.support.paths import ROOT
-from relay.test.support.requirements import find
+from relay.test.support.polling import wait_until
+from relay.test.support.requirements import find, require
+from relay.test.support.servers.browsers import Tab
+from relay.test.support.servers.demo import TIMEOUT_S, Demo
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.source_tree import imports, modules
 from relay.testing import RelayServer
@@ -69,6 +76,7 @@ LEFTOVERS = (
     "twisted/plugins/dropin.cache",
 )
 """Examples of what builds, tests and nodes leave in a checkout. No distribution may contain them."""
+LOOPBACK_IN_PROC = "0100007F"
 
 
 def run(*arguments: str, cwd: Path | None = None, **environment: str) -> None:
@@ -182,6 +190,93 @@ class WheelTests(SynchronousTestCase):
             with urllib.request.urlopen(node.page + path, timeout=10) as answer:
                 self.assertEqual(answer.headers["content-type"], content_type)
                 self.assertEqual(answer.read(), (ROOT / "relay" / file).read_bytes(), path)
+
+
+class DemoTests(SynchronousTestCase):
+    """``relay demo`` from the installed wheel, for a user without privileges."""
+
+    def setUp(self):
+        require("procfs", "chromium", "unprivileged-python")
+        self.user = pwd.getpwnam("nobody") if os.geteuid() == 0 else None
+        self.demo = Demo([self.install()], self.user)
+        self.addCleanup(self.demo.close)
+        self.tab = Tab()
+        self.addCleanup(self.tab.close)
+
+    def install(self):
+        """Create a virtual environment that belongs to the user, and return its ``relay`` command."""
+        directory = scratch_directory()
+        venv.create(directory, symlinks=True)
+        options = ["--no-deps", "--no-compile", str(build_wheel(**UNOPTIMIZED_BUILD))]
+        run("-m", "pip", "--python", str(directory / "bin" / "python"), "install", *options)
+
+        # The dependencies are copied, because the user may not be allowed to read the checkout.
+        links = scratch_directory()
+        link_dependencies(project(ROOT)["dependencies"], links)
+        shutil.copytree(links, next(directory.glob("lib/*/site-packages")), dirs_exist_ok=True)
+        if self.user is not None:
+            subprocess.run(["chown", "-hR", self.user.pw_name, str(directory)], check=True)
+        return directory / "bin" / "relay"
+
+    def eventually(self, condition, what):
+        """Wait for ``condition``. A request can fail at any time on a busy machine, where elections are frequent."""
+        errors = [None]
+
+        def attempt():
+            try:
+                return condition()
+            except (RelayError, OSError, HTTPException) as error:
+                errors.append(error)
+                return False
+
+        return wait_until(attempt, lambda: f"{what}; last error: {errors[-1]!r}", timeout_s=TIMEOUT_S, interval_s=0.2)
+
+    def assert_page_shows(self, page, css, *expected):
+        def texts():
+            return sorted(text.strip() for text in self.tab.texts(css))
+
+        self.tab.driver.execute_script("location.hash = arguments[0]", f"#/{page}")
+        wait_until(lambda: texts() == sorted(expected), lambda: f"{expected}, not {texts()}", interval_s=0.1)
+
+    def assert_everything_works(self):
+        self.assert_page_shows("cluster", ".topology .role", "leader", "voter", "voter")
+        self.assert_page_shows("cluster", ".topology .link.up", "", "", "")
+        self.assert_page_shows("network", "[data-part=conversations] tbody :is(th, .state)", "ann and bob", "direct")
+        self.assert_page_shows("network", "[data-part=tunnels] :is(.state, [data-title=Owner])", "laptop", "up")
+
+        def tunneled_page():
+            with urllib.request.urlopen(self.demo.printed(r"curl (http://\S+/)\n")[1], timeout=10) as response:
+                return response.read()
+
+        self.eventually(lambda: b"other end of the tunnel" in tunneled_page(), "the page behind the tunnel")
+        url, key = self.demo.console_link().split("/console#")
+        with Backend(url, api_key=key) as backend:
+            self.eventually(lambda: "celsius" in str(backend.request("call", name="greenhouse.latest")), "a reading")
+
+    def test_tour(self):
+        """The steps share one test, because starting a cluster for each would be slow."""
+        demo = self.demo
+        self.tab.driver.get(demo.console_link())
+        self.tab.wait(lambda: self.tab.texts("h1") == ["Overview"], TIMEOUT_S)
+        self.assert_everything_works()
+        self.assertEqual(demo.bound_addresses(), {LOOPBACK_IN_PROC})
+        self.assertNotIn(0, {process.stat().st_uid for process in demo.processes()})
+        logs = [log.read_text() for log in demo.home.glob("*/n?.log")]
+        self.assertEqual(["Address already in use" in log for log in logs], [False] * 3)
+
+        before = set(demo.processes())
+        demo.press_enter()
+        killed = demo.printed(r"Killed node (\d)")[1]
+        self.assertNotEqual(demo.printed(r"Node (\d) took over after")[1], killed)
+        demo.printed(f"Node {killed} is back")
+        self.assertEqual(len(before - set(demo.processes())), 1)
+        acknowledged, received = demo.printed(r"Orders: ([1-9]\d*) acknowledged, (\d+) received").groups()
+        self.assertEqual(received, acknowledged)
+        self.assert_everything_works()
+
+        self.assertEqual(demo.interrupt(), 0, demo.output)
+        self.assertEqual((demo.processes(), list(demo.home.iterdir())), ([], []))
+        demo.printed("Stopped the nodes")
 
 
 @functools.cache
