@@ -11,6 +11,7 @@ EXTENDED_MODULES = frozenset(
     (
         "test_admin_listener",
         "test_application_endpoints",
+        "test_authentication_samples",
         "test_backend_application",
         "test_bench",
         "test_bench_compare",
@@ -50,6 +51,7 @@ EXTENDED_MODULES = frozenset(
         "test_reload_settings",
         "test_renamed_names",
         "test_runner",
+        "test_secret_change",
         "test_service_manager",
         "test_slot_nodes",
         "test_start",
