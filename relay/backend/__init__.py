@@ -17,7 +17,7 @@ It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
     worker      runs job handlers in threads
 """
 
-from relay.backend.api import Backend, CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomSummary
+from relay.backend.api import Backend, Cancellation, CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomSummary
 from relay.backend.outbox import Outbox
 from relay.backend.webhooks import verify_webhook
 from relay.backend.worker import Job, Worker
@@ -25,6 +25,7 @@ from relay.wire.names import to_segment
 
 __all__ = [
     "Backend",
+    "Cancellation",
     "CreatedRoom",
     "Enqueued",
     "Job",

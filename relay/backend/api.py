@@ -84,6 +84,21 @@ class Enqueued(msgspec.Struct, frozen=True):
     repeated: bool = False
 
 
+class Cancellation(msgspec.Struct, frozen=True):
+    """The result of cancelling a job. It is true if the job was cancelled.
+
+    Attributes:
+        outcome: ``cancelled``; ``running`` if a worker has the job; or ``gone`` if the queue has no such job.
+        deliveries: How often a cancelled job had been delivered and had failed.
+    """
+
+    outcome: str
+    deliveries: int = 0
+
+    def __bool__(self) -> bool:
+        return self.outcome == "cancelled"
+
+
 class CreatedRoom(msgspec.Struct, frozen=True):
     """The name and access code of a new game room.
 
@@ -224,6 +239,7 @@ class Backend:
         name: str = "",
         delay_s: float | None = None,
         deliver_at: int | datetime | None = None,
+        cancel_key: str = "",
         **options: Any,
     ) -> Enqueued:
         """Add a message to a queue, and return once it is stored.
@@ -232,10 +248,28 @@ class Backend:
             name: The message name that the consumer sees. The default is the queue's name.
             delay_s: Deliver the message no sooner than this many seconds from now.
             deliver_at: Deliver it no sooner than this time: an aware ``datetime``, or Unix time in milliseconds.
+            cancel_key: A secret with which ``cancel`` can cancel the job, even with the role ``publish``.
             options: Other fields of the API's ``push``, such as ``idempotency_key``, ``priority`` or ``ordering_key``.
         """
         fields = _enqueue_fields(queue, name, delay_s, deliver_at)
-        return msgspec.convert(self.request("push", **fields, **_body_field(value), **options), Enqueued)
+        operation = "push"  # Earlier versions of the server have no ``enqueue``.
+        if cancel_key:
+            operation = "enqueue"
+            fields["cancel_key"] = cancel_key
+        return msgspec.convert(self.request(operation, **fields, **_body_field(value), **options), Enqueued)
+
+    def cancel(self, queue: str, offset: int, *, cancel_key: str | None = None) -> Cancellation:
+        """Cancel a job unless a worker has it. The result is true if the job will not be delivered.
+
+        Args:
+            offset: The ``offset`` that ``enqueue`` returned.
+            cancel_key: The key that was given to ``enqueue``. Without it, the API key needs the role ``operate``.
+        """
+        if cancel_key is None:
+            reply = self.request("queue.cancel", queue=queue, offset=offset)
+        else:
+            reply = self.request("queue.withdraw", queue=queue, offset=offset, cancel_key=cancel_key)
+        return msgspec.convert(reply, Cancellation)
 
     def log_out(self, user: str, *, realm: str = "") -> LoggedOut:
         """Revoke all tokens signed for ``user`` so far, close the user's sessions, and return their number.

@@ -33,8 +33,10 @@ DESTRUCTIVE_OPERATIONS: Final = frozenset(
         "channel.purge",
         "channel.remove",
         "cluster.remove",
+        "queue.cancel",
         "queue.purge",
         "queue.remove",
+        "retained.delete",
         "room.reload",
         "session.end",
         "token.revoke",
@@ -160,6 +162,7 @@ def admin_group(*nouns: click.Group) -> click.Group:
 
 
 trace: Final = _build_command(FOLLOW, "")
+bridge: Final = group("bridge", "Show the state and backlog of the broker bridges.")
 channel: Final = group("channel", "List and inspect channels, and manage their subscribers.")
 cluster: Final = group("cluster", "Set up a cluster, and show its nodes and leaders.")
 cluster.add_command(cluster_backup.backup)
@@ -174,15 +177,19 @@ drain: Final = group("drain", "Move a node's clients to other nodes, or stop dra
 listener: Final = group("listener", "Start and stop listeners while a node runs.")
 logger: Final = group("logger", "Change log levels while a node runs.")
 node: Final = group("node", "Show a node's details, log, rejections and configuration.")
+problem: Final = group("problem", "List recent problems that have ended.")
 procedure: Final = group("procedure", "List the procedures that clients provide.")
 proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")
+retained: Final = group("retained", "List and delete last values (retained messages).")
 room: Final = group("room", "Create and list game rooms, and test their migration.")
+schedule: Final = group("schedule", "List the schedules with their next run.")
 session: Final = group("session", "List and end sessions, or request new tokens from them.")
 tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")
 turn: Final = group("turn", "List TURN allocations.")
 user: Final = group("user", "List online users, or look one up.")
 webhook: Final = group("webhook", "List webhooks and retry their pending deliveries.")
 admin: Final = admin_group(
+    bridge,
     channel,
     cluster,
     direct,
@@ -190,9 +197,12 @@ admin: Final = admin_group(
     listener,
     logger,
     node,
+    problem,
     procedure,
     proxy,
+    retained,
     room,
+    schedule,
     session,
     tunnel,
     turn,

@@ -34,6 +34,7 @@ HEADINGS: Final = {
     "names": "known loggers",
     "next_at_ms": "next retry",
     "provided": "provider count",
+    "run_at_ms": "next run",
     "taken_at_ms": "last delivery",
     "why": "reason",
 }
@@ -160,7 +161,9 @@ def _print_reply(reply: Row) -> None:
         print(f"relay: {answered} of {answered + len(missing)} nodes answered; {reasons}", file=sys.stderr)
 
     for name, value in reply.items():
-        if isinstance(value, list):
+        if name == "body":  # Its keys and lists are the application's, not fields of the reply.
+            print(f"body  {_format_value(name, value)}")
+        elif isinstance(value, list):
             _print_list(name, value)
         elif isinstance(value, dict):
             _print_reply(value)

@@ -85,6 +85,10 @@ SECTIONS: Final = {
         "direct": ("relay.cli.admin:direct", "List peer-to-peer conversations and their paths."),
         "turn": ("relay.cli.admin:turn", "List TURN allocations."),
         "webhook": ("relay.cli.admin:webhook", "List webhooks and retry their pending deliveries."),
+        "retained": ("relay.cli.admin:retained", "List and delete last values (retained messages)."),
+        "schedule": ("relay.cli.admin:schedule", "List the schedules with their next run."),
+        "bridge": ("relay.cli.admin:bridge", "Show the state and backlog of the broker bridges."),
+        "problem": ("relay.cli.admin:problem", "List recent problems that have ended."),
         "admin": ("relay.cli.admin:admin", "Run any operation of the admin API."),
     },
     "Clusters and storage": {

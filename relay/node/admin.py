@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 import attrs
@@ -11,6 +11,11 @@ from twisted.logger import LogEvent, PredicateResult
 from relay.admin.auth import SOURCE, ApiKeyAuthenticator
 from relay.admin.fanout.coordinator import FanoutCoordinator
 from relay.admin.fanout.remote_requests import RemoteRequestHandler
+from relay.admin.handlers._bridges import BridgeOperations
+from relay.admin.handlers._jobs import JobOperations
+from relay.admin.handlers._problems import ProblemOperations
+from relay.admin.handlers._retained import RetainedOperations
+from relay.admin.handlers._schedules import ScheduleOperations
 from relay.admin.handlers.channels import ChannelOperations
 from relay.admin.handlers.cluster import ClusterOperations
 from relay.admin.handlers.config import ConfigOperations
@@ -49,6 +54,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 
 if TYPE_CHECKING:
+    from relay.admin.schema._bridges import BridgeShown
     from relay.core.rooms.manager import RoomManager
 
 
@@ -97,6 +103,9 @@ class AdminService(NodeService):
             dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs, gate.fast_path
         )
         queues = QueueOperations(dispatcher, hub, core.router.queues, requester)
+        JobOperations(dispatcher, core.router.queues, requester)
+        ScheduleOperations(dispatcher, hub)
+        RetainedOperations(dispatcher, hub, core.router, requester)
         self._samplers = channels.activity, queues.activity, OverdueScanner(core.router.queues.registry)
         auth = node[AuthService]
         SessionOperations(dispatcher, hub, core.sessions)
@@ -106,6 +115,8 @@ class AdminService(NodeService):
         ProcedureOperations(dispatcher, hub)
         RoomOperations(dispatcher, hub, _room_manager(node))
         WebhookOperations(dispatcher, node[WebhookService])
+        BridgeOperations(dispatcher, hub.clock, _bridge_describer(node))
+        ProblemOperations(dispatcher, node[HealthService].ended_problems)
         ClusterOperations(dispatcher, cluster, node[HealthService].summary)
         TokenOperations(dispatcher, lambda: node.config.auth.jwt, auth.identify_token, hub.unix_time)
         self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
@@ -196,3 +207,13 @@ def _room_manager(node: NodeServices) -> RoomManager | None:
     from relay.node.rooms import RoomService
 
     return node[RoomService].manager
+
+
+def _bridge_describer(node: NodeServices) -> Callable[[], Iterable[BridgeShown]]:
+    """Return a function that describes the sources and sinks. Their code is imported only if there are any."""
+    if not node.config.bridges:
+        return tuple
+
+    from relay.node.bridges.brokers import BridgeService
+
+    return node[BridgeService].describe_routes

@@ -6,7 +6,9 @@ services are queried each time it is read, so a problem disappears as soon as it
 
 from __future__ import annotations
 
+import copy
 import socket
+from collections import deque
 from collections.abc import Collection, Iterator
 from typing import Final
 
@@ -16,6 +18,7 @@ from prometheus_client.registry import Collector
 from twisted.logger import Logger, LogPublisher
 
 from relay.admin.metrics import resident_bytes
+from relay.admin.schema._problems import PROBLEMS_MAX, EndedProblem
 from relay.admin.schema.node import NodeProblem
 from relay.admin.schema.status import NodeHealth
 from relay.config import Config
@@ -51,6 +54,8 @@ class HealthService(NodeService):
         self._admission = node[AdmissionService].admission
         self._started_s = self._hub.clock.seconds()
         self._first_seen_s: dict[str, float] = {}  # when each current kind of problem was first seen
+        self._latest_problems: dict[str, Problem] = {}  # by kind, as of the last tick
+        self._ended_problems: deque[EndedProblem] = deque(maxlen=PROBLEMS_MAX)
         self._has_disconnected_clients = False
         self._default_name = f"{socket.gethostname()}-{node[CoreService].node_id[:NAME_ID_DIGITS]}"
         # Every worker sees the same problems, so only one logs them.
@@ -70,6 +75,13 @@ class HealthService(NodeService):
         if self._workers is not None:
             problems += self._workers.other_workers_problems()
         return sorted(dict.fromkeys(problems), key=lambda problem: not problem.unready)
+
+    def ended_problems(self) -> tuple[EndedProblem, ...]:
+        """Return the problems that have ended most recently. Every worker sees the same, so only one reports them."""
+        if not self._node.owns_data:
+            return ()
+        # The admin API writes the node's number into the rows that it returns.
+        return tuple(map(copy.copy, self._ended_problems))
 
     def state(self, exclude: Collection[str] = ()) -> str:
         """Return ``ready``, ``draining``, ``starting`` or ``unready``, ignoring the kinds of problem in ``exclude``."""
@@ -130,8 +142,9 @@ class HealthService(NodeService):
                 self._first_seen_s[kind] = now_s
                 self._problem_started(problem)
         for kind in self._first_seen_s.keys() - problem_by_kind.keys():
-            del self._first_seen_s[kind]
+            self._record_ended(self._latest_problems[kind], now_s - self._first_seen_s.pop(kind))
             self._problem_ended(kind)
+        self._latest_problems = problem_by_kind
 
         cluster = self._node.config.cluster
         if cluster is None or not cluster.disconnect_after_s or self._has_disconnected_clients:
@@ -147,6 +160,13 @@ class HealthService(NodeService):
         self._log.warn("problem ({kind}): {message}", kind=problem.kind, message=problem.message)
         if problem.kind == "removed" and not self._node.is_draining:
             self._admission.draining.start(DISCONNECT_OVER_S)
+
+    def _record_ended(self, problem: Problem, duration_s: float) -> None:
+        now_s = self._hub.unix_time()
+        started_at_ms = int((now_s - duration_s) * 1000)
+        self._ended_problems.append(
+            EndedProblem(**asdict(problem), started_at_ms=started_at_ms, ended_at_ms=int(now_s * 1000))
+        )
 
     def _problem_ended(self, kind: str) -> None:
         self._log.info("problem ({kind}) has ended", kind=kind)

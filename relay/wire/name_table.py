@@ -12,7 +12,7 @@ The cost of a lookup depends only on the names that share the pattern's prefix, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from itertools import chain, islice
 from typing import Final, Generic, TypeVar
 
@@ -58,6 +58,10 @@ class NameTable(Generic[T]):
 
     def __len__(self) -> int:
         return len(self._values_by_name)
+
+    def _names(self) -> Collection[str]:
+        """Return a live view of all names."""
+        return self._values_by_name.keys()
 
     def get(self, name: str) -> T | None:
         """Return the value for ``name``, or None."""

@@ -9,6 +9,7 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers._retained import RetainedValues
 from relay.admin.handlers.bodies import describe_body
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.handlers.stored_channels import StoredChannels
@@ -69,6 +70,7 @@ class ChannelOperations:
     ) -> None:
         self.activity = ChannelActivity(hub, lane)
         self._stored = StoredChannels(hub.clock, catalogs)
+        self._retained = RetainedValues(hub, router.last_values)
         self._hub = hub
         self._router = router
         self._memberships = memberships
@@ -130,13 +132,15 @@ class ChannelOperations:
     ) -> Collection[str]:
         """Return the channels that may belong on the requested page even if they have no subscribers.
 
-        These are channels that have a stored history or recent publications.
+        These are channels that have a stored history, a last value or recent publications.
         """
         realm = caller.realm or "default"
         active = set(self.activity.names(realm))
+        reads_retained = self._retained.is_read_for(caller)
         if caller.only_rows or (request.pattern and not names.is_pattern(request.pattern)):
             patterns = caller.only_rows or (request.pattern,)
-            return {*await self._stored.counts(realm, patterns), *active.intersection(patterns)}
+            retained = await self._retained.read(realm, patterns) if reads_retained else {}
+            return {*await self._stored.counts(realm, patterns), *active.intersection(patterns), *retained}
 
         # Channels that only a store knows have rank 0, so they follow all ranked ones, in the order of their names.
         cursor_rank, cursor_name = decode_cursor(request.after, rank is not None)
@@ -146,21 +150,27 @@ class ChannelOperations:
             return is_listed(name) and (rank is None or rank(name) == 0)
 
         stored = await self._stored.find_names(realm, is_unranked_match, after, request.limit + 1)
+        if reads_retained:
+            stored += await self._retained.first_names(
+                realm, request.pattern, is_unranked_match, after, request.limit + 1
+            )
         return active.union(stored)
 
-    def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
+    async def _show(self, request: AskChannel, caller: Caller) -> ChannelSeen:
         name = request.channel
         require(caller.name_permissions, "subscribe", "channel", name)
-        realm = self._hub.realms.get(caller.realm or "default")
+        realm_name = caller.realm or "default"
+        realm = self._hub.realms.get(realm_name)
         channel = None if realm is None else realm.channels.get(name)
         members = 0 if channel is None else len(channel.members)
 
         if names.is_pattern(name):
             return ChannelSeen(members=members, history="", presence=False)
         rule = self._hub.channel_rule(name)
-        return ChannelSeen(
-            members=members, history="" if rule.history is None else rule.history.kind, presence=rule.presence
-        )
+        history = "" if rule.history is None else rule.history.kind
+        values = await self._retained.read(realm_name, [name]) if self._retained.is_read_for(caller) else {}
+        retained = tuple(map(self._retained.describe, values.values()))
+        return ChannelSeen(members=members, history=history, presence=rule.presence, retained=retained)
 
     async def _presence(self, request: AskPresence, caller: Caller) -> MembersShown:
         frame = write(kinds.PRESENCE, PresenceOptions(request.count_only), SEQ)

@@ -39,6 +39,7 @@ from relay.admin.schema.messages import (
     Stepped,
 )
 from relay.core.channels.channels import without_storing
+from relay.core.queues._job_changes import CANCEL_KEY_LABEL, cancel_key_digest
 from relay.core.sessions.internal_session import SEQ
 from relay.util.coroutines import run_eagerly
 from relay.util.scheduler import SLICE_S
@@ -164,6 +165,8 @@ class MessageOperations:
         """Add a message to a queue, which is a push with the queue as its target."""
         fields = msgspec.structs.asdict(request)
         fields["name"] = request.name or request.queue
+        if fields.pop("cancel_key"):
+            fields["metadata"] = {**request.metadata, CANCEL_KEY_LABEL: cancel_key_digest(request.cancel_key)}
         return self._push(Push(**fields), caller)
 
     def _call(self, request: Call, caller: Caller) -> Called | Awaitable[Called]:

@@ -142,7 +142,7 @@ class QueueOperations:
     async def _peek(self, request: Peek, caller: Caller) -> Peeked:
         op = "dead" if request.dead else "peek"
         result = await self._run_command(caller, request.queue, op, after=request.after, limit=request.limit)
-        return Peeked(messages=tuple(map(_describe_message, result["messages"])), more=result["more"])
+        return Peeked(messages=tuple(map(describe_queued, result["messages"])), more=result["more"])
 
     async def _requeue(self, request: DeadOnes, caller: Caller) -> MessagesChanged:
         result = await self._run_command(caller, request.queue, "requeue", offsets=request.offsets)
@@ -165,16 +165,22 @@ class QueueOperations:
         return Paused(paused=result["paused"])
 
     async def _run_command(self, caller: Caller, queue: str, op: str, **arguments: Any) -> dict[str, Any]:
-        """Run a command of ``relay.core.queues.admin`` and return its decoded JSON reply."""
-        body = msgspec.json.encode({"op": op, **arguments})
-        frame = Message(kinds.QUEUE_KIND, queue, body, kinds.JSON, 0, SEQ)
-        result = self._requester.request(caller, self._queues.handle, frame)
-        answer = result if isinstance(result, Message) else await result
-        reply: dict[str, Any] = msgspec.json.decode(answer.body)
-        return reply
+        return await run_queue_command(self._requester, self._queues, caller, queue, {"op": op, **arguments})
 
 
-def _describe_message(item: dict[str, Any]) -> QueuedShown:
+async def run_queue_command(
+    requester: RouterRequester, queues: Queues, caller: Caller, queue: str, command: dict[str, Any]
+) -> dict[str, Any]:
+    """Run a command of ``relay.core.queues.admin`` on the queue's leader, and return its decoded JSON reply."""
+    frame = Message(kinds.QUEUE_KIND, queue, msgspec.json.encode(command), kinds.JSON, 0, SEQ)
+    result = requester.request(caller, queues.handle, frame)
+    answer = result if isinstance(result, Message) else await result
+    reply: dict[str, Any] = msgspec.json.decode(answer.body)
+    return reply
+
+
+def describe_queued(item: dict[str, Any]) -> QueuedShown:
+    """Convert a queue command's description of a message to its form in the API."""
     get = item.get
     return QueuedShown(
         offset=item["offset"],
@@ -187,5 +193,7 @@ def _describe_message(item: dict[str, Any]) -> QueuedShown:
         ordering_key=get("ordering_key", ""),
         deliveries=get("deliveries", 0),
         reason=get("reason", ""),
+        state=get("state", ""),
+        worker=get("worker", ""),
         **describe_body(b64decode(item["data"]), get("codec", kinds.RAW)),
     )

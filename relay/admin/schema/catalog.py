@@ -25,7 +25,12 @@ from __future__ import annotations
 from typing import Any, Final
 
 from relay.admin.schema import (
+    _bridges,
+    _jobs,
     _network,
+    _problems,
+    _retained,
+    _schedules,
     channels,
     cluster,
     drain,
@@ -53,14 +58,19 @@ PREFIX: Final = "$admin"
 SUBJECTS: Final = (
     messages,
     channels,
+    _retained,
     queues,
+    _jobs,
+    _schedules,
     sessions,
     tokens,
     users,
     procedures,
     webhooks,
+    _bridges,
     cluster,
     status,
+    _problems,
     node,
     traces,
     listeners,

@@ -6,6 +6,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from relay.admin.schema._retained import RetainedShown
 from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
@@ -39,7 +40,7 @@ class ListChannels(Request, frozen=True, kw_only=True):
         Literal["name", "members", "rate"], field(5, "sort by name, most subscribers or highest `per_minute`")
     ] = "name"
     stored: Annotated[
-        bool, field(6, "count stored publications, and also list channels with a history or recent publications")
+        bool, field(6, "count stored publications; also list channels with a history, a last value or recent activity")
     ] = False
     samples: Annotated[
         int,
@@ -80,6 +81,7 @@ class ChannelSeen(FromNodes, frozen=True, kw_only=True):
     members: Annotated[int, field(1, "subscribed sessions", "sum")]
     history: Annotated[str, field(2, "where history is stored: memory, durable or redis; empty: no history")]
     presence: Annotated[bool, field(3, "true: clients can list the members and are notified of changes")]
+    retained: Annotated[tuple[RetainedShown, ...], field(4, "its last value, if it has one")] = ()
 
 
 class AskPresence(Request, frozen=True, kw_only=True):
@@ -187,7 +189,7 @@ class MembershipChanged(Reply, frozen=True, kw_only=True):
 
 LIST_CHANNELS: Final = Operation(
     name="channel.list",
-    about="List the channels that have subscribers or, on request, a stored history.",
+    about="List the channels that have subscribers or, on request, a stored history or a last value.",
     request=ListChannels,
     reply=ChannelPage,
     permission="read",
@@ -197,7 +199,7 @@ LIST_CHANNELS: Final = Operation(
 )
 SHOW_CHANNEL: Final = Operation(
     name="channel.show",
-    about="Show a channel's subscriber count and its history and presence settings.",
+    about="Show a channel's subscriber count, its last value, and its history and presence settings.",
     request=AskChannel,
     reply=ChannelSeen,
     permission="read",

@@ -6,7 +6,18 @@ from typing import Annotated, Any, Final
 
 from msgspec import UNSET, Meta, UnsetType, structs
 
-from relay.admin.schema.base import Codec, Failed, Label, Operation, Reply, Request, bytes_field, field, name
+from relay.admin.schema.base import (
+    TEXT_LETTERS_MAX,
+    Codec,
+    Failed,
+    Label,
+    Operation,
+    Reply,
+    Request,
+    bytes_field,
+    field,
+    name,
+)
 from relay.config.types import WHOLE_MAX
 from relay.wire.kinds import PRIORITY_LEVELS
 
@@ -99,6 +110,13 @@ class EnqueueRequest(Content, frozen=True, kw_only=True):
     deliver_at: _DeliverAt = 0
     priority: _Priority = None
     ordering_key: _OrderingKey = ""
+    cancel_key: Annotated[
+        str, field(40, "a secret with which `queue.withdraw` can cancel the job", max_length=TEXT_LETTERS_MAX)
+    ] = ""
+
+    def redacted(self) -> Content:
+        """Remove the content and the cancel key, for logging."""
+        return Content.redacted(structs.replace(self, cancel_key=""))
 
 
 class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):

@@ -104,6 +104,8 @@ class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     text: Annotated[str | UnsetType, field(12, "text")] = UNSET
     data: Annotated[bytes | UnsetType, bytes_field(13, "bytes; base64 in JSON")] = UNSET
     codec: Annotated[str, field(14, "codec of `data`")] = "raw"
+    state: Annotated[str, field(15, "waiting, delayed, retrying, running or dead; absent in `queue.peek`")] = ""
+    worker: Annotated[str, field(16, "the worker that is running it, as in `queue.workers`")] = ""
 
 
 class Peeked(Reply, frozen=True, kw_only=True):

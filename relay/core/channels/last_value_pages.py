@@ -26,3 +26,9 @@ class LastValueSource(Protocol):
 
     async def read_page(self, realm: str, pattern: str, after: str) -> LastValuePage:
         """Read values that match a name or pattern, from the channels after ``after``. Raises ``RelayError``."""
+
+    async def read_names(self, realm: str, prefix: str, after: str) -> tuple[list[str], str]:
+        """Read some sorted channels that start with ``prefix`` and follow ``after``. Raises ``RelayError``.
+
+        Also return ``after`` for the next page, or "" if this is the last one.
+        """

@@ -20,7 +20,7 @@ With a ``LastValueSource``, the table stays empty. Values are written at once, a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from heapq import heapify, heappop, heappush
 from typing import TYPE_CHECKING, Final
 
@@ -411,6 +411,11 @@ class LastValueCache:
         """Return a channel's entry, or None."""
         table = self._realms.get(realm)
         return None if table is None else table.get(name)
+
+    def names(self, realm: str) -> Collection[str]:
+        """Return the channels that have an entry, in no particular order."""
+        table = self._realms.get(realm)
+        return () if table is None else table._names()
 
     def records(self) -> Iterator[LastValue]:
         """Yield every storable value as a store record."""

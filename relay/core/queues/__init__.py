@@ -17,6 +17,7 @@
     registry       the node's queues, and batched writes to the store
     sessions       handles consume, credit, ack, nack and renew frames
     admin          inspects, pauses and purges queues
+    _job_commands  the admin API's commands for single jobs, which use _job_listing and _job_changes
     schedules      recurring (cron) jobs
     metrics        per-queue counters
     migration      moves a session's consumers to another node

@@ -9,21 +9,23 @@ remove    offsets (default all)   deletes dead letters
 purge                             deletes all waiting messages, including leased ones
 pause                             stops delivery; this survives a restart
 resume                            restarts delivery
+
+The admin API has further operations for single jobs; see ``_job_commands``.
 """
 
 from __future__ import annotations
 
-from base64 import b64encode
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from relay import errors
+from relay.core.queues._job_commands import JobCommands
+from relay.core.queues._job_listing import describe_item
 from relay.core.queues.queue import Queue
 from relay.interfaces.records import REMOVED, REVIVED, QueueItem, QueueSettlement, is_end
 from relay.wire import kinds
-from relay.wire.binary import decode_frame
 from relay.wire.handshake import read, write
 from relay.wire.message import Message
 
@@ -59,6 +61,7 @@ class QueueAdmin:
     def __init__(self, hub: Hub, registry: QueueRegistry) -> None:
         self._hub = hub
         self._registry = registry
+        self._jobs = JobCommands(hub, registry)
         self._ops: dict[str, Callable[[Session, Message, str, QueueCommand], None]] = {
             "info": self._info,
             "peek": self._peek,
@@ -73,6 +76,11 @@ class QueueAdmin:
     def execute(self, session: Session, message: Message, name: str) -> None:
         """Run the command in ``message`` on a queue. ``name`` is the queue's name in the store."""
         command = read(message, QueueCommand)
+        # Only the admin API's requests have no session ID. A client must not learn who else consumes a queue.
+        if not session.id and self._jobs.handles(command.op):
+            self._jobs.execute(session, message, name)
+            return
+
         op = self._ops.get(command.op)
         if op is None:
             raise errors.BadBody(f"op must be one of {', '.join(self._ops)}")
@@ -131,7 +139,7 @@ class QueueAdmin:
                 size += len(item.frame)
                 if len(listed) == limit or (listed and size > limits.peek_bytes_max):
                     break
-                listed.append(_describe(item))
+                listed.append(describe_item(item))
             more = len(listed) < len(items) or not is_end(items, limit + 1)
             self._reply(session, message, {"messages": listed, "more": more})
 
@@ -248,34 +256,3 @@ class _DeadLetterBatch:
             )
 
         step()
-
-
-def _describe(item: QueueItem) -> dict[str, Any]:
-    """Describe a stored message as a JSON-compatible dictionary, with its body in base64."""
-    description: dict[str, Any] = {
-        "offset": item.number,
-        "accepted_at": item.at_ms,
-        "priority": item.priority,
-        "deliveries": item.deliveries,
-    }
-    optional = {
-        "deliver_at": item.due_ms,
-        "expires_at": item.expires_ms,
-        "ordering_key": item.ordering_key,
-        "reason": item.reason,
-    }
-    description.update({key: value for key, value in optional.items() if value})
-
-    try:
-        stored = decode_frame(item.frame)
-    except errors.RemoteProtocolError:
-        description["data"] = b64encode(item.frame).decode()
-        return description
-
-    description["name"] = stored.name
-    user = stored.get(kinds.FROM_USER)
-    if user:
-        description["from_user"] = user
-    description["codec"] = stored.codec
-    description["data"] = b64encode(stored.body).decode()
-    return description

@@ -236,12 +236,15 @@ class QueueLoader:
                 return
 
             queue.is_reading = False
-            if window is queue.window:
+            if window.is_read_outdated:
+                window.is_read_outdated = False
+            elif window is queue.window:
                 is_last_page = is_end(items, limit)
                 self.lookahead.note_page(queue, after, items, is_last_page)
                 add_page(items, is_last_page)
                 window.stale.clear()
-                if window.caught_up:
+                # A cancelled message can be gone from the store before it has been deducted from the counts.
+                if window.caught_up and not queue.withheld:
                     self._recount(queue, window)
             queue.run()
 

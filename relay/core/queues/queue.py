@@ -72,6 +72,7 @@ class Queue:
         "survey_cursor",
         "waiting",
         "window",
+        "withheld",
     )
 
     def __init__(self, registry: QueueRegistry, realm: str, name: str, rule: QueueRule) -> None:
@@ -102,6 +103,8 @@ class Queue:
         self.settling = 0
         self.consumers: dict[Consumer, None] | None = None
         self.window: QueueWindow | None = None
+        self.withheld: set[int] | None = None
+        """The numbers of the messages that must not be delivered, because an operator is changing them."""
         self.is_reading = False
         """Whether a store read is in progress."""
         self.alarm: TimerCall | None = None
@@ -284,6 +287,8 @@ class Queue:
             entry = window.next()
             if entry is None:
                 return
+            if self.withheld and entry.number in self.withheld:
+                return  # Delivery continues as soon as the change has been stored.
             if 0 < entry.expires_ms <= now_ms:
                 registry.metrics.queue_expired += 1
                 self.counts.expired += 1

@@ -179,6 +179,7 @@ class QueueWindow:
         "drained_keys",
         "entries",
         "highest_read",
+        "is_read_outdated",
         "key_queues",
         "latest_due_ms",
         "memory",
@@ -211,6 +212,8 @@ class QueueWindow:
         self.settling: dict[int, WindowEntry] = {}
         self.stale: set[int] = set()
         """The numbers of messages that were settled during the current store read. The read may still return them."""
+        self.is_read_outdated = False
+        """Whether a due time was changed during the current store read, which must therefore be repeated."""
         self.cursor = 0
         self.highest_read = 0
         """The highest message number that a store read has returned."""

@@ -14,6 +14,7 @@ from pathlib import Path
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
 
+from relay.admin.schema._bridges import BridgeShown
 from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
 from relay.bridges.brokers.former_topics import record_topics
@@ -30,6 +31,7 @@ from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
 from relay.interfaces.problems import Problem
+from relay.node.bridges._route_states import describe_routes
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.bridges.outbox_rows import create_executor
 from relay.node.bridges.webhooks import WebhookService
@@ -162,6 +164,10 @@ class BridgeService(NodeService):
         from relay.node.workers.links import WorkerLinkService
 
         self._node[WorkerLinkService].rpc.notify(0, "bridged", (sink, record, client))
+
+    def describe_routes(self) -> Iterator[BridgeShown]:
+        """Describe the sources and sinks of this process for the admin API."""
+        return describe_routes(self._node.config.bridges, [*self._sources, *self._sinks], self._core.router.queues)
 
     def problems(self) -> Iterator[Problem]:
         """Report the problems of the sources."""

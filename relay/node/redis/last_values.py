@@ -69,6 +69,11 @@ class SharedLastValues:
         self._table.submit()
         return await self._store.read_page(realm, pattern, after)
 
+    async def read_names(self, realm: str, prefix: str, after: str) -> tuple[list[str], str]:
+        """Read a page of the channels that have a value. Raises ``RelayError``."""
+        self._table.submit()
+        return await self._store.read_names(realm, prefix, after)
+
     def flush(self) -> Deferred[object]:
         """Write the pending values, and wait until all writes so far have succeeded or failed."""
         self._table.submit()

@@ -32,6 +32,8 @@ PARTITIONS: Final = 16
 SCANNED_MAX: Final = 500
 """The most names that one script examines. Redis serves no other client meanwhile."""
 SWEPT_MAX: Final = 50
+NAMES_MAX: Final = 250
+"""The most names that one partition adds to a page of names."""
 MATCHES_MAX: Final = 32
 """The most values that one partition adds to a page."""
 MATCH_BYTES_MAX: Final = 16_384
@@ -43,6 +45,8 @@ _WRITE: Final = _COMMON + read_lua("last_values/write")
 _READ: Final = _COMMON + read_lua("last_values/read")
 
 _SCAN: Final = _COMMON + read_lua("last_values/scan")
+
+_NAMES: Final = _COMMON + read_lua("last_values/names")
 
 _SWEEP: Final = _COMMON + read_lua("last_values/sweep")
 
@@ -117,6 +121,17 @@ class RedisLastValues:
         """Return whether this process has written since the latest ``sweep``, or a value that it saw has expired."""
         return self._sweep_due_ms <= self._now_ms()
 
+    async def read_names(self, realm: str, prefix: str, after: str) -> tuple[list[str], str]:
+        """Return some sorted channels that start with ``prefix`` and follow ``after``, and the next ``after`` or ""."""
+        realm_prefix = f"{realm}\0".encode()
+        low, high = _name_range(realm_prefix, prefix.encode(), after.encode())
+        replies = await _gather([partition.run(_NAMES, low, high, NAMES_MAX) for partition in self._partitions])
+
+        # The page is complete only up to the name that all partitions have reached.
+        end = min((names[-1] for names in replies if len(names) == NAMES_MAX), default=b"")
+        found = sorted(name for names in replies for name in names if not end or name <= end)
+        return [name.removeprefix(realm_prefix).decode() for name in found], end.removeprefix(realm_prefix).decode()
+
     async def sweep(self) -> bool:
         """Delete some expired values, and return whether there are more."""
         sweeps = [partition.run(_SWEEP, self._now_ms(), SWEPT_MAX) for partition in self._partitions]
@@ -130,10 +145,7 @@ class RedisLastValues:
     async def _scan(self, realm: str, pattern: str, after: str) -> LastValuePage:
         realm_prefix = f"{realm}\0".encode()
         fixed_prefix, _, _ = pattern.encode().partition(b"*")
-        low = b"(" + realm_prefix + after.encode()
-        if after.encode() < fixed_prefix:
-            low = b"[" + realm_prefix + fixed_prefix
-        high = b"(" + realm_prefix + fixed_prefix + _AFTER_ALL_TEXT
+        low, high = _name_range(realm_prefix, fixed_prefix, after.encode())
         arguments = low, high, _to_lua(pattern), len(realm_prefix) + 1, SCANNED_MAX, MATCHES_MAX, MATCH_BYTES_MAX
         replies = await _gather([partition.run(_SCAN, *arguments) for partition in self._partitions])
 
@@ -144,6 +156,12 @@ class RedisLastValues:
 
     def _partition_of(self, name: str) -> Keyspace:
         return self._partitions[partition_of(name, PARTITIONS)]
+
+
+def _name_range(realm_prefix: bytes, prefix: bytes, after: bytes) -> tuple[bytes, bytes]:
+    """Return the bounds for ``ZRANGEBYLEX`` of the channels that start with ``prefix`` and follow ``after``."""
+    low = b"[" + realm_prefix + prefix if after < prefix else b"(" + realm_prefix + after
+    return low, b"(" + realm_prefix + prefix + _AFTER_ALL_TEXT
 
 
 async def _gather(replies: list[Deferred[Any]]) -> list[Any]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.admin.auth import hash_of
 from relay.backend import Backend, verify_webhook
 from relay.bridges.webhooks import signature
 from relay.client import connect
@@ -27,6 +28,7 @@ from relay.testing import RelayServer
 from relay.util.ports import free_port
 
 WEBHOOK_SECRET = "a secret for webhooks"
+PUBLISHER_KEY = "relay_publisher"
 WAIT_S = 30
 WEBHOOKS = queue.Queue()
 
@@ -64,6 +66,7 @@ def node():
     server = RelayServer(
         {
             "auth": {"jwt": [{"permissions": permissions, "audience": "shop", "issuer": "us"}]},
+            "api": {"keys": [{"name": "publisher", "role": "publish", "hash": hash_of(PUBLISHER_KEY)}]},
             "channels": [{"pattern": "**", "history": {}}],
             "webhooks": [{"name": "app", "url": url, "secret": WEBHOOK_SECRET, "events": ["user_online"]}],
         }
@@ -121,6 +124,23 @@ class NodeTests(SynchronousTestCase):
             return (await received.get()).value
 
         self.assertEqual(as_user("bob", scenario), "hello")
+
+    def test_job_is_cancelled_with_its_key(self):
+        job = self.backend.enqueue("jobs.reminders", "tomorrow", delay_s=86_400, cancel_key="secret")
+        refused = self.backend.cancel("jobs.reminders", job.offset, cancel_key="guess")
+        self.assertEqual((bool(refused), refused.outcome), (False, "gone"))
+        self.assertTrue(self.backend.cancel("jobs.reminders", job.offset, cancel_key="secret"))
+
+    def test_role_operate_cancels_without_a_key(self):
+        job = self.backend.enqueue("jobs.reminders", "tomorrow", delay_s=86_400)
+        self.assertEqual(self.backend.cancel("jobs.reminders", job.offset).outcome, "cancelled")
+
+    def test_role_publish_cancels_only_with_a_key(self):
+        with Backend(node().http_url, api_key=PUBLISHER_KEY) as backend:
+            job = backend.enqueue("jobs.reminders", "tomorrow", delay_s=86_400, cancel_key="secret")
+            self.assertRaises(errors.Denied, backend.cancel, "jobs.reminders", job.offset)
+            self.assertRaises(errors.BadBody, backend.cancel, "jobs.reminders", job.offset, cancel_key="")
+            self.assertTrue(backend.cancel("jobs.reminders", job.offset, cancel_key="secret"))
 
     def test_enqueue(self):
         self.backend.enqueue("jobs.mail", "later", delay_s=3600)

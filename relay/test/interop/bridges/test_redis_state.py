@@ -239,6 +239,18 @@ class LastValueTests(StateTestCase):
         await self.write(**doors, **{f"car.{number}.lamp": b"on" for number in range(100)})
         self.assertEqual(await self.stored("car.*.door"), doors)
 
+    async def test_pages_of_names_have_each_name_once(self):
+        self.patch(last_values, "NAMES_MAX", 3)
+        cars = sorted(f"car.{number}" for number in range(200))
+        await self.write(**dict.fromkeys([*cars, "bus.1", "van.1"], b"on"))
+        await self.store.write([LastValue("s", "car.other", b"on", 1)])
+        names, after = await self.store.read_names("r", "car.", "")
+        self.assertLess(len(names), len(cars))
+        while after:
+            page, after = await self.store.read_names("r", "car.", after)
+            names += page
+        self.assertEqual(names, cars)
+
     async def test_patterns_match_as_in_subscriptions(self):
         channels = ["a", "a.b", "a.b.c", "ab.c", "a-%2E.[é]", "x.b"]
         await self.write(**dict.fromkeys(channels, b"1"))

@@ -1,6 +1,8 @@
 """The admin operations, each sent to a process other than the one that has its subject."""
 
 import asyncio
+import time
+from functools import partial
 
 from relay.client.aio import connect
 from relay.test.interop.topologies.behaviour import SETTLE_S, assert_becomes, assert_equal, assert_receives, behaviour
@@ -9,6 +11,8 @@ from relay.test.interop.topologies.fleet import FOUNDERS
 from relay.test.support.polling import until_response
 from relay.test.support.scenarios.workers import Values
 from relay.util.ports import free_port
+
+DAY_S = 86_400
 
 
 def column(rows, name):
@@ -109,6 +113,95 @@ async def dead_letters_are_managed_anywhere(fleet):
     assert_equal((await fleet.a.api("queue.remove", queue="jobs.dead", offsets=[first]))["messages"], 1)
     assert_equal((await fleet.c.api("queue.requeue", queue="jobs.dead", offsets=[second]))["messages"], 1)
     await assert_receives(await fleet.a.consume("jobs.dead"), ["requeued"])
+
+
+async def enqueue_for_tomorrow(endpoint, queue, body, **options):
+    tomorrow_ms = int((time.time() + DAY_S) * 1000)
+    return (await endpoint.api("enqueue", queue=queue, body=body, deliver_at=tomorrow_ms, **options))["offset"]
+
+
+@behaviour("queues and inboxes")
+async def one_job_is_found_cancelled_or_run_anywhere(fleet):
+    queue = "jobs.single"
+    values = await fleet.b.consume(queue)
+    cancelled = await enqueue_for_tomorrow(fleet.a, queue, "cancelled")
+    withdrawn = await enqueue_for_tomorrow(fleet.b, queue, "withdrawn", cancel_key="secret")
+    advanced = await enqueue_for_tomorrow(fleet.c, queue, "advanced")
+
+    found = await fleet.a.api("queue.jobs", queue=queue, state="delayed", search="ADVAN")
+    assert_equal(column(found["jobs"], "offset"), [advanced])
+    assert_equal((await fleet.b.api("queue.job", queue=queue, offset=cancelled))["job"]["body"], "cancelled")
+
+    assert_equal((await fleet.c.api("queue.cancel", queue=queue, offset=cancelled))["outcome"], "cancelled")
+    for cancel_key, outcome in (("wrong", "gone"), ("secret", "cancelled")):
+        reply = await fleet.a.api("queue.withdraw", queue=queue, offset=withdrawn, cancel_key=cancel_key)
+        assert_equal(reply["outcome"], outcome)
+    assert_equal((await fleet.a.api("queue.run", queue=queue, offset=advanced))["outcome"], "waiting")
+    await assert_receives(values, ["advanced"])
+    assert_equal((await fleet.c.api("queue.jobs", queue=queue))["jobs"], [])
+    assert_equal(column((await fleet.a.api("queue.list", pattern=queue))["queues"], "waiting"), [0])
+
+
+@behaviour("queues and inboxes")
+async def workers_are_listed_anywhere(fleet):
+    users = new_user(), new_user()
+    for endpoint, user in zip((fleet.b, fleet.c), users, strict=True):
+        await endpoint.consume("jobs.staffed", user)
+    workers = (await fleet.a.api("queue.workers", queue="jobs.staffed"))["workers"]
+    assert_equal(sorted(column(workers, "user")), sorted(users))
+    for worker in workers:
+        session = (await fleet.a.api("session.show", session=worker["worker"]))["session"]
+        assert_equal(worker["node"], session["node"])
+
+
+@behaviour("admin api")
+async def job_of_a_named_node_is_cancelled(fleet):
+    offset = await enqueue_for_tomorrow(fleet.b, "jobs.named", 1)
+    (queue,) = (await fleet.a.api("queue.list", pattern="jobs.named"))["queues"]
+    (node,) = queue["nodes"] or [""]
+    job = {"queue": "jobs.named", "node": node}
+    assert_equal(column((await fleet.a.api("queue.jobs", **job))["jobs"], "offset"), [offset])
+    assert_equal((await fleet.c.api("queue.cancel", offset=offset, **job))["outcome"], "cancelled")
+    assert_equal((await fleet.b.api("queue.peek", queue="jobs.named"))["messages"], [])
+
+
+@behaviour("admin api")
+async def schedule_is_listed_once(fleet):
+    (schedule,) = (await fleet.a.api("schedule.list"))["schedules"]
+    assert_equal((schedule["schedule"], schedule["queue"]), ("due", "jobs.due"))
+    assert 0 < schedule["run_at_ms"] / 1000 - time.time() <= DAY_S, schedule
+
+
+@behaviour("admin api")
+async def retained_values_are_browsed_and_deleted_anywhere(fleet):
+    channels = ["durable.browsed", "memory.browsed", "plain.browsed"]
+    for channel in channels:
+        await fleet.b.api("publish", channel=channel, body=channel, retained=True)
+
+    def browse(endpoint, **paging):
+        return endpoint.api("retained.list", search="BROWSED", **paging)
+
+    for endpoint in (fleet.a, fleet.c):
+        await until_response(partial(browse, endpoint), lambda page: column(page["values"], "body") == channels)
+    first = await browse(fleet.a, limit=2)
+    rest = await browse(fleet.c, after=first["next"])
+    assert_equal(column(first["values"] + rest["values"], "channel"), channels)
+    listed = await fleet.a.api("channel.list", search="plain.brow", stored=True)
+    assert_equal(column(listed["channels"], "channel"), ["plain.browsed"])
+    shown = await fleet.c.api("channel.show", channel="plain.browsed")
+    assert_equal(column(shown["retained"], "body"), ["plain.browsed"])
+
+    for value in first["values"] + rest["values"]:
+        assert (await fleet.a.api("retained.delete", channel=value["channel"], node=value.get("node", "")))["deleted"]
+    for endpoint in fleet.endpoints:
+        await until_response(partial(browse, endpoint), lambda page: not page["values"])
+
+
+@behaviour("admin api")
+async def bridges_and_ended_problems_cover_all_nodes(fleet):
+    node_count = len((await fleet.a.api("cluster.show"))["nodes"]) or 1
+    for reply in (await fleet.a.api("bridge.list"), await fleet.b.api("problem.list")):
+        assert_equal((reply["answered"], reply["missing"]), (node_count, []))
 
 
 @behaviour("queues and inboxes")

@@ -211,6 +211,38 @@ async def purge_applies_everywhere(fleet):
 
 
 @behaviour("queues and inboxes")
+async def job_is_either_cancelled_or_delivered(fleet):
+    queue = "jobs.raced"
+    job_count = 60
+    producer = await fleet.c.client()
+    offsets = [(await producer.enqueue(queue, index)).offset for index in range(job_count)]
+    outcomes = {}
+
+    async def cancel(index):
+        endpoint = fleet.endpoints[index % len(fleet.endpoints)]
+        outcomes[index] = (await endpoint.api("queue.cancel", queue=queue, offset=offsets[index]))["outcome"]
+
+    # The worker starts on the next job just as that is being cancelled, after a delay that varies.
+    await cancel(0)
+    delivered = []
+    jobs = aiter((await fleet.b.client()).consume(queue, credits=1))
+    job = await anext(jobs)
+    while job.value < job_count - 2:
+        delivered.append(job.value)
+        cancelling = asyncio.create_task(cancel(job.value + 1))
+        await asyncio.sleep(len(delivered) % 8 * 0.001)
+        await job.ack()
+        await cancelling
+        job = await anext(jobs)
+    delivered.append(job.value)
+
+    await cancel(job.value)
+    assert_equal(outcomes[job.value], "running")
+    cancelled = [index for index, outcome in outcomes.items() if outcome == "cancelled"]
+    assert_equal(sorted(cancelled + delivered), list(range(job.value + 1)))
+
+
+@behaviour("queues and inboxes")
 async def job_is_stored_once(fleet):
     for endpoint in (fleet.a, fleet.c):
         await endpoint.api("enqueue", queue="jobs.once", body=1, idempotency_key="once")

@@ -8,6 +8,7 @@ import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cli.admin_run import _print_reply
 from relay.cli.client_run import _print_event
 from relay.cli.exit_codes import show_error
 from relay.client.events import Event
@@ -54,6 +55,12 @@ class OutputTests(SynchronousTestCase):
             output = self.printed(encoding, True, True)
             self.assertTrue(output.strip().isprintable())
             self.assertEqual(json.loads(output)["value"], HOSTILE_TEXT)
+
+    def test_body_of_a_job_is_printed_as_json(self) -> None:
+        screen = Screen("utf-8", terminal=True)
+        self.patch(sys, "stdout", screen)
+        _print_reply({"job": {"body": {"missing": 1, "\x1b[2J": 2}}})
+        self.assertEqual(screen.text, 'body  {"missing": 1, "\\u001b[2J": 2}\n')
 
     def test_piped_text_is_unchanged(self) -> None:
         self.assertEqual(self.printed("utf-8", False), f"room.1  <eve>  {HOSTILE_TEXT}\n")

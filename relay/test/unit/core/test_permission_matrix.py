@@ -20,6 +20,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.admin.auth import PERMISSIONS, ApiKeyAuthenticator
 from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers._jobs import JobOperations
+from relay.admin.handlers._retained import RetainedOperations
 from relay.admin.handlers.channels import ChannelOperations
 from relay.admin.handlers.messages import MessageOperations
 from relay.admin.handlers.procedures import ProcedureOperations
@@ -559,17 +561,18 @@ generate(FastPathTests, FAST)
 # --- admin operations -------------------------------------------------------------------------------------------------
 
 ROLES = {
-    "publish": "publish push enqueue call broadcast batch room.create",
+    "publish": "publish push enqueue call broadcast batch room.create queue.withdraw",
     "read": """
         channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
         user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
         node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
         drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list direct.list turn.list
+        queue.jobs queue.job queue.workers schedule.list retained.list bridge.list problem.list
     """,
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
         queue.pause queue.resume session.end session.refresh token.revoke token.check webhook.retry tunnel.close
-        room.reload
+        room.reload queue.cancel queue.run retained.delete
     """,
     "admin": """
         token.issue cluster.transfer cluster.add cluster.promote cluster.remove node.reload listener.start listener.stop
@@ -603,6 +606,10 @@ NAMED = {
     "procedure.show": ({"procedure": "sum"}, CALL),
     **{f"queue.{command}": ({"queue": "jobs"}, MANAGE) for command in ("peek", "requeue", "purge", "pause", "resume")},
     "queue.remove": ({"queue": "jobs", "offsets": [1]}, MANAGE),
+    **{f"queue.{command}": ({"queue": "jobs"}, MANAGE) for command in ("jobs", "workers")},
+    **{f"queue.{command}": ({"queue": "jobs", "offset": 1}, MANAGE) for command in ("job", "cancel", "run")},
+    "queue.withdraw": ({"queue": "jobs", "offset": 1, "cancel_key": "secret"}, MANAGE),
+    "retained.delete": ({"channel": "news"}, AccessRequest("manage", "channel", "news")),
 }
 """The operations that name a target, each with a request and the permission that an API key needs for it."""
 FILTERS_ITS_OUTPUT = {"trace"}
@@ -642,6 +649,8 @@ class ApiKeyNameTests(SynchronousTestCase):
         MessageOperations(dispatcher, hub, core.router, requester)
         ChannelOperations(dispatcher, hub, core.router, core.sessions.memberships, requester)
         QueueOperations(dispatcher, hub, core.queues, requester)
+        JobOperations(dispatcher, core.queues, requester)
+        RetainedOperations(dispatcher, hub, core.router, requester)
         ProcedureOperations(dispatcher, hub)
 
         caller = Caller(name="key", realm="default", name_permissions=permissions_for(permit, ""))
@@ -654,6 +663,8 @@ class ApiKeyNameTests(SynchronousTestCase):
         core.pass_time(0.3)
 
         (result,) = results
+        if name == "queue.job":  # The queue is empty.
+            return result.trap(errors.Denied, errors.NotFound) is errors.NotFound
         if isinstance(result, Failure):
             result.trap(errors.Denied)
             return False

@@ -7,14 +7,17 @@ import shutil
 from types import SimpleNamespace
 
 from msgspec import structs
+from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.schema._problems import PROBLEMS_MAX
 from relay.admin.schema.cluster import ClusterShown
 from relay.admin.schema.status import ClusterStatus, View
 from relay.config import Config
 from relay.config.cluster import Cluster
 from relay.core.overload import REPORT_S, OverloadAction
+from relay.errors import Denied
 from relay.interfaces.problems import Problem
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.admin import AdminService
@@ -134,6 +137,32 @@ class HealthTests(SynchronousTestCase):
             self.node[HealthService].tick(now_s)
             self.assertEqual(len(texts), count)
         self.assertFalse(drain.is_active)
+
+    def list_problems(self, realm=""):
+        return Deferred.fromCoroutine(self.node[CoreService].dispatcher.execute_by_name("problem.list", {}, realm))
+
+    def report_at(self, now_s, *problems):
+        self.reporter.current_problems = problems
+        self.node.reactor.advance(1)
+        self.node[HealthService].tick(now_s)
+
+    def test_problem_is_listed_once_it_has_ended(self):
+        self.report_at(10, DISK, CLOCK)
+        self.report_at(11, structs.replace(DISK, message="still full"), CLOCK)
+        self.report_at(17, CLOCK)
+        (problem,) = self.successResultOf(self.list_problems()).problems
+        self.assertEqual((problem.message, problem.ended_at_ms - problem.started_at_ms), ("still full", 7000))
+
+    def test_only_the_newest_ended_problems_are_remembered(self):
+        for number in range(PROBLEMS_MAX + 1):
+            self.report_at(2 * number, Problem("clock", str(number)))
+            self.report_at(2 * number + 1)
+        problems = self.successResultOf(self.list_problems()).problems
+        self.assertEqual([problem.message for problem in problems], [str(n) for n in range(PROBLEMS_MAX, 0, -1)])
+        self.assertEqual(len(self.node[HealthService].ended_problems()), PROBLEMS_MAX)
+
+    def test_ended_problems_are_hidden_from_other_realms(self):
+        self.failureResultOf(self.list_problems("tenant"), Denied)
 
     def test_metrics(self):
         self.reporter.current_problems = [DISK]

@@ -1,0 +1,90 @@
+"""Admin operations on single jobs and on a queue's workers. They wrap ``relay.core.queues._job_commands``."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from relay.admin.handlers.queues import describe_queued, run_queue_command
+from relay.admin.schema import _jobs as schema
+from relay.admin.schema._jobs import (
+    FindJobs,
+    JobAdvanced,
+    JobCancelled,
+    JobPage,
+    JobSeen,
+    ListWorkers,
+    OneJob,
+    WithdrawJob,
+    WorkerPage,
+)
+from relay.core.queues._job_changes import cancel_key_digest
+from relay.errors import BadBody, NotFound, Unsupported
+
+if TYPE_CHECKING:
+    from relay.admin.dispatcher import AdminDispatcher, Caller
+    from relay.admin.handlers.router_requests import RouterRequester
+    from relay.core.queues.queues import Queues
+
+UNKNOWN_COMMAND: Final = "op must be one of"
+"""How the error begins with which a leader rejects a command that its version does not have."""
+GONE: Final = {"outcome": "gone"}
+
+
+class JobOperations:
+    """Handles the ``queue.*`` operations for single jobs and workers."""
+
+    def __init__(self, dispatcher: AdminDispatcher, queues: Queues, requester: RouterRequester) -> None:
+        self._queues = queues
+        self._requester = requester
+        dispatcher.register(schema.FIND_JOBS, self._find)
+        dispatcher.register(schema.SHOW_JOB, self._show)
+        dispatcher.register(schema.CANCEL_JOB, self._cancel)
+        dispatcher.register(schema.WITHDRAW_JOB, self._withdraw)
+        dispatcher.register(schema.RUN_JOB, self._run_now)
+        dispatcher.register(schema.LIST_WORKERS, self._list_workers)
+
+    async def _find(self, request: FindJobs, caller: Caller) -> JobPage:
+        filters = {"state": request.state, "search": request.search}
+        page = await self._ask_leader(
+            caller, request.queue, "jobs", after=request.after, limit=request.limit, **filters
+        )
+        if not page:
+            return JobPage(jobs=())
+        return JobPage(jobs=tuple(map(describe_queued, page["jobs"])), next=page["next"], examined=page["examined"])
+
+    async def _show(self, request: OneJob, caller: Caller) -> JobSeen:
+        job = await self._ask_leader(caller, request.queue, "job", offset=request.offset)
+        if not job:
+            raise NotFound(
+                f"queue {request.queue} has no job {request.offset}; it may have finished, expired or been cancelled"
+            )
+        return JobSeen(job=describe_queued(job))
+
+    async def _cancel(self, request: OneJob, caller: Caller) -> JobCancelled:
+        result = await self._ask_leader(caller, request.queue, "cancel", offset=request.offset)
+        return msgspec.convert(result or GONE, JobCancelled)
+
+    async def _withdraw(self, request: WithdrawJob, caller: Caller) -> JobCancelled:
+        digest = cancel_key_digest(request.cancel_key)
+        result = await self._ask_leader(caller, request.queue, "cancel", offset=request.offset, key_digest=digest)
+        return msgspec.convert(result or GONE, JobCancelled)
+
+    async def _run_now(self, request: OneJob, caller: Caller) -> JobAdvanced:
+        result = await self._ask_leader(caller, request.queue, "run", offset=request.offset)
+        return msgspec.convert(result or GONE, JobAdvanced)
+
+    async def _list_workers(self, request: ListWorkers, caller: Caller) -> WorkerPage:
+        page = await self._ask_leader(caller, request.queue, "workers", after_worker=request.after, limit=request.limit)
+        return msgspec.convert(page, WorkerPage)
+
+    async def _ask_leader(self, caller: Caller, queue: str, op: str, **arguments: Any) -> dict[str, Any]:
+        try:
+            return await run_queue_command(self._requester, self._queues, caller, queue, {"op": op, **arguments})
+        except BadBody as error:
+            if not str(error).startswith(UNKNOWN_COMMAND):
+                raise
+            raise Unsupported(
+                f"the node that leads queue {queue} runs a version of relay before 0.5; finish the upgrade first"
+            ) from None

@@ -1,0 +1,172 @@
+"""Schema of the ``queue.*`` operations that find, cancel and run single jobs, and list a queue's workers."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+from msgspec import structs
+
+from relay.admin.schema.base import PAGE_DEFAULT, PAGE_MAX, TEXT_LETTERS_MAX, Operation, Reply, Request, field
+from relay.admin.schema.queues import Number, OneQueue, QueuedShown
+from relay.config.types import WHOLE_MAX
+
+_ASKED_NODE: Final = field(90, "if each node has its own queues: the node, as in `queue.list`; empty: this one")
+_ANSWERING_NODE: Final = field(90, "the node that answered; if the nodes share their queues, it answers for all")
+
+
+class FindJobs(OneQueue, frozen=True, kw_only=True):
+    """Request for a page of a queue's jobs."""
+
+    state: Annotated[
+        Literal["", "waiting", "delayed", "retrying", "running", "dead"],
+        field(2, "only jobs in this state; empty: all except dead letters"),
+    ] = ""
+    search: Annotated[
+        str,
+        field(
+            3,
+            "only jobs whose body, name, sender, ordering key or reason contains this; case does not matter",
+            max_length=TEXT_LETTERS_MAX,
+        ),
+    ] = ""
+    after: Annotated[int, field(4, "continue after the previous page: its `next`", ge=0, le=WHOLE_MAX)] = 0
+    limit: Annotated[int, field(5, "at most this many", ge=1, le=PAGE_MAX)] = 20
+    node: Annotated[str, _ASKED_NODE] = ""
+
+
+class JobPage(Reply, frozen=True, kw_only=True):
+    """A page of jobs. One request examines at most 10,000, so a page can be empty although more follow."""
+
+    jobs: Annotated[tuple[QueuedShown, ...], field(1, "in offset order")]
+    next: Annotated[int, field(2, "`after` for the next page; 0: this is the last one")] = 0
+    examined: Annotated[int, field(3, "number of jobs that this request examined")] = 0
+    node: Annotated[str, _ANSWERING_NODE] = ""
+
+
+class OneJob(OneQueue, frozen=True, kw_only=True):
+    """Identifies a job."""
+
+    offset: Annotated[Number, field(2, "the job's offset, as returned by `enqueue`")]
+    node: Annotated[str, _ASKED_NODE] = ""
+
+
+class JobSeen(Reply, frozen=True, kw_only=True):
+    """A job or a dead letter."""
+
+    job: Annotated[QueuedShown, field(1, "the job")]
+    node: Annotated[str, _ANSWERING_NODE] = ""
+
+
+class WithdrawJob(OneQueue, frozen=True, kw_only=True):
+    """Request to cancel a job by presenting the key with which it was enqueued."""
+
+    offset: Annotated[Number, field(2, "the job's offset, as returned by `enqueue`")]
+    cancel_key: Annotated[
+        str, field(3, "the `cancel_key` that was given to `enqueue`", min_length=1, max_length=TEXT_LETTERS_MAX)
+    ]
+
+    def redacted(self) -> Request:
+        """Remove the key, for logging."""
+        return structs.replace(self, cancel_key="")
+
+
+class JobCancelled(Reply, frozen=True, kw_only=True):
+    """The result of a cancellation."""
+
+    outcome: Annotated[
+        Literal["cancelled", "running", "gone"],
+        field(1, "cancelled: it will not be delivered; running: a worker has it; gone: the queue has no such job"),
+    ]
+    deliveries: Annotated[int, field(2, "how often a cancelled job had been delivered and had failed")] = 0
+
+
+class JobAdvanced(Reply, frozen=True, kw_only=True):
+    """The result of a request to run a job now."""
+
+    outcome: Annotated[
+        Literal["waiting", "running", "gone"],
+        field(1, "waiting: it is due now; running: a worker has it; gone: the queue has no such job"),
+    ]
+
+
+class ListWorkers(OneQueue, frozen=True, kw_only=True):
+    """Request for a page of a queue's workers."""
+
+    after: Annotated[str, field(2, "continue after the previous page: its `next`", max_length=TEXT_LETTERS_MAX)] = ""
+    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    node: Annotated[str, _ASKED_NODE] = ""
+
+
+class WorkerShown(Reply, frozen=True, kw_only=True):
+    """A consumer of a queue."""
+
+    worker: Annotated[str, field(1, "its session; starts with $ for a consumer inside the node, such as a bridge")]
+    user: Annotated[str, field(2, "the session's user")] = ""
+    connected: Annotated[bool, field(3, "false: its session is waiting to be resumed")]
+    running: Annotated[int, field(4, "jobs that it has not acknowledged yet")]
+    prefetch: Annotated[int, field(5, "the most jobs that it takes at a time")]
+    lease_s: Annotated[float, field(6, "seconds within which it must acknowledge or renew a job")]
+    node: Annotated[str, field(7, "the node that it is connected to; empty: the one that answered")] = ""
+
+
+class WorkerPage(Reply, frozen=True, kw_only=True):
+    """A page of a queue's workers."""
+
+    workers: Annotated[tuple[WorkerShown, ...], field(1, "in the order of their sessions")] = ()
+    next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
+    node: Annotated[str, _ANSWERING_NODE] = ""
+
+
+FIND_JOBS: Final = Operation(
+    name="queue.jobs",
+    about="Find a queue's jobs by state and text.",
+    request=FindJobs,
+    reply=JobPage,
+    permission="read",
+    is_idempotent=True,
+    nodes="one",
+)
+SHOW_JOB: Final = Operation(
+    name="queue.job",
+    about="Show one job or dead letter.",
+    request=OneJob,
+    reply=JobSeen,
+    permission="read",
+    is_idempotent=True,
+    nodes="one",
+)
+CANCEL_JOB: Final = Operation(
+    name="queue.cancel",
+    about="Cancel one job, unless a worker has it.",
+    request=OneJob,
+    reply=JobCancelled,
+    permission="operate",
+    is_idempotent=True,
+    nodes="one",
+)
+WITHDRAW_JOB: Final = Operation(
+    name="queue.withdraw",
+    about="Cancel a job that was enqueued with a cancel key, unless a worker has it.",
+    request=WithdrawJob,
+    reply=JobCancelled,
+    permission="publish",
+    is_idempotent=True,
+)
+RUN_JOB: Final = Operation(
+    name="queue.run",
+    about="Make a delayed or retrying job due now.",
+    request=OneJob,
+    reply=JobAdvanced,
+    permission="operate",
+    is_idempotent=True,
+    nodes="one",
+)
+LIST_WORKERS: Final = Operation(
+    name="queue.workers",
+    about="List the workers that consume a queue.",
+    request=ListWorkers,
+    reply=WorkerPage,
+    permission="read",
+    is_idempotent=True,
+    nodes="one",
+)

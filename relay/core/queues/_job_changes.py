@@ -1,0 +1,191 @@
+"""Cancels one job, or makes it due at once. This runs on the queue's leader.
+
+    withhold the job ─▶ read it ─▶ store the change ─▶ update the window ─▶ continue delivering
+
+The leader is the only process that delivers, so withholding the job decides the race with a delivery: either a consumer
+already has the job and nothing changes, or no consumer gets it before the change has been stored.
+
+To the store, a cancellation is an acknowledgement, and a new due time is a retry. Every version can apply both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred
+
+from relay import errors
+from relay.core.queues._job_listing import holder_of, load_item
+from relay.core.queues.skipped_delays import SkippedDelays
+from relay.core.queues.window import DELAYED, OVERHEAD_BYTES, READY, RETRYING
+from relay.interfaces.records import ACKED, RETRY, QueueItem, QueueSettlement
+from relay.wire import kinds
+from relay.wire.binary import decode_frame
+
+if TYPE_CHECKING:
+    from relay.core.queues.queue import Queue
+    from relay.core.queues.window import QueueWindow
+
+CANCEL_KEY_LABEL: Final = "cancel-key-sha256"
+"""The metadata key under which a job carries the digest of its cancel key. Consumers can see it."""
+WITHHELD_MAX: Final = 1000
+"""The most jobs of one queue that can be changed at the same time."""
+
+
+def cancel_key_digest(cancel_key: str) -> str:
+    """Return the form in which a cancel key is stored and sent to other nodes."""
+    return sha256(cancel_key.encode()).hexdigest()
+
+
+async def cancel_job(queue: Queue, number: int, key_digest: str | None) -> dict[str, Any]:
+    """Delete a job that no consumer has. Unless ``key_digest`` is None, the job must carry that digest."""
+    with _withholding(queue, number):
+        item = await _read_job(queue, number)
+        # A wrong key gets the same answer as a missing job, so that it reveals nothing about the queue.
+        if item is None or (key_digest is not None and key_digest != _stored_key_digest(item)):
+            return {"outcome": "gone"}
+        if holder_of(queue, number) is not None:
+            return {"outcome": "running"}
+
+        _, deliveries = _due_time_and_deliveries(queue, item)
+        if not await _store(queue, QueueSettlement(queue.realm, queue.name, number, ACKED)):
+            return {"outcome": "gone"}
+        _remove_cancelled(queue, item)
+        return {"outcome": "cancelled", "deliveries": deliveries}
+
+
+async def run_job_now(queue: Queue, number: int) -> dict[str, Any]:
+    """End the delay or the backoff of a job."""
+    with _withholding(queue, number):
+        item = await _read_job(queue, number)
+        if item is None:
+            return {"outcome": "gone"}
+        if holder_of(queue, number) is not None:
+            return {"outcome": "running"}
+
+        now_ms = queue.registry.now_ms()
+        due_ms, deliveries = _due_time_and_deliveries(queue, item)
+        if due_ms <= now_ms:
+            return {"outcome": "waiting"}
+        if not await _store(queue, QueueSettlement(queue.realm, queue.name, number, RETRY, deliveries, now_ms)):
+            return {"outcome": "gone"}
+        if queue.window is not None:
+            _make_due(queue, queue.window, item, now_ms)
+        return {"outcome": "waiting"}
+
+
+@contextmanager
+def _withholding(queue: Queue, number: int) -> Iterator[None]:
+    """Keep a job from being delivered, and its queue from being unloaded, during a ``with`` block."""
+    withheld = queue.withheld or set()
+    if queue.is_awaiting_claims:
+        raise errors.Unavailable("the queue has a new leader, which does not know yet which jobs are running")
+    if number in withheld:
+        raise errors.Unavailable(f"another request is changing job {number}; try again")
+    if len(withheld) >= WITHHELD_MAX:
+        raise errors.Full(f"{WITHHELD_MAX} jobs of this queue are already being changed; try again later")
+
+    withheld.add(number)
+    queue.withheld = withheld
+    queue.settling += 1
+    try:
+        yield
+    finally:
+        withheld.remove(number)
+        queue.withheld = withheld or None
+        queue.settling -= 1
+        queue.run()
+
+
+def _is_led_here(queue: Queue) -> bool:
+    return queue.registry.find(queue.realm, queue.name) is queue
+
+
+async def _read_job(queue: Queue, number: int) -> QueueItem | None:
+    item = await load_item(queue, number)
+    if not _is_led_here(queue):
+        raise errors.Unavailable("another node leads the queue now")
+    return item
+
+
+def _stored_key_digest(item: QueueItem) -> str | None:
+    metadata: dict[str, str] = decode_frame(item.frame).get(kinds.METADATA, {})
+    return metadata.get(CANCEL_KEY_LABEL)
+
+
+def _due_time_and_deliveries(queue: Queue, item: QueueItem) -> tuple[int, int]:
+    """Return a job's current due time and delivery count. The store may not have its latest retry yet."""
+    entry = None if queue.window is None else queue.window.entries.get(item.number)
+    current = item if entry is None else entry
+    return current.due_ms, current.deliveries
+
+
+async def _store(queue: Queue, settlement: QueueSettlement) -> bool:
+    """Store a change, and return False if the job no longer exists. Raises ``RelayError``."""
+    stored: Deferred[object] = Deferred()
+    queue.registry.flush()  # A buffered retry of this job would otherwise overwrite the change.
+    queue.registry.store.settle([settlement], stored.callback)
+    await stored
+
+    if not _is_led_here(queue):
+        # The new leader has not withheld the job, and may have delivered it before it saw the change.
+        raise errors.Unavailable("the queue's leader changed during the request", outcome="unknown")
+    if isinstance(settlement.error, errors.NotFound):
+        return False
+    if settlement.error is not None:
+        raise settlement.error
+    queue.overdue_scan = None
+    return True
+
+
+def _remove_cancelled(queue: Queue, item: QueueItem) -> None:
+    """Remove a job that has been deleted from the store from the queue's counts and window."""
+    window = queue.window
+    if window is not None and item.number in window.settling:
+        return  # A consumer has claimed it late and settled it. That settlement updates the counts.
+
+    queue.waiting = max(0, queue.waiting - 1)
+    queue.bytes = max(0, queue.bytes - len(item.frame) - OVERHEAD_BYTES)
+    if window is None:
+        return
+    if queue.is_reading:
+        window.stale.add(item.number)
+
+    entry = window.entries.get(item.number)
+    if entry is None:
+        return
+    if entry.state == DELAYED:
+        # It blocks nothing yet. Settling it would let its successor overtake earlier jobs with the same ordering key.
+        entry.cancel()
+        window.forget(entry)
+        return
+    if entry.state == READY:
+        window.ready[entry.priority].remove(entry)  # A paused queue would keep it there for ever.
+    if entry.consumer is not None:
+        entry.consumer.end_lease(entry)
+    window.settle(entry)
+    window.settled(entry, queue.is_reading)
+
+
+def _make_due(queue: Queue, window: QueueWindow, item: QueueItem, now_ms: int) -> None:
+    """Tell the window that a job's due time in the store is now ``now_ms``."""
+    if queue.is_reading:
+        window.is_read_outdated = True
+
+    entry = window.entries.get(item.number)
+    if entry is not None:
+        entry.due_ms = now_ms
+        if entry.state in (DELAYED, RETRYING):
+            entry.cancel()
+            window.mark_due(entry)
+    elif item.number <= window.cursor:
+        # The window has skipped the job, and would not read it again before its former due time.
+        if window.skipped_delays is None:
+            window.skipped_delays = SkippedDelays()
+        window.skipped_delays.add(item.number, now_ms)
+        window.skipped_delays.advance(now_ms)
+    elif window.priority_index is not None and not item.ordering_key:
+        window.priority_index.add_candidate(item.number, item.priority)

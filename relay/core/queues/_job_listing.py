@@ -1,0 +1,198 @@
+"""Describes and searches the jobs of a queue, and lists its workers. This runs on the queue's leader.
+
+Stores list messages only by number, so a search reads them in order. It reads small pages in separate reactor
+iterations, and stops after ``EXAMINED_MAX`` jobs or ``EXAMINED_BYTES_MAX``. The caller continues from ``next``.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+
+from relay import errors
+from relay.core.queues.cluster.leader import RemoteSessionProxy
+from relay.core.queues.consumers import Consumer, SessionConsumer
+from relay.core.queues.window import SETTLING
+from relay.interfaces.records import QueueItem, is_end
+from relay.wire import kinds
+from relay.wire.binary import decode_frame
+from relay.wire.internode import node_of
+
+if TYPE_CHECKING:
+    from relay.core.queues.queue import Queue
+
+EXAMINED_MAX: Final = 10_000
+EXAMINED_BYTES_MAX: Final = 16_777_216
+READ_COUNT_MAX: Final = 250
+"""The most jobs in one read. Redis serves no other client during a read."""
+READ_BYTES: Final = 262_144
+
+
+def load_items(queue: Queue, after: int, limit: int, is_dead: bool = False) -> Deferred[Sequence[QueueItem]]:
+    """Read a page of a queue's waiting messages or dead letters. Fails with ``RelayError``."""
+    result: Deferred[Sequence[QueueItem]] = Deferred()
+
+    def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
+        if isinstance(items, errors.RelayError):
+            result.errback(items)
+        else:
+            result.callback(items)
+
+    queue.registry.store.load(queue.realm, queue.name, after, limit, is_dead, loaded)
+    return result
+
+
+async def load_item(queue: Queue, number: int, is_dead: bool = False) -> QueueItem | None:
+    """Read one waiting message or dead letter, or return None if there is none with this number."""
+    items = await load_items(queue, number - 1, 1, is_dead)
+    return items[0] if items and items[0].number == number else None
+
+
+def holder_of(queue: Queue, number: int) -> Consumer | None:
+    """Return the consumer that may be working on a job, or None.
+
+    That includes a consumer whose lease has expired, because it can still renew the lease or acknowledge the job.
+    """
+    if queue.claims and number in queue.claims:
+        return queue.claims[number]
+    window = queue.window
+    entry = None if window is None else window.entries.get(number) or window.settling.get(number)
+    if entry is None or entry.consumer is None:
+        return None
+    return entry.consumer if entry.state == SETTLING or number in entry.consumer.held else None
+
+
+def state_of(queue: Queue, item: QueueItem, now_ms: int) -> str:
+    """Return ``running``, ``retrying``, ``delayed`` or ``waiting`` for a job that is not a dead letter."""
+    if holder_of(queue, item.number) is not None:
+        return "running"
+    if item.due_ms <= now_ms:
+        return "waiting"
+    return "retrying" if item.deliveries else "delayed"
+
+
+async def show_job(queue: Queue, number: int) -> dict[str, Any] | None:
+    """Describe one job or dead letter, or return None if there is none with this number."""
+    item = await load_item(queue, number)
+    if item is not None:
+        return _describe_job(queue, item, state_of(queue, item, queue.registry.now_ms()))
+    item = await load_item(queue, number, is_dead=True)
+    return None if item is None else _describe_job(queue, item, "dead")
+
+
+async def find_jobs(queue: Queue, *, state: str, search: str, after: int, limit: int, bytes_max: int) -> dict[str, Any]:
+    """Return a page of the jobs that are in ``state`` and contain ``search``. An empty value matches every job."""
+    is_dead = state == "dead"
+    search = search.casefold()
+    jobs: list[dict[str, Any]] = []
+    listed_bytes = 0
+    examined = 0
+    examined_bytes = 0
+
+    while examined < EXAMINED_MAX and examined_bytes < EXAMINED_BYTES_MAX:
+        if examined:
+            # A memory store answers at once, so nothing else would give other clients a turn.
+            await deferLater(queue.registry.clock, 0)
+        wanted = READ_COUNT_MAX if state or search else min(READ_COUNT_MAX, limit - len(jobs) + 1)
+        count = queue.estimate_count(READ_BYTES, wanted)
+        items = await load_items(queue, after, count, is_dead)
+
+        now_ms = queue.registry.now_ms()
+        for item in items:
+            if len(jobs) == limit or listed_bytes >= bytes_max:
+                return {"jobs": jobs, "next": after, "examined": examined}
+            after = item.number
+            examined += 1
+            examined_bytes += len(item.frame)
+            item_state = "dead" if is_dead else state_of(queue, item, now_ms)
+            if state in ("", item_state) and (not search or _contains(item, search)):
+                jobs.append(_describe_job(queue, item, item_state))
+                listed_bytes += len(item.frame)
+        if is_end(items, count):
+            return {"jobs": jobs, "next": 0, "examined": examined}
+    return {"jobs": jobs, "next": after, "examined": examined}
+
+
+def _contains(item: QueueItem, search: str) -> bool:
+    """Return whether a job's body, name, sender, ordering key or reason contains the case-folded ``search``."""
+    try:
+        stored = decode_frame(item.frame)
+    except errors.RemoteProtocolError:
+        return False  # A damaged job has no text. It is still listed without a search.
+    body = stored.body.decode(errors="replace")
+    texts = body, stored.name, stored.get(kinds.FROM_USER, ""), item.ordering_key, item.reason
+    return any(search in text.casefold() for text in texts)
+
+
+def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
+    description = describe_item(item)
+    description["state"] = state
+    holder = holder_of(queue, item.number) if state == "running" else None
+    if holder is not None:
+        description["worker"] = _worker_id(holder)
+        description["deliveries"] = item.deliveries + 1  # The store counts a delivery only once it has failed.
+    return description
+
+
+def describe_item(item: QueueItem) -> dict[str, Any]:
+    """Describe a stored message as a JSON-compatible dictionary, with its body in base64."""
+    description: dict[str, Any] = {
+        "offset": item.number,
+        "accepted_at": item.at_ms,
+        "priority": item.priority,
+        "deliveries": item.deliveries,
+    }
+    optional = {
+        "deliver_at": item.due_ms,
+        "expires_at": item.expires_ms,
+        "ordering_key": item.ordering_key,
+        "reason": item.reason,
+    }
+    description.update({key: value for key, value in optional.items() if value})
+
+    try:
+        stored = decode_frame(item.frame)
+    except errors.RemoteProtocolError:
+        description["data"] = b64encode(item.frame).decode()
+        return description
+
+    description["name"] = stored.name
+    user = stored.get(kinds.FROM_USER)
+    if user:
+        description["from_user"] = user
+    description["codec"] = stored.codec
+    description["data"] = b64encode(stored.body).decode()
+    return description
+
+
+def list_workers(queue: Queue, after: str, limit: int) -> dict[str, Any]:
+    """Return a page of a queue's consumers, in the order of their IDs."""
+    consumers = {_worker_id(consumer): consumer for consumer in queue.consumers or ()}
+    ids = sorted(worker for worker in consumers if worker > after)
+    workers = [_describe_worker(worker, consumers[worker]) for worker in ids[:limit]]
+    return {"workers": workers, "next": ids[limit - 1] if len(ids) > limit else ""}
+
+
+def _worker_id(consumer: Consumer) -> str:
+    """Return the ID of a consumer's session. A consumer inside the node, such as a bridge, has none."""
+    return consumer.session.id if isinstance(consumer, SessionConsumer) else f"$node-{id(consumer):x}"
+
+
+def _describe_worker(worker: str, consumer: Consumer) -> dict[str, Any]:
+    description = {
+        "worker": worker,
+        "connected": consumer.is_reachable(),
+        "running": len(consumer.held),
+        "prefetch": consumer.credits,
+        "lease_s": consumer.lease_s,
+    }
+    if isinstance(consumer, SessionConsumer):
+        session: object = consumer.session
+        description["user"] = consumer.session.user
+        if isinstance(session, RemoteSessionProxy):
+            description["node"] = str(node_of(session.node))
+    return description

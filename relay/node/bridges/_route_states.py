@@ -1,0 +1,48 @@
+"""Describes the sources and sinks of the ``bridges`` section for the admin API."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
+
+from relay.admin.schema._bridges import BridgeOutage, BridgeShown
+from relay.config.bridges import Bridge, Sink, Source
+
+if TYPE_CHECKING:
+    from relay.bridges.brokers.reconnect import ReconnectingService
+    from relay.core.queues.queues import Queues
+
+
+def describe_routes(
+    bridges: Iterable[Bridge], services: Iterable[ReconnectingService], queues: Queues
+) -> Iterator[BridgeShown]:
+    """Yield the state of each of ``services``, which run the sources and sinks of ``bridges``."""
+    routes: dict[str, Source | Sink] = {}
+    for bridge in bridges:
+        routes |= {source.name: source for source in bridge.sources}
+        routes |= {sink.name: sink for sink in bridge.sinks}
+    for service in services:
+        yield _describe(routes[service.params.name], service, queues)
+
+
+def _describe(route: Source | Sink, service: ReconnectingService, queues: Queues) -> BridgeShown:
+    counts = service.counts
+    waiting = counts.waiting
+    if isinstance(route, Sink) and route.queue:
+        # Only the queue's leader has the queue, so the sum over all nodes counts it once.
+        queue = queues.registry.find(route.realm, route.queue)
+        waiting = 0 if queue is None else queue.waiting
+
+    return BridgeShown(
+        bridge=route.name,
+        direction="sink" if isinstance(route, Sink) else "source",
+        kind=service.params.broker.kind,
+        topic="" if isinstance(route, Sink) and route.events else route.topic,
+        realm=route.realm,
+        state="up" if service.up else "down",
+        waiting=waiting,
+        delivered=counts.delivered,
+        failures=counts.failed,
+        dropped=sum(counts.dropped.values()),
+        outages=() if service.up else (BridgeOutage(error=service.error or "not connected yet"),),
+    )
