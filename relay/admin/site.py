@@ -20,9 +20,10 @@ from relay.interfaces.problems import PROBLEM_KINDS
 from relay.util.addresses import NetworkFilter
 
 CONSOLE: Final = (
-    "api", "attention", "banner", "channels", "chart", "cluster", "confirm", "detail", "dom", "format", "list",
-    "log", "main", "maintenance", "nodes", "overview", "polled", "procedures", "queues", "reader", "reference",
-    "rooms", "rows", "sessions", "settings", "tokens", "trace", "try", "users", "value", "webhooks",
+    "api", "attention", "banner", "bridges", "channels", "chart", "cluster", "confirm", "detail", "dom", "format",
+    "jobs", "list", "log", "main", "maintenance", "nodes", "overview", "polled", "problems", "procedures", "queues",
+    "reader", "reference", "retained", "rooms", "rows", "schedules", "sessions", "settings", "tokens", "trace", "try",
+    "users", "value", "webhooks",
     "network", "table", "topology",
 )  # fmt: skip
 """The console's JavaScript modules."""

@@ -1,4 +1,4 @@
-/** The card that opens the Overview: problems of the nodes, ineffective access settings, overdue jobs and dead letters. */
+/** The card that opens the Overview: problems of the nodes, ineffective access settings, overdue jobs, dead letters and bridges that are down. */
 
 import { ask, clusterStatus } from "./api.js";
 import { h, marked, named, update } from "./dom.js";
@@ -17,6 +17,12 @@ function backlogItem(row) {
   return queueItem(row.queue, `is ${duration(row.overdue_ms)} behind: ${count(row.waiting)} queued, ${state}`);
 }
 
+/** @param {import("./operations.js").BridgeShown} row */
+function bridgeItem(row) {
+  const link = h("a", { href: `#/bridges/${encodeURIComponent(row.bridge)}` }, named(row.bridge));
+  return h("li", {}, "Bridge ", link, ` is down, with a backlog of ${count(row.waiting)}`);
+}
+
 export class Attention extends Reader {
   constructor() {
     super(5000, "status");
@@ -25,15 +31,17 @@ export class Attention extends Reader {
   }
 
   async load() {
-    const [{ troubles, views }, overdue, dead] = await Promise.all([
+    const [{ troubles, views }, overdue, dead, { bridges }] = await Promise.all([
       clusterStatus(),
       ask("queue.list", { order: "overdue", limit: QUEUES_MAX }),
       ask("queue.list", { order: "dead", limit: QUEUES_MAX }),
+      ask("bridge.list", {}),
     ]);
     const accessWarnings = [...new Set(views.flatMap((view) => view.health.access_warnings))];
     const items = [
       ...troubles.map((text) => h("li", { class: "bad" }, text)),
       ...accessWarnings.map((text) => h("li", {}, ...marked(text))),
+      ...bridges.filter((row) => row.state === "down").map(bridgeItem),
       ...overdue.queues.filter((row) => row.overdue_ms >= OVERDUE_MS_MIN).map(backlogItem),
       ...dead.queues.filter((row) => row.dead).map((row) => queueItem(row.queue, `has ${several(row.dead, "dead letter")}`)),
     ];

@@ -1,4 +1,4 @@
-/** The Channels page: the list, and a channel's presence, history and publish form. */
+/** The Channels page: the list, and a channel's last value, presence, history and publish form. */
 
 /**
  * @import {ChannelShown, HistoryPage, MessageShown} from "./operations.js"
@@ -11,6 +11,7 @@ import { confirm } from "./confirm.js";
 import { action, Detail, Split } from "./detail.js";
 import { h, named, notify } from "./dom.js";
 import { count, rate, several } from "./format.js";
+import { retainedList, retainedSection } from "./retained.js";
 import { heading, line, typed, whole } from "./value.js";
 
 const PAGE = 20;
@@ -19,7 +20,7 @@ const PATTERN = /(^|\.)\*\*?(\.|$)/;
 
 /** @type {Listed<ChannelShown>} */
 const KIND = {
-  path: "channels", title: "Channels", one: "channel", order: "by name", empty: "No channel has subscribers, a history or recent publications.",
+  path: "channels", title: "Channels", one: "channel", order: "by name", empty: "No channel has subscribers, a history, a last value or recent publications.",
   read: async ({ search, order }, limit, after) => {
     const page = await ask("channel.list", { search, order: order === "members" || order === "rate" ? order : "name", stored: true, samples: SPARK, limit, after });
     return { rows: page.channels, next: page.next, from: page };
@@ -35,14 +36,24 @@ const KIND = {
     { name: "trend", title: "Last 2 min", kind: "number wide", order: (each) => each.rates.reduce((sum, one) => sum + (one * STEP_MS) / 1000, 0), cell: (each) => !PATTERN.test(each.channel) && spark(each.rates) },
   ],
   filters: [],
+  tools: [h("a", { class: "button", href: "#/retained" }, "Last values")],
 };
 
 /** @param {string} id @param {URLSearchParams} state */
 export const channels = (id, state) => new Split(KIND, ChannelDetail, id, state);
 
-/** @extends {Detail<ChannelShown>} */
+/** @param {string} id @param {URLSearchParams} state @returns {import("./main.js").Page} */
+export function retained(id, state) {
+  const page = new Split(retainedList(state, () => void page.list.refresh()), ChannelDetail, id, state);
+  return page;
+}
+
+/**
+ * @template Row
+ * @extends {Detail<Row>}
+ */
 class ChannelDetail extends Detail {
-  /** @param {string} id @param {List<ChannelShown>} list */
+  /** @param {string} id @param {List<Row>} list */
   constructor(id, list) {
     super(id, list);
     this.pattern = PATTERN.test(id);
@@ -50,6 +61,7 @@ class ChannelDetail extends Detail {
     this.older = [];
     this.more = 0;
     this.redraw = false;
+    this.retained = h("div", { class: "retained" });
     this.members = h("div");
     this.history = h("div");
     const encoded = encodeURIComponent(id);
@@ -58,7 +70,7 @@ class ChannelDetail extends Detail {
       action("Subscribe a user …", () => this.join()),
     );
     this.chart = new Chart({ title: "Publications", about: "counted while the console is in use", unit: "/s", write: rate, least: 1, place: "inset", lines: [{ name: "published", now: last }] });
-    if (!this.pattern) this.body.append(this.chart.element, this.#publisher());
+    if (!this.pattern) this.body.append(this.retained, this.chart.element, this.#publisher());
   }
 
   #publisher() {
@@ -86,6 +98,7 @@ class ChannelDetail extends Detail {
       ["Subscribers", count(seen.members)],
       ["History", this.pattern ? "stored per channel" : page ? (page.last ? `${count(page.last - (page.first || 1) + 1)} stored, up to offset ${count(page.last)}` : "enabled, empty") : "disabled"],
     ]);
+    this.part(this.retained, seen.retained.flatMap((value) => retainedSection(value, (change) => this.change(change))));
     this.part(this.members, (members?.members.length ? [
       h("h3", {}, members.count > MEMBERS_SHOWN ? `Presence, ${MEMBERS_SHOWN} of ${count(members.count)}` : "Presence"),
       h("p", { class: "names" }, ...members.members.slice(0, MEMBERS_SHOWN).map((each) =>

@@ -9,7 +9,8 @@
 
 import { authEvents, Problem, restoreLogin, signIn, signOut, SITE_LOGIN, who } from "./api.js";
 import { Banner } from "./banner.js";
-import { channels } from "./channels.js";
+import { bridges } from "./bridges.js";
+import { channels, retained } from "./channels.js";
 import { Cluster } from "./cluster.js";
 import { h, pairs, put, svg } from "./dom.js";
 import { Log, Refusals } from "./log.js";
@@ -20,6 +21,7 @@ import { procedures } from "./procedures.js";
 import { queues } from "./queues.js";
 import { Reference } from "./reference.js";
 import { rooms } from "./rooms.js";
+import { schedules } from "./schedules.js";
 import { sessions } from "./sessions.js";
 import { Settings } from "./settings.js";
 import { Tokens } from "./tokens.js";
@@ -46,6 +48,7 @@ const GROUPS = [
     overview: ["Overview", (_, state) => new Overview(state)], sessions: ["Sessions", sessions], users: ["Users", users], channels: ["Channels", channels],
     procedures: ["Procedures", procedures], queues: ["Queues", queues], rooms: ["Rooms", rooms], webhooks: ["Webhooks", webhooks], cluster: ["Cluster", () => new Cluster()],
     network: ["Network", (_, state) => new Network(state)],
+    bridges: ["Bridges", bridges],
   }],
   ["Develop", {
     trace: ["Trace", (_, state) => new Trace(state)], try: ["Try", (_, state) => new Try(state)], tokens: ["Tokens", () => new Tokens()], api: ["API", (_, state) => new Reference(state)],
@@ -54,13 +57,16 @@ const GROUPS = [
     refusals: ["Rejections", (_, state) => new Refusals(state)], log: ["Log", (_, state) => new Log(state)], maintenance: ["Maintenance", (_, state) => new Maintenance(state)], settings: ["Configuration", (_, state) => new Settings(state)],
   }],
 ];
-const PAGES = Object.assign({}, ...GROUPS.map(([, pages]) => pages));
+/** @type {Record<string, [string, Make, string]>} pages that are reached from another page, with that page's URL name */
+const SUBPAGES = { retained: ["Last values", retained, "channels"], schedules: ["Schedules", schedules, "queues"] };
+const PAGES = Object.assign({}, SUBPAGES, ...GROUPS.map(([, pages]) => pages));
 /** SVG paths in a square of 16 units. @type {Record<string, string>} */
 const ICONS = {
   overview: "M1 9h3l2-6 4 10 2-5h3", sessions: "M2 3h12v8H2zM5 14h6", users: "M8 8a3 3 0 1 0-.1 0M2 15c1-6 11-6 12 0", channels: "M7 2 5 14m6-12L9 14M3 6h11M2 10h11",
   procedures: "M2 5h12l-3-3m3 9H2l3 3", queues: "M2 4v8m4-8v8m3-4h6l-3-3m3 3-3 3", webhooks: "M7 3H2v11h11V9M7 9l7-7h-4m4 0v4", cluster: "M6 1h4v4H6zM1 11h4v4H1zm10 0h4v4h-4zM3 11l5-6 5 6",
   rooms: "M2 2h12v12H2zM5 5h1m1.5 3h1m1.5 3h1",
   network: "M8 2a6 6 0 1 0 .1 0M2 8h12M8 2c-3.5 3-3.5 9 0 12c3.5-3 3.5-9 0-12",
+  bridges: "M1 12h14M3 12V4m10 8V4M3 5c2 5 8 5 10 0M8 9v3",
   trace: "M2 3h6M5 8h6m-2 5h5", try: "M4 2v12l9-6z", tokens: "M5 8a3 3 0 1 0 .1 0M7 9l7-7m-2 2 2 2", api: "M5 4 1 8l4 4m6-8 4 4-4 4",
   refusals: "M8 2a6 6 0 1 0 .1 0M4 4l8 8", log: "M3 1h10v14H3zm3 4h4M6 8h4m-4 3h2", maintenance: "M2 14l6-6a4 4 0 0 1 3-6v3h3A4 4 0 0 1 8 8", settings: "M2 5h12M2 11h12M6 3v4m4 2v4",
 };
@@ -94,8 +100,8 @@ function go() {
   if (page?.open && name === shown && `${page.state}` === `${state}`) return page.open(id);
   page?.close();
   shown = name;
-  /** @type {[string, Make]} */
-  const [title, make] = PAGES[name];
+  /** @type {[string, Make, string?]} */
+  const [title, make, place = name] = PAGES[name];
   page = make(id, state);
   document.title = `${title} · relay`;
   put(main, banner?.element, page.element);
@@ -103,7 +109,7 @@ function go() {
   const button = document.querySelector(".menu");
   if (button) button.textContent = title;
   for (const link of document.querySelectorAll("nav.places a")) {
-    if (link.getAttribute("href") === `#/${name}`) link.setAttribute("aria-current", "page");
+    if (link.getAttribute("href") === `#/${place}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
 }

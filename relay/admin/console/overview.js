@@ -11,6 +11,7 @@ import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, milliseconds, rate, several } from "./format.js";
 import { answered, chooser, nodeName, nodesOf, rememberNames } from "./nodes.js";
 import { Polled } from "./polled.js";
+import { EndedProblems } from "./problems.js";
 
 const EACH_MS = 2000;
 /** A node that has been up for this much less than the charts show is marked as having started later. */
@@ -58,6 +59,7 @@ export class Overview extends Polled {
     this.place = h("h2");
     this.facts = h("dl", { class: "usage" });
     this.attention = new Attention();
+    this.ended = new EndedProblems();
     /** @type {"minutes" | "day"} */
     this.span = "minutes";
     this.tools.append(chooser(state, () => {
@@ -67,6 +69,7 @@ export class Overview extends Polled {
     this.element.classList.add("overview");
     this.element.append(
       this.attention.element,
+      this.ended.element,
       this.coverage,
       h("div", { class: "cards charts" }, ...this.charts.map((each) => each.element)),
       h("section", { class: "card more" }, this.place, this.facts),
@@ -77,6 +80,7 @@ export class Overview extends Polled {
   close() {
     super.close();
     this.attention.close();
+    this.ended.close();
   }
 
   #spans() {

@@ -1,4 +1,4 @@
-/** The Queues page: the list, and a queue's messages and dead letters. */
+/** The Queues page: the list, and a queue's details and dead letters. */
 
 /**
  * @import {QueuedShown, QueueShown} from "./operations.js"
@@ -10,9 +10,9 @@ import { Chart, last, latestRate, SAMPLES, spark, SPARK, STEP_MS } from "./chart
 import { confirm } from "./confirm.js";
 import { action, Detail, readOnlyNotice, Split } from "./detail.js";
 import { h, named, notify, update } from "./dom.js";
-import { bytes, count, dateAndTime, duration, rate, several } from "./format.js";
+import { bytes, count, duration, rate, several } from "./format.js";
+import { JobBrowser, jobItem } from "./jobs.js";
 import { nodeColumn } from "./nodes.js";
-import { heading, line, whole } from "./value.js";
 
 const PAGE = 20;
 /** The prefix of a user's inbox queue. */
@@ -45,6 +45,7 @@ const KIND = {
     { name: "dead", title: "Dead", kind: "number", largest: "dead", order: (each) => each.dead, cell: (each) => h("span", { class: each.dead ? "bad" : "none" }, count(each.dead)) },
   ],
   filters: [],
+  tools: [h("a", { class: "button", href: "#/schedules" }, "Schedules")],
 };
 
 /** @param {string} id @param {URLSearchParams} state */
@@ -57,22 +58,19 @@ class QueueDetail extends Detail {
     super(id, list);
     /** @type {QueueShown | undefined} */
     this.queue = undefined;
-    this.limit = { dead: PAGE, waiting: PAGE };
+    this.deadLimit = PAGE;
     this.dead = h("div");
-    this.waiting = h("div");
+    this.jobs = new JobBrowser(this);
     this.depth = new Chart({ title: "Depth", about: "all messages, even if delayed or in flight", write: count, least: 10, place: "inset", lines: [{ name: "queued", now: last }] });
     this.rates = new Chart({ title: "Rates", about: "messages per second", unit: "/s", write: rate, least: 1, place: "inset", lines: [{ name: "enqueued", now: last }, { name: "acknowledged", now: last }] });
-    this.body.append(this.depth.element, this.rates.element);
+    this.body.append(this.depth.element, this.rates.element, this.dead, this.jobs.element);
     const note = readOnlyNotice();
     if (note) this.actions.after(note);
   }
 
   async load() {
     const [queue] = (await ask("queue.list", { pattern: this.id, samples: SAMPLES, limit: 1 })).queues;
-    const [dead, waiting] = await Promise.all([
-      queue?.dead ? ask("queue.peek", { queue: this.id, dead: true, limit: this.limit.dead }) : { messages: [], more: false },
-      queue?.waiting ? ask("queue.peek", { queue: this.id, limit: this.limit.waiting }) : { messages: [], more: false },
-    ]);
+    const dead = queue?.dead ? await ask("queue.peek", { queue: this.id, dead: true, limit: this.deadLimit }) : { messages: [], more: false };
     if (this.closed) return;
     this.queue = queue;
     const encoded = encodeURIComponent(this.id);
@@ -88,36 +86,23 @@ class QueueDetail extends Detail {
       ["Consumers", count(queue?.consumers ?? 0)], ["Queued", count(queue?.waiting ?? 0)], ["In flight", count(queue?.in_flight ?? 0)],
       ["Oldest message", oldest(queue)], ["Dead letters", count(queue?.dead ?? 0)], ["Size", bytes(queue?.bytes ?? 0)],
     ]);
-    this.#draw("dead", dead, `Dead letters (${count(queue?.dead ?? 0)})`);
-    this.#draw("waiting", waiting, `Queued (${count(queue?.waiting ?? 0)})`);
+    this.#drawDead(dead, queue?.dead ?? 0);
+    await this.jobs.refresh(queue);
   }
 
-  /** @param {"dead" | "waiting"} which @param {{messages: readonly QueuedShown[], more: boolean}} found @param {string} title */
-  #draw(which, found, title) {
-    const { messages, more } = found;
-    const dead = which === "dead";
-    this.part(this[which], (messages.length ? [
-      h("h3", {}, title),
-      dead && h("p", { class: "actions" }, action("Requeue all", () => this.requeue([])), action("Delete all …", () => this.remove([]), { bad: true })),
-      h("ol", { class: "said" }, ...messages.map((each) => this.#message(each, dead))),
+  /** @param {{messages: readonly QueuedShown[], more: boolean}} found @param {number} total */
+  #drawDead({ messages, more }, total) {
+    const item = (/** @type {QueuedShown} */ each) =>
+      jobItem(each, action("Requeue", () => this.requeue([each.offset])), action("Delete …", () => this.remove([each.offset]), { bad: true }));
+    this.part(this.dead, (messages.length ? [
+      h("h3", {}, `Dead letters (${count(total)})`),
+      h("p", { class: "actions" }, action("Requeue all", () => this.requeue([])), action("Delete all …", () => this.remove([]), { bad: true })),
+      h("ol", { class: "said" }, ...messages.map(item)),
       more && h("button", { type: "button", click: () => {
-        this.limit[which] = Math.min(1000, this.limit[which] * 3);
+        this.deadLimit = Math.min(1000, this.deadLimit * 3);
         void this.read();
       } }, "Show more"),
     ] : []));
-  }
-
-  /** @param {QueuedShown} each @param {boolean} dead */
-  #message(each, dead) {
-    return h("li", { "data-id": each.offset }, h("details", {},
-      h("summary", {}, heading(each, each.due_ms > Date.now() ? `${each.name} (delayed)` : each.name),
-        each.reason && h("span", { class: "reason" }, each.reason), h("span", { class: "line", dir: "auto" }, line(each))),
-      whole(each),
-      h("p", { class: "about" }, [
-        each.user && `from ${each.user}`, each.deliveries && `delivered ${several(each.deliveries, "time")}`, each.due_ms && `not before ${dateAndTime(each.due_ms)}`,
-        each.expires_ms && `expires ${dateAndTime(each.expires_ms)}`, each.ordering_key && `ordering key ${each.ordering_key}`,
-      ].filter(Boolean).join(" · "))),
-    dead && h("p", { class: "actions" }, action("Requeue", () => this.requeue([each.offset])), action("Delete …", () => this.remove([each.offset]), { bad: true })));
   }
 
   stop() {

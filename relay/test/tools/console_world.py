@@ -51,6 +51,7 @@ PAGES: Final = (
     "queues",
     "rooms",
     "webhooks",
+    "bridges",
     "cluster",
     "network",
     "trace?channel=orders.*",

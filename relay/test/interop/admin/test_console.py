@@ -21,6 +21,7 @@ from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.tools.console_types import declarations
 from relay.test.tools.console_world import BOSS, CONFIG, PAGES, VIEWER, Talker, operate, sign_in
+from relay.util.ports import free_port
 
 CONSOLE = Path(str(files("relay") / "admin" / "console"))
 TYPESCRIPT = {"typescript": "5.9.3"}
@@ -61,10 +62,13 @@ class FileTests(SynchronousTestCase):
         self.assertEqual(result.stdout + result.stderr, "")
 
 
-class ConsoleTests(SynchronousTestCase):
+class ConsoleCase(SynchronousTestCase):
+    def make_config(self):
+        return CONFIG
+
     def setUp(self):
         require("chromium")
-        self.node = NodeProcess(CONFIG).on_terminal()
+        self.node = NodeProcess(self.make_config()).on_terminal()
         self.addCleanup(self.node.close)
         self.node.start()
         self.tab = browsers.Tab()
@@ -87,6 +91,8 @@ class ConsoleTests(SynchronousTestCase):
     def press_keys(self, *keys: str) -> None:
         self.tab.driver.switch_to.active_element.send_keys(*keys)
 
+
+class ConsoleTests(ConsoleCase):
     def test_session_is_found_and_disconnected_by_keyboard(self):
         """Signs in with the link from the terminal. A user name that contains HTML is shown as text."""
         tab = self.tab
@@ -254,6 +260,53 @@ class ConsoleTests(SynchronousTestCase):
         tab.wait(lambda: tab.texts("button:disabled") == ["Create token"])
         self.assertIn("auth.jwt", tab.texts("button:disabled + small")[0])
 
+    def test_one_job_is_found_cancelled_or_run(self):
+        tab = self.tab
+        courier = Talker(self.node.stream, HTML_NAME, "van")
+        self.addCleanup(courier.close)
+        courier.ask(kind="consume", name="reminders")
+        tomorrow_ms = int(time.time() + 86_400) * 1000
+        texts = [f"remind {number}" for number in range(1, 22)] + [HTML_NAME]
+        for text in texts:
+            operate(self.node, "enqueue", {"queue": "reminders", "text": text, "deliver_at": tomorrow_ms})
+
+        sign_in(tab, self.node, "queues/reminders")
+        self.wait_for(".workers a", HTML_NAME)
+        self.assertEqual(tab.texts(".jobs .line"), texts[:20])
+        tab.one(".jobs .pages button:last-child").send_keys(Keys.ENTER)
+        tab.wait(lambda: tab.texts(".jobs .line") == texts[20:])
+
+        tab.one("#job-search").send_keys("שרה", Keys.ENTER)
+        self.wait_for(".jobs .line", HTML_NAME)
+        tab.one(".jobs .said .bad").send_keys(Keys.ENTER)
+        tab.one("dialog .main").click()
+        self.wait_for(".jobs > div > .about", "No match among 21 jobs.")
+
+        tab.one("#job-search").send_keys(Keys.CONTROL + "a", Keys.NULL, "#7", Keys.ENTER)
+        self.wait_for(".jobs .line", "remind 7")
+        tab.one(".jobs [data-id='Run now']").send_keys(Keys.ENTER)
+        self.assertEqual(courier.hear("push")["text"], "remind 7")
+        tab.wait(lambda: len(tab.texts(".jobs .line")) == 20)
+        tab.one("#job-state").send_keys("running")
+        self.wait_for(".jobs .line", "remind 7")
+        self.assertEqual((tab.texts(".jobs .said button"), tab.complaints()), ([], []))
+
+    def test_last_value_is_found_and_deleted(self):
+        tab = self.tab
+        for channel in ("lamp.attic", "lamp.hall"):
+            operate(self.node, "publish", {"channel": channel, "text": HTML_NAME, "retained": True})
+
+        sign_in(tab, self.node, "channels")
+        tab.wait(lambda: tab.texts(".sheet tbody a") == ["lamp.attic", "lamp.hall"])
+        tab.one(".tools a").click()
+        tab.wait(lambda: tab.texts(".sheet .line") == [HTML_NAME] * 2)
+        tab.one(".sheet tbody a").send_keys(Keys.ENTER)
+        self.wait_for(".retained .value", HTML_NAME)
+        tab.one(".retained .bad").send_keys(Keys.ENTER)
+        tab.one("dialog .main").click()
+        self.wait_for(".sheet tbody a", "lamp.hall")
+        self.assertEqual((tab.texts(".retained .value"), tab.complaints()), ([], []))
+
     def test_operator_tasks_work_on_every_page(self):
         """Requeues a dead letter, traces a message, creates a token, and opens every page without errors."""
         tab = self.tab
@@ -341,3 +394,29 @@ class ConsoleTests(SynchronousTestCase):
             self.wait_for(".places [aria-current]", PLACES.get(place, place.title()))
             tab.wait(lambda: tab.texts(".failed:not([hidden])") == [] and "\u00a0" not in tab.texts(".under"))
         self.assertEqual(tab.complaints(), [])
+
+
+class ConfiguredWorkTests(ConsoleCase):
+    def make_config(self):
+        sink = {"name": "export", "channel": "orders.*"}
+        return CONFIG | {
+            "schedules": [{"name": "report", "cron": "@yearly", "queue": "reports"}],
+            "bridges": [{"kind": "nats", "servers": [f"127.0.0.1:{free_port()}"], "sinks": [sink]}],
+        }
+
+    def test_schedule_and_disconnected_bridge_are_shown(self):
+        tab = self.tab
+        operate(self.node, "publish", {"channel": "orders.1", "text": "tea"})
+        sign_in(tab, self.node, "overview")
+        self.wait_for(".attention li", "Bridge export is down, with a backlog of 1")
+        tab.one(".attention a").click()
+        tab.wait(lambda: "refused" in "".join(tab.texts(".detail .reason")))
+
+        tab.driver.get(self.node.page + "console#/queues")
+        tab.wait(lambda: tab.texts(".tools a") == ["Schedules"])
+        tab.one(".tools a").click()
+        self.wait_for(".sheet tbody a", "report")
+        tab.one(".sheet tbody a").send_keys(Keys.ENTER)
+        self.wait_for(".detail [data-id='Queue'] a", "reports")
+        self.assertRegex(tab.texts(".detail [data-id='Next run'] dd")[0], r"^in \d")
+        self.assertEqual((tab.texts(".places [aria-current]"), tab.complaints()), (["Queues"], []))

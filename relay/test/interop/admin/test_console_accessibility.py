@@ -31,7 +31,7 @@ class AccessibilityTests(SynchronousTestCase):
         client.ask(kind="subscribe", name="orders.1")
         client.ask(kind="register", name="price.of")
         client.ask(kind="publish", name="$rejected")
-        operate(node, "publish", {"channel": "orders.1", "text": "tea"})
+        operate(node, "publish", {"channel": "orders.1", "text": "tea", "retained": True})
         operate(node, "enqueue", {"queue": "parcels", "text": "tea"})
 
         self.tab = Tab()
@@ -68,7 +68,7 @@ class AccessibilityTests(SynchronousTestCase):
         pages = self.links("nav.places a")
         self.assertIn("#/network", pages)
         found = []
-        for page in pages:
+        for page in [*pages, "#/retained", "#/schedules"]:
             self.open(page)
             found += self.check()
             for first_row in self.links(".list tbody a[data-row]")[:1]:
