@@ -10,13 +10,15 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any
 
 import attrs
+import peers
 from deployments import redis_server
-from overload_cases.case import Figure
+from overload_cases.case import STALL_MS_MAX, Figure
 from overload_cases.clients import JsonClient, MqttClient
-from overload_cases.servers import Server, Testbed
+from overload_cases.servers import Relay, Server, Testbed
 
 from relay.bench.server import cpu_s
 
@@ -27,6 +29,8 @@ DAY_MS = 86_400_000
 DUE_INTERVAL_MS = 10
 LEAD_MS = 100
 """The time allowed for enqueueing the jobs that are about to fall due."""
+SEARCHED_JOBS = 10_000
+"""The number of jobs that one search examines."""
 SUBSCRIPTIONS_PER_CLIENT = 1000
 HEARTBEAT_S = 600
 """Long enough for a whole case, because the clients answer pings only while they wait for a response."""
@@ -50,19 +54,30 @@ class Trial:
     lateness_ms: list[int] = attrs.field(factory=list)
     figures: list[Figure] = attrs.field(factory=list)
     _pids: list[int] = attrs.field(factory=list)
+    _redis_url: str = ""
 
-    def start_node(self, **sections: Any) -> Server:
+    def start_node(self, records_stalls: bool = False, **sections: Any) -> Server:
         """Start the node, with a Redis of its own if that is the store."""
         if self.store == "redis":
             (redis,) = self.testbed.enter_context(redis_server()).servers
             self._pids.append(redis.pid)
+            self._redis_url = redis.addresses["tcp"].replace("tcp:", "redis:")
             sections["store"] = {"kind": "redis"}
             sections["redis"] = {"address": redis.addresses["tcp"].replace("//", "")}
 
-        # Leave out the plugin that records stalls, whose timer would add the same cost to both sides.
-        node = self.testbed.start_server(has_tokens=False, handlers={}, timing={"heartbeat_s": HEARTBEAT_S}, **sections)
+        if not records_stalls:
+            sections["handlers"] = {}  # The timer of that plugin would add the same cost to both sides.
+        node = self.testbed.start_server(has_tokens=False, timing={"heartbeat_s": HEARTBEAT_S}, **sections)
         self._pids.append(node.process.pid)
         return node
+
+    def pop_longest_redis_command_ms(self) -> int:
+        """Return the duration of Redis's longest command since the last call. The first call starts measuring."""
+        command = partial(peers.output, peers.executable("redis-cli"), "-u", self._redis_url)
+        command("CONFIG", "SET", "latency-monitor-threshold", "1")
+        latencies_ms = command("LATENCY", "HISTORY", "command").split()[1::2]
+        command("LATENCY", "RESET")
+        return max(map(int, latencies_ms), default=0)
 
     def connect(self, node: Server) -> JsonClient:
         """Connect a client that stays until the case ends."""
@@ -200,6 +215,36 @@ def jobs(trial: Trial, size: int, per_round: int = 1000) -> Iterator[None]:
         yield
 
 
+def job_pages(trial: Trial, size: int) -> Iterator[None]:
+    """List a page of delayed jobs, search without a match, and show, run and cancel one job."""
+    node = trial.start_node(records_stalls=True)
+    assert isinstance(node, Relay)
+    trial.connect(node).request_all(itertools.repeat({**JOB, "deliver_at": _now_ms() + DAY_MS}, size))
+    call = partial(node.call_api, queue="jobs")
+    stalls_ms = []
+    commands_ms = []
+
+    for _ in range(trial.rounds):
+        yield
+        if trial.store == "redis":
+            trial.pop_longest_redis_command_ms()
+        offset = trial.rng.randint(1, size)
+        with node.measure() as cost, trial.measure(1):
+            call("queue.jobs", after=offset // 2, limit=1000)
+            call("queue.jobs", after=trial.rng.randint(0, max(0, size - SEARCHED_JOBS)), search="no such text")
+            if call("queue.run", offset=offset)["outcome"] == "waiting":
+                call("queue.job", offset=offset)
+            call("queue.cancel", offset=offset)
+        stalls_ms.append(cost.stall_ms)
+        if trial.store == "redis":
+            commands_ms.append(trial.pop_longest_redis_command_ms())
+
+    trial.figures.append(Figure("longest stall, ms (0: under 20)", max(stalls_ms), most=STALL_MS_MAX))
+    if commands_ms:
+        trial.figures.append(Figure("Redis's longest command, ms", max(commands_ms), most=STALL_MS_MAX))
+    yield
+
+
 def schedules(trial: Trial, size: int, per_round: int = 50) -> Iterator[None]:
     """Run schedules that are due every second, among others that are due once a year."""
     yearly = [{"name": f"yearly{index}", "cron": "@yearly", "queue": "reports"} for index in range(size)]
@@ -280,6 +325,7 @@ CASES = {
         Case(subscriptions),
         Case(retained),
         Case(jobs),
+        Case(job_pages, size=500_000, ratio_max=1.5),
         Case(schedules, usual_size=100, size=1000),
         Case(sessions, usual_size=1000, size=10_000),
     )
