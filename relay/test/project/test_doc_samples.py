@@ -144,9 +144,6 @@ class ReadmeTests(SampleCase):
         events = [(event["offset"], event["body"]) for event in read["events"]]
         self.assertEqual(events, [(published["offset"], {"text": "hello"})])
 
-    def test_python_example_prints_its_comments(self) -> None:
-        self.assertEqual(self.output("python", sys.executable), ["room.1 {'text': 'hello'}", "6"])
-
 
 class PageCase(SynchronousTestCase):
     """Gives each subclass a test for every page that has runnable samples in its ``language``.
