@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import islice
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, TypeGuard
 
 from relay import errors
 from relay.core.fastpath.extension import release
@@ -68,6 +68,17 @@ class EmptyResumeBuffer(deque[Message]):
 
 
 NO_RESUME_BUFFER: Final = EmptyResumeBuffer()
+
+
+_IS_PERSISTENT_BY_TYPE: Final[dict[type, bool]] = {}
+
+
+def _is_persistent_state(state: object) -> TypeGuard[PersistentSessionState]:
+    """Like ``isinstance``, which takes 20 µs for a protocol class, and so is too slow for each delivery."""
+    state_type = type(state)
+    if state_type not in _IS_PERSISTENT_BY_TYPE:
+        _IS_PERSISTENT_BY_TYPE[state_type] = isinstance(state, PersistentSessionState)
+    return _IS_PERSISTENT_BY_TYPE[state_type]
 
 
 def buffered_bytes(message: Message) -> int:
@@ -401,7 +412,7 @@ class Session:
             return
         if self.unacked_bytes > self.hub.config.timing.resume_bytes_max:
             self.release_acknowledged(1)
-            if isinstance(self.protocol_state, PersistentSessionState):
+            if _is_persistent_state(self.protocol_state):
                 trim_resume_buffer(self, self.protocol_state)
                 return
             if self.sent >= self.next_stale_scan:

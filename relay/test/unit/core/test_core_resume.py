@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, Timing
+from relay.dialects.base import PersistentSessionState
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.resuming_client import ResumingClient
 from relay.wire import kinds
@@ -21,6 +22,20 @@ STEPS = st.lists(
     ),
     max_size=25,
 )
+
+
+class FullBufferTests(SynchronousTestCase):
+    def test_deliveries_do_not_check_for_a_protocol_class(self):
+        """Each check takes ten times as long as a delivery, so frozen subscribers would stall the node."""
+        core = Core(Config(timing=Timing(resume_bytes_max=1024)))
+        ResumingClient(core, "frozen").send([Message(kinds.SUBSCRIBE, "room", seq=9999)], None)
+        publisher = core.connect("publisher")
+        publisher.send(kinds.PUBLISH, "room", bytes(2000), seq=0)
+
+        checks = []
+        self.patch(type(PersistentSessionState), "__instancecheck__", lambda cls, instance: checks.append(cls))
+        publisher.send(kinds.PUBLISH, "room", bytes(2000), seq=0)
+        self.assertEqual(checks, [])
 
 
 class ResumeTests(SynchronousTestCase):
