@@ -29,6 +29,7 @@ from relay.protocols.stream import DialectStreamProtocol, StreamProtocol
 from relay.protocols.stun.stream import StunStream
 from relay.protocols.tls import common_name
 from relay.protocols.tls_records import TlsProtocol
+from relay.protocols.tls_turns import HandshakeInTurns, is_exchanging_keys
 from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds
 from relay.wire.contracts import BINARY_STREAM, BoundedDialect
@@ -173,7 +174,7 @@ class ProtocolDetector(SetupProtocol):
     def _start_tls_in_turn(self, data: bytes) -> None:
         """Start the handshake when the reactor has time to finish it, unless the client has given up by then."""
         transport = self.transport
-        if not getattr(transport, "takes_turns", False) or not transport.turn.is_busy():
+        if not getattr(transport, "takes_turns", False) or transport.turn.can_start_setup():
             self._start_tls(data)
             return
 
@@ -194,7 +195,11 @@ class ProtocolDetector(SetupProtocol):
         tls = self.pending.listener_context.tls
         assert tls is not None
         self.pending.secure = True
-        switch_protocol(self.transport, TlsProtocol(tls, ProtocolDetector(self.pending)), data)
+        transport = self.transport
+        protocol = TlsProtocol(tls, ProtocolDetector(self.pending))
+        switch_protocol(transport, protocol, data)
+        if getattr(transport, "takes_turns", False) and not transport.disconnected and is_exchanging_keys(protocol):
+            switch_protocol(transport, HandshakeInTurns(protocol))
 
 
 @implementer(IProtocolFactory)

@@ -39,6 +39,9 @@ DIRECT_READS_S = 0.01
 #: The time after which a connection gets no further portions of a large read in the same iteration.
 LARGE_READS_S = 0.002
 
+#: The time after which a handshake stops counting as open, so that silent clients cannot keep others from starting.
+OPEN_SETUP_S = 0.5
+
 
 class Flushable(Protocol):
     """An object with buffered output that can be flushed at the end of a reactor iteration."""
@@ -137,6 +140,32 @@ class LoopIteration:
     def postpone_setup(self, function: Callable[[], object]) -> None:
         """Call ``function``, which starts an expensive handshake, after the input of other connections."""
         self.enqueue(Priority.SETUP, function)
+
+    def can_start_setup(self) -> bool:
+        """Return whether a handshake may start now, without ``postpone_setup``."""
+        return self.read_queue.admits_setups and not self.is_busy()
+
+    def open_setup(self) -> Callable[[], None]:
+        """Count a handshake whose expensive step is yet to come, until the returned function is first called."""
+        is_open = True
+
+        def close() -> None:
+            nonlocal is_open
+            if is_open:
+                is_open = False
+                self.read_queue.count_open_setups(-1)
+                if self.read_queue.size and not self.scheduled:
+                    self.schedule()
+
+        self.read_queue.count_open_setups(1)
+        self.loop.call_later(OPEN_SETUP_S, close)
+        return close
+
+    def continue_setup(self, function: Callable[[], object]) -> None:
+        """Call ``function``, which is a later step of a handshake, before any new handshake starts."""
+        self.read_queue.add_started_setup(function)
+        if not self.scheduled:
+            self.schedule()
 
     def _end(self) -> None:
         # ``scheduled`` stays set during the callbacks, so that their writes are flushed in this iteration.

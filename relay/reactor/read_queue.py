@@ -12,6 +12,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from enum import IntEnum
 from itertools import count
+from operator import attrgetter
 from typing import NamedTuple
 
 from twisted.logger import Logger
@@ -44,12 +45,19 @@ SHARE_S_MAX = 0.02
 #: The fixed cost of a turn, as a number of bytes.
 TURN_BYTES = 256
 
+#: The cost of closing a connection, as a number of bytes. When thousands close together, small requests overtake them.
+CLOSING_BYTES = 4096
+
 #: Once a new connection has waited this long, newer ones go first. In order of arrival, every handshake would start
 #: just before its client gives up, and none would finish.
 SETUP_STALE_S = 2.0
 
 #: After this long it goes first again, which bounds the queue. By then it has usually been closed.
 SETUP_ABANDONED_S = 15.0
+
+#: No handshake starts while this many have their expensive step ahead of them. Their first step is so cheap that
+#: thousands could otherwise start within one round trip, and then wait longer than their clients do.
+OPEN_SETUPS_MAX = 128
 
 
 class _Entry(NamedTuple):
@@ -89,25 +97,32 @@ class _FairQueue:
 
 
 class _SetupQueue:
-    """Returns new connections in order of arrival, or the newest first while the oldest is stale."""
+    """Returns new connections in order of arrival, or the newest first while the oldest is stale.
 
-    __slots__ = ("_entries", "_seconds")
+    The connections in ``started`` go before both. New ones are hidden while ``open_count`` is at its limit.
+    """
+
+    __slots__ = ("_entries", "_seconds", "open_count", "started")
 
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._entries: deque[_Entry] = deque()
         self._seconds = seconds
+        self.started: deque[_Entry] = deque()
+        self.open_count = 0
 
     def __len__(self) -> int:
-        return len(self._entries)
+        return len(self.started) + (len(self._entries) if self.open_count < OPEN_SETUPS_MAX else 0)
 
     def append(self, entry: _Entry) -> None:
         self._entries.append(entry)
 
     def oldest(self) -> _Entry:
-        return self._entries[0]
+        return min((entries[0] for entries in (self._entries, self.started) if entries), key=attrgetter("added_at"))
 
     def pop(self) -> _Entry:
-        waited_s = self._seconds() - self.oldest().added_at
+        if self.started:
+            return self.started.popleft()
+        waited_s = self._seconds() - self._entries[0].added_at
         if SETUP_STALE_S < waited_s < SETUP_ABANDONED_S:
             return self._entries.pop()
         return self._entries.popleft()
@@ -121,25 +136,43 @@ class ReadQueue:
         cpu_seconds: The clock for the shares, which must not shrink when other processes compete for the processor.
 
     Attributes:
-        size: The number of waiting callbacks.
+        size: The number of waiting callbacks that can run now.
     """
 
-    __slots__ = ("_cpu_seconds", "_interrupted_at", "_queues", "_seconds", "size")
+    __slots__ = ("_cpu_seconds", "_interrupted_at", "_queues", "_seconds", "_setups", "size")
 
     def __init__(self, seconds: Callable[[], float], cpu_seconds: Callable[[], float]) -> None:
         self._cpu_seconds = cpu_seconds
         self._interrupted_at: float | None = None  # The processor time when ``serve`` last left callbacks waiting.
         self._seconds = seconds
+        self._setups = _SetupQueue(seconds)
         self._queues: dict[Priority, _FairQueue | _SetupQueue] = {
             Priority.INTERACTIVE: _FairQueue(),
             Priority.BULK: _FairQueue(),
-            Priority.SETUP: _SetupQueue(seconds),
+            Priority.SETUP: self._setups,
         }
         self.size = 0
 
     def add(self, priority: Priority, function: Callable[[], object], size: int = 0) -> None:
         """Call ``function``, which handles ``size`` bytes, when its turn comes."""
         self._queues[priority].append(_Entry(self._seconds(), function, TURN_BYTES + size))
+        if priority is not Priority.SETUP or self.admits_setups:
+            self.size += 1
+
+    @property
+    def admits_setups(self) -> bool:
+        """Whether another handshake may start."""
+        return self._setups.open_count < OPEN_SETUPS_MAX
+
+    def count_open_setups(self, change: int) -> None:
+        """Change the number of handshakes that have their expensive step ahead of them."""
+        self.size -= len(self._setups)
+        self._setups.open_count += change
+        self.size += len(self._setups)
+
+    def add_started_setup(self, function: Callable[[], object]) -> None:
+        """Call ``function`` in the class ``SETUP``, ahead of the connections that have not started."""
+        self._setups.started.append(_Entry(self._seconds(), function, TURN_BYTES))
         self.size += 1
 
     def delay_s(self) -> float:
@@ -174,5 +207,5 @@ class ReadQueue:
                 function()
             except Exception:  # noqa: BLE001 - logged; the other connections must still be served
                 _log.failure("handling queued input failed")
-            if self._cpu_seconds() >= deadline:
+            if not queue or self._cpu_seconds() >= deadline:
                 return

@@ -46,7 +46,7 @@ from zope.interface import implementer
 from relay.reactor import iteration
 from relay.reactor.handle import BorrowedSocket, borrow_socket, log_prefix_of
 from relay.reactor.iteration import LoopIteration
-from relay.reactor.read_queue import Priority
+from relay.reactor.read_queue import CLOSING_BYTES, Priority
 from relay.reactor.writer import CoalescedOutput
 
 if TYPE_CHECKING:
@@ -165,11 +165,19 @@ class Stream(CoalescedOutput):
         elif self.takes_turns and self.turn.is_busy():
             # Thousands of peers can close together, and uvloop would close all of their sockets in one iteration.
             self._discard_output()
-            self.turn.enqueue(Priority.INTERACTIVE, partial(self.connectionLost, _DONE))
+            self.turn.enqueue(Priority.INTERACTIVE, partial(self.connectionLost, _DONE), CLOSING_BYTES)
         else:
             self._descriptor = -1
             self.uv.abort()
         return True
+
+    def resume_writing(self) -> None:
+        """Resume sending. A paused producer waits for its turn, because it may refill the kernel's whole buffer."""
+        if self.producerPaused and self.takes_turns and monotonic() > self.turn.read_deadline():
+            # Thousands of full sockets can become writable together. The stream stays blocked meanwhile.
+            self.turn.enqueue(Priority.INTERACTIVE, super().resume_writing, READ_BYTES)
+        else:
+            super().resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the protocol. uvloop closes the descriptor as soon as this returns."""
@@ -178,7 +186,9 @@ class Stream(CoalescedOutput):
         if self.takes_turns and protocol is not None and monotonic() > self.turn.read_deadline():
             # Thousands of connections can be lost together. Close now, but let the protocol clean up in turn.
             self.protocol = None
-            self.turn.enqueue(Priority.INTERACTIVE, partial(protocol.connectionLost, self._reason or reason))
+            self.turn.enqueue(
+                Priority.INTERACTIVE, partial(protocol.connectionLost, self._reason or reason), CLOSING_BYTES
+            )
         self.connectionLost(reason)
 
     # Connection lifecycle

@@ -9,6 +9,7 @@ import time
 import zlib
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet.task import deferLater
@@ -312,6 +313,57 @@ class TakingTurnsTests(ReactorTestCase):
 
         self.drive(body)
         self.assertEqual(open_counts, [2, 1, 0])
+
+    def test_small_request_overtakes_peers_that_leave(self):
+        protocols = [Recorder() for _ in range(4)]
+        *leaving, staying = protocols
+        served_first = []
+
+        async def body():
+            port = self.reactor.listenUNIX("overtaking", Recorders(iter(protocols).__next__))
+            peers = []
+            for protocol in protocols:
+                peers.append(_connect_unix(port.getHost()))
+                await until_twisted(self.reactor, lambda protocol=protocol: protocol.connected)
+            for peer, protocol in zip(peers, leaving, strict=False):
+                protocol.lost.addCallback(lambda _: served_first.append(bool(staying.data)))
+                peer.close()
+            with peers[-1]:
+                peers[-1].sendall(b"GET /healthz")
+                await until_twisted(self.reactor, lambda: len(served_first) == len(leaving))
+            await until_twisted(self.reactor, lambda: staying.reason)
+            await port.stopListening()
+
+        self.drive(body)
+        self.assertEqual(served_first, [True] * 3)
+
+    def test_producers_whose_sockets_drain_together_resume_in_turn(self):
+        self.patch(read_queue, "SHARE_S_MAX", 0.0)
+        protocols = [Recorder() for _ in range(3)]
+        events = []
+
+        def resumed():
+            events.append("resumed")
+            self.reactor.callAtTurnEnd(partial(events.append, "iteration"))
+
+        async def body():
+            port = self.reactor.listenUNIX("draining", Recorders(iter(protocols).__next__))
+            peers = [self.enterContext(_connect_unix(port.getHost())) for _ in protocols]
+            await until_twisted(self.reactor, lambda: all(protocol.connected for protocol in protocols))
+            await self.turns()
+            for protocol in protocols:
+                producer = SimpleNamespace(pauseProducing=list, resumeProducing=resumed, stopProducing=list)
+                protocol.wire.bufferSize = 0
+                protocol.wire.registerProducer(producer, streaming=True)
+                while not protocol.wire.producerPaused:
+                    protocol.wire.write(bytes(PORTION_BYTES))
+            for peer in peers:
+                peer.recv(len(SENT))
+            await until_twisted(self.reactor, lambda: len(events) == 6)
+            await port.stopListening()
+
+        self.drive(body)
+        self.assertEqual(events, ["resumed", "iteration"] * 3)
 
     def test_large_reads_alternate(self):
         self.patch(iteration, "LARGE_READS_S", 0.0)
