@@ -27,6 +27,7 @@ from relay.core.sessions.outbox import CONTROL, BufferedPeer
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.interfaces import IConnection, IPeer
+from relay.util.scheduler import Job
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
 from relay.wire.contracts import LOGOUT
@@ -422,10 +423,16 @@ class Connection(TimerEntry):
     def on_overflow(self) -> None:
         """Close a slow consumer, or a connection that its protocol adapter has asked to close.
 
-        The close is deferred because this is called in the middle of a delivery.
+        The close is deferred because this is called in the middle of a delivery. One broadcast can overflow thousands
+        of connections, each with a long backlog to discard, so the closes take turns.
         """
         closing = None if self.peer.machine is None else self.peer.machine.pending_close
-        self._admission.hub.clock.callLater(0, self.close, *(closing or (kinds.SLOW_CONSUMER,)))
+
+        def close() -> Job:
+            self.close(*(closing or (kinds.SLOW_CONSUMER,)))
+            yield
+
+        self._admission.hub.scheduler.run_later(close())
 
 
 class LossyConnection(Connection):

@@ -9,8 +9,10 @@ saves time for input and logins.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+import heapq
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 from relay.util.scheduler import SLICE_S, Job, Scheduler
@@ -29,6 +31,9 @@ OVERLOADED_SLICE_S: Final = 0.002
 TRACKED_OUTBOXES_MAX: Final = 100_000
 """The totals of output are reset when there are more than this many, because closed connections keep theirs."""
 FLUSHES_PER_STEP: Final = 16
+QUIETEST_FLUSHES: Final = 8
+REVIEWED_PER_STEP: Final = 512
+"""The search for the quietest outboxes examines this many per step on average, which costs as much as a few writes."""
 HALF_FULL_BYTES: Final = 32_768
 """Half of the size at which an outbox flushes itself."""
 
@@ -52,8 +57,9 @@ class FlushBacklog:
         self._output_bytes: dict[Outbox, int] = {}
         self._scheduler = scheduler
         self.size = 0
-        self._outboxes: list[Outbox] = []
-        self._round_outboxes: deque[Outbox] = deque()
+        self._outboxes: OrderedDict[Outbox, None] = OrderedDict()
+        self._round_outboxes: OrderedDict[Outbox, None] = OrderedDict()
+        self._steps_until_review = 0
         self._turns: deque[Turn] = deque()
         self._is_running = False
 
@@ -66,7 +72,7 @@ class FlushBacklog:
     def is_filling_up(self) -> bool:
         """Whether postponed outboxes will soon flush themselves, judging by the last one of the current round."""
         outboxes = self._round_outboxes or self._outboxes
-        return self.is_behind and outboxes[-1].queued_bytes > HALF_FULL_BYTES
+        return self.is_behind and next(reversed(outboxes)).queued_bytes > HALF_FULL_BYTES
 
     def _is_overloaded(self) -> bool:
         return self._input_delay_s() > OVERLOADED_DELAY_S
@@ -78,24 +84,47 @@ class FlushBacklog:
         """
         if self._is_overloaded():
             count = FLUSHES_AT_ONCE_OVERLOADED
-            outboxes = sorted(outboxes, key=self._add_up_output)
+            outboxes = sorted(outboxes, key=self._total_output)
+            for outbox in outboxes[:count]:
+                self._output_bytes[outbox] = self._total_output(outbox)
         elif len(outboxes) > FLUSHES_AT_ONCE_MAX:
             count = FLUSHES_AT_ONCE_MAX
             outboxes = _sort_broadcasts_last(outboxes)
         else:
             return outboxes
 
-        excess = outboxes[count:]
-        self._outboxes += excess
-        self.size += len(excess)
+        self._outboxes.update(dict.fromkeys(outboxes[count:]))
+        self._update_size()
         self._start()
         return outboxes[:count]
 
-    def _add_up_output(self, outbox: Outbox) -> int:
-        """Add an outbox's queued bytes to its total for the current overload, and return that total."""
-        total = self._output_bytes.get(outbox, 0) + outbox.queued_bytes
-        self._output_bytes[outbox] = total
-        return total
+    def _update_size(self) -> None:
+        self.size = len(self._outboxes) + len(self._round_outboxes)
+
+    def _total_output(self, outbox: Outbox) -> int:
+        """Return the bytes that an outbox has sent in the current overload, plus those that it has queued."""
+        return self._output_bytes.get(outbox, 0) + outbox.queued_bytes
+
+    def _flush(self, outbox: Outbox) -> None:
+        self._outboxes.pop(outbox, None)
+        self._round_outboxes.pop(outbox, None)
+        self._update_size()
+        if self._output_bytes:
+            self._output_bytes[outbox] = self._total_output(outbox)
+        outbox.flush()
+
+    def _review_if_due(self) -> None:
+        """Flush the postponed outboxes that have had the least output, ahead of their turn.
+
+        At the start of an overload, a quiet client can look like the others. A round takes many iterations.
+        """
+        self._steps_until_review -= 1
+        if self._steps_until_review > 0 or not self._is_overloaded():
+            return
+        self._steps_until_review = self.size // REVIEWED_PER_STEP
+        postponed = chain(self._round_outboxes, self._outboxes)
+        for outbox in heapq.nsmallest(QUIETEST_FLUSHES, postponed, key=self._total_output):
+            self._flush(outbox)
 
     def wait_for_turn(self, turn: Turn) -> None:
         """Call ``turn`` after the output that has been postponed so far, and after the turns that are waiting."""
@@ -109,13 +138,13 @@ class FlushBacklog:
 
     def _run_round(self) -> Job:
         turn_count = len(self._turns)
-        outboxes = self._round_outboxes = deque(self._outboxes)
-        self._outboxes = []
+        outboxes = self._round_outboxes = self._outboxes
+        self._outboxes = OrderedDict()
         try:
             while outboxes:
-                for _ in range(min(FLUSHES_PER_STEP, len(outboxes))):
-                    self.size -= 1
-                    outboxes.popleft().flush()
+                self._review_if_due()
+                for outbox in list(islice(outboxes, FLUSHES_PER_STEP)):
+                    self._flush(outbox)
                 self._scheduler.slice_s = OVERLOADED_SLICE_S if self._is_overloaded() else SLICE_S
                 yield
 
@@ -125,8 +154,9 @@ class FlushBacklog:
                     break  # Its output must be sent before anybody adds more.
                 yield
         finally:
-            self._outboxes += outboxes  # Some are left only if a flush has raised an exception.
+            self._outboxes.update(outboxes)  # Some are left only if a flush has raised an exception.
             outboxes.clear()
+            self._update_size()
             self._is_running = False
             if not self._outboxes or len(self._output_bytes) > TRACKED_OUTBOXES_MAX:
                 self._output_bytes.clear()

@@ -10,6 +10,7 @@ from relay.core.sessions.flush_backlog import (
     FLUSHES_AT_ONCE_MAX,
     FLUSHES_AT_ONCE_OVERLOADED,
     OVERLOADED_DELAY_S,
+    QUIETEST_FLUSHES,
     FlushBacklog,
 )
 from relay.core.sessions.outbox import Flusher, Outbox
@@ -24,7 +25,7 @@ from relay.test.support.fixtures.listener import (
     publication,
     websocket_frames,
 )
-from relay.util.scheduler import Scheduler
+from relay.util.scheduler import SLICE_S, Scheduler
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.handshake import Hello, write
@@ -223,9 +224,48 @@ class OverloadedFlushTests(SynchronousTestCase):
         self.broadcast(b"x")
         self.assertIn(b"hello", self.written)
 
+    def test_quiet_connection_that_was_postponed_overtakes_the_round(self):
+        self.build_outbox().send(b"looks busy at first")
+        self.broadcast(b"x")
+        self.broadcast(bytes(1000))
+        self.written.clear()
+        self.clock.advance(0)
+        self.assertIn(b"looks busy at first", self.written[:QUIETEST_FLUSHES])
+
+    def test_output_that_collects_while_postponed_counts(self):
+        self.busy += [self.build_outbox() for _ in range(FLUSHES_AT_ONCE_OVERLOADED)]
+        quiet = self.build_outbox()
+        self.broadcast(b"x")
+        self.broadcast(bytes(1000))
+        # A turn runs when the round has been flushed, and before its totals are forgotten.
+        self.backlog.wait_for_turn(lambda: self.send_with_broadcast(quiet, b"larger than a first frame"))
+        self.clock.advance(0)
+        self.assertIn(b"larger than a first frame", self.written[: FLUSHES_AT_ONCE_OVERLOADED + QUIETEST_FLUSHES])
+
+    def send_with_broadcast(self, outbox, frame):
+        outbox.send(frame)
+        self.written.clear()
+        self.broadcast(b"x")
+
     def test_publishers_do_not_wait(self):
         self.assertEqual(self.backlog.size, FLUSHES_AT_ONCE_OVERLOADED)
         self.assertFalse(self.backlog.is_behind)
+
+
+class OverflowTests(SynchronousTestCase):
+    def test_connections_that_overflow_together_are_closed_in_turns(self):
+        clock = BusyClock()
+        core = Core(clock=clock)
+        clients = [core.connect(f"user{number}") for number in range(3)]
+        core.gate.on_closed = lambda *details: clock.spend(2 * SLICE_S)
+        for client in clients:
+            client.peer.overflowed()
+
+        closed_counts = []
+        for _ in clients:
+            clock.iterate()
+            closed_counts.append(core.hub.metrics.goodbyes)
+        self.assertEqual(closed_counts, [1, 2, 3])
 
 
 class FairOrderTests(SynchronousTestCase):
@@ -260,6 +300,19 @@ class HandshakeOrderTests(SynchronousTestCase):
 
     def test_abandoned_handshake_leaves_the_queue(self):
         self.assertEqual(self.order_after(SETUP_ABANDONED_S + 1), ["established", "old", "new"])
+
+    def test_started_handshakes_go_first_in_order(self):
+        clock = Clock()
+        queue = ReadQueue(clock.seconds, cpu_seconds=clock.seconds)
+        served = []
+        queue.add(Priority.SETUP, partial(served.append, "old"))
+        queue.add_started_setup(partial(served.append, "first"))
+        clock.advance(SETUP_STALE_S + 1)
+        queue.add_started_setup(partial(served.append, "second"))
+        queue.add(Priority.SETUP, partial(served.append, "new"))
+        queue.add(Priority.INTERACTIVE, partial(served.append, "health check"))
+        queue.serve(send_output=lambda: None)
+        self.assertEqual(served, ["health check", "first", "second", "new", "old"])
 
 
 class HandshakeShareTests(SynchronousTestCase):
