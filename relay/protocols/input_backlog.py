@@ -31,11 +31,18 @@ GROWTH_MAX: Final = 8
 """While portions cause hardly any deliveries, their size doubles, up to this multiple of the first."""
 WHOLE_READ_LIMIT: Final = GROWTH_MAX * DELIVERIES_PER_TURN * MESSAGE_BYTES
 """The limit on a whole read's size times the size of the largest channel. A grown portion risks as much."""
+STALLED_WEIGHT: Final = 30
+"""Holding a frame for a client that is not reading costs about as much as this many ordinary deliveries."""
+
+
+def weigh_audience(session: Session, receivers: int) -> int:
+    """Return the most that a message to some receivers can cost, in ordinary deliveries."""
+    return receivers + STALLED_WEIGHT * min(receivers, len(session.hub.flusher.stalled))
 
 
 def portion_bytes_for(session: Session) -> int:
     """Return how much of a session's input would fill a turn if every message went to its whole realm."""
-    messages = DELIVERIES_PER_TURN // max(1, len(session.realm.sessions))
+    messages = DELIVERIES_PER_TURN // max(1, weigh_audience(session, len(session.realm.sessions)))
     return max(PORTION_BYTES_MIN, messages * MESSAGE_BYTES)
 
 

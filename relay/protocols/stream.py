@@ -26,7 +26,13 @@ from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.outbox import CONTROL
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
-from relay.protocols.input_backlog import PORTION_BYTES_MIN, WHOLE_READ_LIMIT, InputBacklog, portion_bytes_for
+from relay.protocols.input_backlog import (
+    PORTION_BYTES_MIN,
+    WHOLE_READ_LIMIT,
+    InputBacklog,
+    portion_bytes_for,
+    weigh_audience,
+)
 from relay.protocols.rejection import HELP, is_typed
 from relay.wire import kinds
 from relay.wire.contracts import JSON_LINE, BoundedDialect
@@ -131,7 +137,10 @@ class StreamProtocol:
         hub = session.hub
         flushes = hub.flusher.backlog
         size = len(data)
-        may_be_whole = self._has_small_audiences and size * session.realm.largest_channel_size <= WHOLE_READ_LIMIT
+        audience = session.realm.largest_channel_size
+        if hub.flusher.stalled:
+            audience = weigh_audience(session, audience)
+        may_be_whole = self._has_small_audiences and size * audience <= WHOLE_READ_LIMIT
         if may_be_whole and not (flushes.size and flushes.is_behind):
             delivered_before = hub.metrics.delivered
             self.direct_bytes_max = _ANY_SIZE

@@ -159,6 +159,22 @@ class PortionSizeTests(SynchronousTestCase):
         self.publish("large", BODIES)
         self.assertEqual(self.transport.producerState, "paused")
 
+    def stall_clients(self, count):
+        for _ in range(count):
+            Outbox(self.core.hub.flusher, len, Slow(), on_overflow=self.fail).pauseProducing()
+
+    def test_stalled_clients_make_portions_smaller(self):
+        self.patch(input_backlog, "DELIVERIES_PER_TURN", 4000)
+        self.stall_clients(100)
+        self.publish("small", BODIES)
+        self.assertEqual(self.portions[0], input_backlog.PORTION_BYTES_MIN)
+
+    def test_stalled_clients_make_reads_divided_again(self):
+        self.publish("small", BODIES)
+        self.stall_clients(1)
+        self.publish("small", BODIES)
+        self.assertGreater(len(self.portions), 1)
+
     def test_many_deliveries_make_reads_divided_again(self):
         for client in self.clients[:10]:
             client.send(kinds.SUBSCRIBE, "a.b.c.d")
