@@ -98,6 +98,11 @@ class FlushBacklog:
         self._start()
         return outboxes[:count]
 
+    def count_output(self, outbox: Outbox) -> None:
+        """During an overload, add an outbox's queued bytes to its total. Call this before flushing it."""
+        if self._output_bytes:
+            self._output_bytes[outbox] = self._total_output(outbox)
+
     def _update_size(self) -> None:
         self.size = len(self._outboxes) + len(self._round_outboxes)
 
@@ -109,8 +114,7 @@ class FlushBacklog:
         self._outboxes.pop(outbox, None)
         self._round_outboxes.pop(outbox, None)
         self._update_size()
-        if self._output_bytes:
-            self._output_bytes[outbox] = self._total_output(outbox)
+        self.count_output(outbox)
         outbox.flush()
 
     def _review_if_due(self) -> None:

@@ -285,6 +285,8 @@ class Outbox:
                 if not flusher.scheduled:
                     flusher.schedule()
             elif self.queued_bytes > JOIN_BYTES_MAX:
+                if self._flusher.backlog is not None:
+                    self._flusher.backlog.count_output(self)
                 self.flush()
                 self._dirty = True  # still on the dirty list: the next flush finds it clean
             return

@@ -13,7 +13,7 @@ from relay.core.sessions.flush_backlog import (
     QUIETEST_FLUSHES,
     FlushBacklog,
 )
-from relay.core.sessions.outbox import Flusher, Outbox
+from relay.core.sessions.outbox import JOIN_BYTES_MAX, Flusher, Outbox
 from relay.protocols import input_backlog, stream
 from relay.reactor.read_queue import SETUP_ABANDONED_S, SETUP_STALE_S, Priority, ReadQueue
 from relay.test.support.fixtures.busy_clock import BusyClock
@@ -257,6 +257,15 @@ class OverloadedFlushTests(SynchronousTestCase):
         self.backlog.wait_for_turn(lambda: self.send_with_broadcast(quiet, b"larger than a first frame"))
         self.clock.advance(0)
         self.assertIn(b"larger than a first frame", self.written[: FLUSHES_AT_ONCE_OVERLOADED + QUIETEST_FLUSHES])
+
+    def test_output_of_outboxes_that_flush_themselves_counts(self):
+        self.build_outbox().send(b"quieter than the others")
+        for _ in range(2):
+            for outbox in self.busy:
+                outbox.send(bytes(JOIN_BYTES_MAX))
+                outbox.send(b"x")
+        self.flusher.flush()
+        self.assertIn(b"quieter than the others", self.written)
 
     def send_with_broadcast(self, outbox, frame):
         outbox.send(frame)
