@@ -234,16 +234,15 @@ class RedisHistory:
         arguments = f"{prefix}:h:", self._run_id(), self._idle_ms, self.topic(partition), new_epoch
         topics_flag = int(self.has_channel_topics)
 
-        calls = []
+        calls: list[Deferred[None]] = []
         for appends in _split_batch([append for part in parts for append in part.appends]):
             rows, frames = self._encode_appends(appends)
             reply = self._call(scripts.APPEND, prefix, rows, *arguments, topics_flag, *frames, durable=True)
-            calls.append((reply, appends))
-        return Deferred.fromCoroutine(self._report_parts(parts, calls))
+            calls.append(reply.addBoth(self._appended, appends).addErrback(_log_failure))
+        answered: Deferred[Any] = calls[0] if len(calls) == 1 else gatherResults(calls)
+        return answered.addCallback(self._report_parts, parts)
 
-    async def _report_parts(self, parts: list[_Part], calls: list[tuple[Deferred[Any], list[HistoryAppend]]]) -> None:
-        for reply, appends in calls:
-            await reply.addBoth(self._appended, appends).addErrback(_log_failure)
+    def _report_parts(self, _: object, parts: list[_Part]) -> None:
         for part in parts:
             try:
                 self._finish(part.pending)
