@@ -16,8 +16,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from relay.util.scheduler import SLICE_S
+from relay.wire import kinds
 
 if TYPE_CHECKING:
+    from relay.core.hub import Hub
     from relay.core.sessions.flush_backlog import FlushBacklog
     from relay.core.sessions.session import Session
     from relay.protocols.peer import Peer
@@ -26,6 +28,8 @@ DELIVERIES_PER_TURN: Final = 200_000
 """A turn ends after this many deliveries, or after ``SLICE_S``. The time alone would miss the cost of sending."""
 MESSAGE_BYTES: Final = 100
 """The assumed size of a small publication."""
+EVENT_BYTES: Final = 250
+"""The size of a small event with its envelope. Encrypting and sending this much counts as one delivery."""
 PORTION_BYTES_MIN: Final = 512
 GROWTH_MAX: Final = 8
 """While portions cause hardly any deliveries, their size doubles, up to this multiple of the first."""
@@ -44,6 +48,16 @@ def portion_bytes_for(session: Session) -> int:
     """Return how much of a session's input would fill a turn if every message went to its whole realm."""
     messages = DELIVERIES_PER_TURN // max(1, weigh_audience(session, len(session.realm.sessions)))
     return max(PORTION_BYTES_MIN, messages * MESSAGE_BYTES)
+
+
+def count_deliveries(hub: Hub, handle: Callable[[bytes], None], data: bytes) -> int:
+    """Call ``handle`` with ``data``, and return the deliveries that it causes. Large events count as several."""
+    metrics = hub.metrics
+    delivered_before = metrics.delivered
+    bytes_before = metrics.bytes_out[kinds.EVENT]
+    handle(data)
+    event_bytes = metrics.bytes_out[kinds.EVENT] - bytes_before
+    return max(metrics.delivered - delivered_before, event_bytes // EVENT_BYTES)
 
 
 class InputBacklog:
@@ -101,10 +115,10 @@ class InputBacklog:
         if self._offset < len(self._data):
             self._handle_next(len(self._data))
 
-    def _handle_next(self, size: int) -> None:
+    def _handle_next(self, size: int) -> int:
         portion = self._data[self._offset : self._offset + size]
         self._offset += len(portion)
-        self._handle(portion)
+        return count_deliveries(self._hub, self._handle, portion)
 
     def _take_turn(self) -> bool:
         """Handle portions until the input or the turn ends, and return whether the turn was used up."""
@@ -118,9 +132,7 @@ class InputBacklog:
                 self._wait()
                 return True
 
-            delivered_before = hub.metrics.delivered
-            self._handle_next(size)
-            caused = hub.metrics.delivered - delivered_before
+            caused = self._handle_next(size)
             deliveries += caused
             self._deliveries += caused
             is_used_up = deliveries >= DELIVERIES_PER_TURN or hub.clock.seconds() > deadline

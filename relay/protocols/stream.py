@@ -30,6 +30,7 @@ from relay.protocols.input_backlog import (
     PORTION_BYTES_MIN,
     WHOLE_READ_LIMIT,
     InputBacklog,
+    count_deliveries,
     portion_bytes_for,
     weigh_audience,
 )
@@ -142,11 +143,10 @@ class StreamProtocol:
             audience = weigh_audience(session, audience)
         may_be_whole = self._has_small_audiences and size * audience <= WHOLE_READ_LIMIT
         if may_be_whole and not (flushes.size and flushes.is_behind):
-            delivered_before = hub.metrics.delivered
             self.direct_bytes_max = _ANY_SIZE
-            data_received(data)
+            deliveries = count_deliveries(hub, data_received, data)
             self.direct_bytes_max = PORTION_BYTES_MIN
-            self._has_small_audiences = hub.metrics.delivered - delivered_before < size
+            self._has_small_audiences = deliveries < size
             return True
 
         portion_bytes = portion_bytes_for(session)

@@ -159,6 +159,15 @@ class PortionSizeTests(SynchronousTestCase):
         self.publish("large", BODIES)
         self.assertEqual(self.transport.producerState, "paused")
 
+    def test_large_events_count_as_several_deliveries(self):
+        for client in self.clients[:20]:
+            client.send(kinds.SUBSCRIBE, "medium")
+        self.publish("small", BODIES)
+        self.patch(input_backlog, "EVENT_BYTES", 10)
+        self.publish("medium", [bytes(1000)])
+        self.publish("small", BODIES[:20])
+        self.assertGreater(len(self.portions), 1)
+
     def stall_clients(self, count):
         for _ in range(count):
             Outbox(self.core.hub.flusher, len, Slow(), on_overflow=self.fail).pauseProducing()
