@@ -216,6 +216,7 @@ class Outbox:
         "_flusher",
         "_frames",
         "_held",
+        "_holds_expendable",
         "_last_backlog_bytes",
         "_latest_by_key",
         "_may_borrow",
@@ -253,6 +254,7 @@ class Outbox:
         self._dirty = False
         self._frames = _NO_FRAMES
         self._held: deque[_HeldFrame] | None = None
+        self._holds_expendable = False  # a held frame may be unreliable, or have its own policy that drops it
         self._oversized: _HeldFrame | None = None
         self._latest_by_key: dict[str, _HeldFrame] | None = None
         self._overflowed = False
@@ -409,6 +411,7 @@ class Outbox:
             return
 
         self._held = self._latest_by_key = None
+        self._holds_expendable = False
         self.is_borrowing = False
         self._may_borrow = True
         self.paused = self in stalled
@@ -428,6 +431,8 @@ class Outbox:
             self._held = deque()
 
         held = _HeldFrame(frame, key, flags)
+        if flags & LOSSY or flags & POLICY_MASK > DISCONNECT:
+            self._holds_expendable = True
         if flags & DROPPABLE and key is not None and (not flags & HAS_HISTORY or self._policy(flags) == LATEST):
             if self._latest_by_key is None:
                 self._latest_by_key = {}
@@ -501,13 +506,16 @@ class Outbox:
         is_oversized = bool(newest.flags & DROPPABLE) and len(newest.frame) > self.slow.queue_bytes_max
         can_borrow = self._can_borrow()
 
-        for held in self._held:
+        # The subscribers of a channel reach their limits together, and futile scans of all their queues stall the node.
+        may_drop = self._holds_expendable or self.slow.policy != "disconnect"
+        for held in self._held if may_drop else ():
             if self.queued_bytes - self._exempt_bytes <= target_bytes or (is_oversized and held is newest):
                 break
             is_expendable = held.flags & LOSSY and not can_borrow
             if held.flags & DROPPABLE and (is_expendable or self._policy(held.flags) != DISCONNECT):
                 self._skip(held)
-        self._merge_skips()
+        if self._unmerged_skips:
+            self._merge_skips()
 
         if is_oversized and self._oversized is None and not newest.flags & LIMIT_EXEMPT:
             self._oversized = newest

@@ -13,7 +13,7 @@ from relay.core.sessions.flush_backlog import (
     QUIETEST_FLUSHES,
     FlushBacklog,
 )
-from relay.core.sessions.outbox import JOIN_BYTES_MAX, Flusher, Outbox
+from relay.core.sessions.outbox import DROPPABLE, JOIN_BYTES_MAX, Flusher, Outbox
 from relay.protocols import input_backlog, stream
 from relay.reactor.read_queue import SETUP_ABANDONED_S, SETUP_STALE_S, Priority, ReadQueue
 from relay.test.support.fixtures.busy_clock import BusyClock
@@ -287,6 +287,18 @@ class OverloadedFlushTests(SynchronousTestCase):
 
 
 class OverflowTests(SynchronousTestCase):
+    def test_queue_without_anything_to_drop_is_not_scanned(self):
+        overflows = []
+        slow = Slow(queue_bytes_max=65_536)
+        outbox = Outbox(Flusher(lambda flush: None), self.fail, slow, partial(overflows.append, True))
+        self.patch(Outbox, "_policy", lambda outbox, flags: self.fail("a frame was examined"))
+        self.patch(Outbox, "_merge_skips", lambda outbox: self.fail("the queue was copied"))
+        outbox.pauseProducing()
+        for _ in range(100):
+            outbox.send(bytes(1000), None, DROPPABLE)
+        outbox.stop_borrowing()
+        self.assertEqual(overflows, [True])
+
     def test_connections_that_overflow_together_are_closed_in_turns(self):
         clock = BusyClock()
         core = Core(clock=clock)
