@@ -138,6 +138,8 @@ class RoutingTests(SynchronousTestCase):
             channel = "ordered.listed" if number % 2 else "ordered.announced.1"
             flags = ["retained"] if number % 50 == 49 else []  # A last value needs a separate lookup.
             publications.append(asyncio.create_task(publisher.publish(channel, number, flags=flags)))
+            if number % 20 == 10:  # So does a query, and with it the publications of its round.
+                publications.append(asyncio.create_task(publisher.presence("ordered.listed")))
             if number % 7 == 0:
                 self.redis.call("SCRIPT", "FLUSH")
                 await asyncio.sleep(0)
