@@ -10,6 +10,7 @@ sessions and routes their messages. A connection reaches the core through these 
 Modules:
     listener, listener_context, systemd: A listener's service, its shared state, and socket activation.
     proxy_protocol, tls, tls_sni, secure: Optional layers between the socket and the client's protocol.
+    tls_turns: Makes the steps of TLS handshakes wait while the reactor is busy.
     detection, sniff, rejection: Protocol detection from the first bytes, and replies to rejected clients.
     disabled_protocols: Reports clients that ask for a protocol that the listener does not enable.
     stream, mqtt_stream, websocket, http, grpc, grpc_disabled, tunnel: Protocols that run over a byte stream.
