@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 JSON_MEDIA_TYPES: Final = (b"application/json", b"", b"application/x-www-form-urlencoded")
 
 
-class PlainPublish(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+class PlainPublish(msgspec.Struct, forbid_unknown_fields=True):
     """The fields of ``Publish`` that a plain publication has."""
 
     channel: Annotated[str, name(20, "the channel", required=True)]

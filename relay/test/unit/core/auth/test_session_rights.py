@@ -15,6 +15,7 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.admin.dispatcher import AdminDispatcher
 from relay.app import Application
 from relay.config import ChannelRule
 from relay.config.auth import Anonymous, KeyUser, Permit, StaticUser
@@ -65,6 +66,7 @@ class TurnCredentialTests(RightsCase):
         application = Application(self.core.node, hub.config.handlers, self.core.clock, hub.metrics)
         self.addCleanup(application.stop)
         core = SimpleNamespace(hub=hub, node_api=None, hooks=set(), provide=partial(application.add, own=True))
+        core.dispatcher = AdminDispatcher(self.core.clock)
         node = Services({CoreService: core})
         node.config = msgspec.structs.replace(CONFIG, direct=Direct(turn=turn))
         node.process = SingleProcess()
