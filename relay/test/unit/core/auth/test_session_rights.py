@@ -69,6 +69,7 @@ class TurnCredentialTests(RightsCase):
         core.dispatcher = AdminDispatcher(self.core.clock)
         node = Services({CoreService: core})
         node.config = msgspec.structs.replace(CONFIG, direct=Direct(turn=turn))
+        node.reactor = self.core.clock
         node.process = SingleProcess()
         node.collaborators = HubCollaborators
         service = DirectPathService(node)
