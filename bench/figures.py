@@ -88,7 +88,7 @@ class Figure:
 
 
 def for_manual(figures: Sequence[Figure]) -> list[str]:
-    """Return the manual's paragraphs, which have no targets: a table of ratios, then the costs, then the rest."""
+    """Return the manual's tables, which have no targets: the ratios, the costs and the rest."""
     rows, costs, others = [], [], []
     for each in figures:
         if each.kind == "ratio":
@@ -98,13 +98,13 @@ def for_manual(figures: Sequence[Figure]) -> list[str]:
         elif each.kind == "cost":
             costs.append((each.title, f"{each.median:.1f}"))
         elif each.kind == "revision":
-            others.append(f"{each.title}: {each.measured}.")
+            others.append((each.title, each.measured))
         else:
-            others.append(f"{each.title}: {each.summary}" + (f" ({each.compared_with})." if each.baseline else "."))
+            others.append((each.title, each.summary + (f" ({each.compared_with})" if each.baseline else "")))
     return [
         report.table(("Workload (peer, if not nats-server)", "µs", "Ratio"), rows),
         report.table(("Case", "CPU time as a multiple of the plain case"), costs),
-        report.paragraph(" ".join(others)),
+        report.table(("Quantity", "Result"), others),
     ]
 
 

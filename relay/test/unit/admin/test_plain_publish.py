@@ -178,6 +178,15 @@ class CallerCacheTests(ShortcutTestCase):
         self.assertEqual(self.post("v1/publish", PLAIN, Host="0.0.0.0").status, 200)
         self.assertEqual(self.post("v1/publish", PLAIN, Host="0.0.0.0", User_Agent="Mozilla/5.0").status, 401)
 
+    def test_content_type_matters(self):
+        self.post("v1/publish/news", b"1")
+        self.post("v1/publish/news", b"1", Content_Type="text/plain")
+        self.assertEqual([codec for _, _, codec, _ in self.events()], [kinds.JSON, kinds.TEXT])
+
+    def test_content_encoding_matters(self):
+        self.post("v1/publish", PLAIN)
+        self.assertEqual(self.post("v1/publish", gzip.compress(PLAIN), Content_Encoding="gzip").status, 200)
+
     def test_query_matters(self):
         self.post("publish", b'{"channel": "secret", "data": 1}')
         self.assertIn(b"error", self.post("publish?api_key=few", b'{"channel": "secret", "data": 1}').body)
