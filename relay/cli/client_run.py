@@ -13,6 +13,7 @@ import signal
 import sys
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +33,7 @@ from relay.cli.output import (
 from relay.client.aio import Client, ClientOptions, connect
 from relay.client.events import Answer, Call, Event
 from relay.client.options import KcpSettings, SecureChannel, TlsFiles
+from relay.client.protocol.connection import CannotConnect
 from relay.client.protocol.effects import Changed
 from relay.client.protocol.reconnect import FIRST_USE
 from relay.errors import (
@@ -46,6 +48,8 @@ from relay.errors import (
 from relay.node.key_files import KnownKeys, read_identity
 from relay.util import platforms
 from relay.wire.names import is_pattern
+
+_CONNECT_RETRY_S: Final = 0.5
 
 OUTPUT_BYTES_MAX: Final = 8_388_608
 """The maximum size of a shell command's standard output. The limit prevents running out of memory."""
@@ -126,7 +130,8 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         resume=options.get("resume", True),
     )
 
-    client = await connect(
+    connect_once = partial(
+        connect,
         *options["urls"],
         prefer=options["prefer"],
         user=options["user"],
@@ -138,8 +143,22 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         on_state=_StateReporter(options["as_json"], waits_for_node),
         on_recovered=_report_recovery,
     )
+    client = await _retry_connecting(connect_once, options.get("connect_wait_s", 0.0))
     async with client:
         return await command(client, {**options, "metadata": metadata})
+
+
+async def _retry_connecting(connect_once: Callable[[], Awaitable[Client]], wait_s: float) -> Client:
+    """Connect, trying again for ``wait_s`` while no node is reachable. Rejected credentials fail at once."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + wait_s
+    while True:
+        try:
+            return await connect_once()
+        except CannotConnect:
+            if now() >= deadline:
+                raise
+        await asyncio.sleep(_CONNECT_RETRY_S)
 
 
 def _load_secure_channel(options: Options) -> SecureChannel:

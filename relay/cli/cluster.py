@@ -24,7 +24,7 @@ UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
     type=FiniteRange(0, SECONDS_MAX),
     default=0.0,
     metavar="SECONDS",
-    help="Wait up to this long for the cluster to become healthy.",
+    help="Wait up to this long for the node to accept a connection and the cluster to become healthy.",
 )
 @connection
 def status(wait_s: float, **options: Any) -> None:

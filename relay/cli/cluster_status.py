@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 
@@ -25,21 +26,20 @@ GRID_NODES_MAX = 8
 
 def run(wait_s: float, options: Options) -> int:
     """Poll until the cluster is healthy or ``wait_s`` has passed, and return the exit status."""
+    deadline = time.monotonic() + wait_s
 
     async def command(client: Client, options: Options) -> int:
-        now = asyncio.get_running_loop().time
-        deadline = now() + wait_s
         while True:
             reply = (await client.call(f"{PREFIX}.{STATUS.name}", {})).value
             status = msgspec.convert(reply, ClusterStatus)
-            if status.well or now() >= deadline:
+            if status.well or time.monotonic() >= deadline:
                 break
             await asyncio.sleep(RETRY_S)
 
         print(json.dumps(reply, ensure_ascii=False) if options["as_json"] else "\n".join(lines(status)))
         return 0 if status.well else FAILED
 
-    return run_command(command, {**options, "operates": True})
+    return run_command(command, {**options, "operates": True, "connect_wait_s": wait_s})
 
 
 def lines(status: ClusterStatus) -> Iterator[str]:
