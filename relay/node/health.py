@@ -23,6 +23,7 @@ from relay.admin.schema.node import NodeProblem
 from relay.admin.schema.status import NodeHealth
 from relay.config import Config
 from relay.interfaces.problems import PROBLEM_KINDS, Problem
+from relay.node._outages import OutageTracker
 from relay.node.admission import AdmissionService
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.per_node import per_node_warnings
@@ -56,6 +57,7 @@ class HealthService(NodeService):
         self._first_seen_s: dict[str, float] = {}  # when each current kind of problem was first seen
         self._latest_problems: dict[str, Problem] = {}  # by kind, as of the last tick
         self._ended_problems: deque[EndedProblem] = deque(maxlen=PROBLEMS_MAX)
+        self._outages = OutageTracker(node)
         self._has_disconnected_clients = False
         self._default_name = f"{socket.gethostname()}-{node[CoreService].node_id[:NAME_ID_DIGITS]}"
         # Every worker sees the same problems, so only one logs them.
@@ -142,9 +144,13 @@ class HealthService(NodeService):
                 self._first_seen_s[kind] = now_s
                 self._problem_started(problem)
         for kind in self._first_seen_s.keys() - problem_by_kind.keys():
-            self._record_ended(self._latest_problems[kind], now_s - self._first_seen_s.pop(kind))
+            ended = self._latest_problems[kind]
+            self._record_ended(kind, ended.message, now_s - self._first_seen_s.pop(kind), unready=ended.unready)
             self._problem_ended(kind)
         self._latest_problems = problem_by_kind
+        if self._node.owns_data:
+            for outage, duration_s in self._outages.collect_ended(now_s):
+                self._record_ended(outage.kind, outage.message, duration_s, unready=False)
 
         cluster = self._node.config.cluster
         if cluster is None or not cluster.disconnect_after_s or self._has_disconnected_clients:
@@ -161,11 +167,13 @@ class HealthService(NodeService):
         if problem.kind == "removed" and not self._node.is_draining:
             self._admission.draining.start(DISCONNECT_OVER_S)
 
-    def _record_ended(self, problem: Problem, duration_s: float) -> None:
+    def _record_ended(self, kind: str, message: str, duration_s: float, *, unready: bool) -> None:
         now_s = self._hub.unix_time()
         started_at_ms = int((now_s - duration_s) * 1000)
         self._ended_problems.append(
-            EndedProblem(**asdict(problem), started_at_ms=started_at_ms, ended_at_ms=int(now_s * 1000))
+            EndedProblem(
+                kind=kind, message=message, unready=unready, started_at_ms=started_at_ms, ended_at_ms=int(now_s * 1000)
+            )
         )
 
     def _problem_ended(self, kind: str) -> None:

@@ -18,6 +18,9 @@ from relay.admin.schema.base import (
     field,
 )
 
+NOT_CONNECTED_YET: Final = "not connected yet"
+"""The error of a source or sink whose connection has not failed."""
+
 
 class ListBridges(Request, frozen=True, kw_only=True):
     """Request for a page of the sources and sinks in the configuration's `bridges`."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from relay.admin.schema._bridges import BridgeOutage, BridgeShown
+from relay.admin.schema._bridges import NOT_CONNECTED_YET, BridgeOutage, BridgeShown
 from relay.config.bridges import Bridge, Sink, Source
 
 if TYPE_CHECKING:
@@ -44,5 +44,5 @@ def _describe(route: Source | Sink, service: ReconnectingService, queues: Queues
         delivered=counts.delivered,
         failures=counts.failed,
         dropped=sum(counts.dropped.values()),
-        outages=() if service.up else (BridgeOutage(error=service.error or "not connected yet"),),
+        outages=() if service.up else (BridgeOutage(error=service.error or NOT_CONNECTED_YET),),
     )

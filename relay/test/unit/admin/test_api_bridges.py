@@ -9,6 +9,7 @@ from relay.config.bridges import Bridge, Sink, Source
 from relay.node.assembly import service_classes
 from relay.node.bridges.brokers import BridgeService
 from relay.node.core import CoreService
+from relay.node.health import HealthService
 from relay.node.service import NodeServices
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.queue import QueueCore
@@ -55,3 +56,22 @@ class BridgeListTests(SynchronousTestCase):
         (row,) = merge_replies([connected, set_origin(self.page(search="mail"), "2")]).bridges
         self.assertEqual((connected.bridges[0].state, row.state, row.nodes), ("up", "down", ("1", "2")))
         self.assertEqual([(outage.node, outage.error) for outage in row.outages], [("2", "connection refused")])
+
+    def ended_problems_after(self, outage_s):
+        health = self.node[HealthService]
+        health.tick(0)
+        self.assertEqual(health.current_problems(), [])
+        self.sink.mark_healthy()
+        health.tick(outage_s)
+        return [(problem.kind, problem.message) for problem in health.ended_problems()]
+
+    def test_outage_is_listed_among_the_ended_problems(self):
+        self.sink.error = "connection refused"
+        self.assertEqual(self.ended_problems_after(20), [("bridge", "nats sink mail is down: connection refused")])
+
+    def test_quick_reconnection_is_not_a_problem(self):
+        self.sink.error = "connection lost"
+        self.assertEqual(self.ended_problems_after(1), [])
+
+    def test_first_connection_is_not_a_problem(self):
+        self.assertEqual(self.ended_problems_after(20), [])

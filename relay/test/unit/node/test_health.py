@@ -30,6 +30,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import HttpConversation
+from relay.wire.internode import NodeInfo
 
 DISK = Problem("disk", "the disk is full", unready=True)
 CLOCK = Problem("clock", "the clock is 3 s ahead")
@@ -152,6 +153,23 @@ class HealthTests(SynchronousTestCase):
         self.report_at(17, CLOCK)
         (problem,) = self.successResultOf(self.list_problems()).problems
         self.assertEqual((problem.message, problem.ended_at_ms - problem.started_at_ms), ("still full", 7000))
+
+    def test_unreachable_member_is_listed_once_it_is_back(self):
+        peers = [NodeInfo(2, 1, ())]
+        startup = SimpleNamespace(is_finished=True)
+        remote_nodes = SimpleNamespace(node_id=1, startup=startup, describe_peers=lambda: peers)
+        self.patch(self.node[CoreService].hub, "remote_nodes", remote_nodes)
+        cluster = SimpleNamespace(members=lambda: (1, 2, 3))
+        self.patch(type(self.node.deployment), "cluster_backend", lambda deployment, node: cluster)
+        health = self.node[HealthService]
+
+        health.tick(10)
+        peers.append(NodeInfo(3, 2, ()))
+        health.tick(30)
+
+        (problem,) = health.ended_problems()
+        self.assertEqual((problem.kind, problem.ended_at_ms - problem.started_at_ms), ("missing-node", 20_000))
+        self.assertIn("node 3 cannot be reached", problem.message)
 
     def test_only_the_newest_ended_problems_are_remembered(self):
         for number in range(PROBLEMS_MAX + 1):
