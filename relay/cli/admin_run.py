@@ -184,6 +184,8 @@ def _print_list(name: str, items: list[Any]) -> None:
             items = narrow_sessions(items, shutil.get_terminal_size().columns)
         elif name == "queues":
             items = [_rename_waiting(row) for row in items]
+        elif name == "bridges":
+            items = [_bridge_row(row) for row in items]
         elif name == "loggers":
             items = [row | {"logger": row.get("logger") or "(default)"} for row in items]
         print("\n".join(format_table(items)))
@@ -194,6 +196,12 @@ def _print_list(name: str, items: list[Any]) -> None:
 def _rename_waiting(queue: Row) -> Row:
     """Call a queue's size "queued", because the API's ``waiting`` includes delayed and unacknowledged messages."""
     return {"queued" if name == "waiting" else name: value for name, value in queue.items()}
+
+
+def _bridge_row(bridge: Row) -> Row:
+    row = {"backlog" if name == "waiting" else name: value for name, value in bridge.items()}
+    row["backlog"] = str(row["backlog"])  # A table omits a column of zeros, but not one of texts.
+    return row
 
 
 def narrow_sessions(rows: list[Row], width: int) -> list[Row]:

@@ -1,4 +1,4 @@
-/** The card that opens the Overview: problems of the nodes, ineffective access settings, overdue jobs, dead letters and bridges that are down. */
+/** The card that opens the Overview: problems of the nodes, ineffective access settings, overdue jobs, dead letters and bridges that are down or stalled. */
 
 import { ask, clusterStatus } from "./api.js";
 import { h, marked, named, update } from "./dom.js";
@@ -20,7 +20,8 @@ function backlogItem(row) {
 /** @param {import("./operations.js").BridgeShown} row */
 function bridgeItem(row) {
   const link = h("a", { href: `#/bridges/${encodeURIComponent(row.bridge)}` }, named(row.bridge));
-  return h("li", {}, "Bridge ", link, ` is down, with a backlog of ${count(row.waiting)}`);
+  const reason = row.state === "stalled" ? `; ${row.outages[0].error}` : "";
+  return h("li", {}, "Bridge ", link, ` is ${row.state}, with a backlog of ${count(row.waiting)}${reason}`);
 }
 
 export class Attention extends Reader {
@@ -41,7 +42,7 @@ export class Attention extends Reader {
     const items = [
       ...troubles.map((text) => h("li", { class: "bad" }, text)),
       ...accessWarnings.map((text) => h("li", {}, ...marked(text))),
-      ...bridges.filter((row) => row.state === "down").map(bridgeItem),
+      ...bridges.filter((row) => row.state !== "up").map(bridgeItem),
       ...overdue.queues.filter((row) => row.overdue_ms >= OVERDUE_MS_MIN).map(backlogItem),
       ...dead.queues.filter((row) => row.dead).map((row) => queueItem(row.queue, `has ${several(row.dead, "dead letter")}`)),
     ];

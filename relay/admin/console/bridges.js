@@ -19,7 +19,7 @@ const direction = (bridge) => `${bridge.direction === "sink" ? "to" : "from"} ${
 
 /** @param {BridgeShown} bridge */
 function stateText({ state, outages, nodes }) {
-  return state === "down" && nodes.length > 1 ? `down on ${outages.length} of ${nodes.length} nodes` : state;
+  return state !== "up" && nodes.length > 1 ? `${state} on ${outages.length} of ${nodes.length} nodes` : state;
 }
 
 /** @type {Listed<BridgeShown>} */
@@ -68,7 +68,7 @@ class BridgeDetail extends Detail {
     const outages = bridge.outages.map(({ node, error }) =>
       h("li", {}, node && h("small", {}, nodeLabel(node)), h("span", { class: "reason" }, error)),
     );
-    this.part(this.outages, outages.length ? [h("h3", {}, "Not connected"), h("ul", { class: "said" }, ...outages)] : []);
+    this.part(this.outages, outages.length ? [h("h3", {}, bridge.state === "stalled" ? "Waiting for a retry" : "Not connected"), h("ul", { class: "said" }, ...outages)] : []);
   }
 }
 

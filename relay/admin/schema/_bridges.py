@@ -32,7 +32,7 @@ class ListBridges(Request, frozen=True, kw_only=True):
 
 
 class BridgeOutage(Reply, frozen=True, kw_only=True):
-    """A node on which a source or sink is not connected."""
+    """A node on which a source or sink is down or stalled."""
 
     error: Annotated[str, field(1, "the reason")]
     node: Annotated[str, NODE] = ""
@@ -46,14 +46,17 @@ class BridgeShown(Reply, frozen=True, kw_only=True):
     kind: Annotated[str, field(3, "type of broker")]
     topic: Annotated[str, field(4, "the topic in the broker, or its template; empty for a sink of events")]
     realm: Annotated[str, field(5, "the realm on relay's side")]
-    state: Annotated[Literal["up", "down"], field(6, "down: at least one node is not connected", "least")]
+    state: Annotated[
+        Literal["up", "down", "stalled"],
+        field(6, "down: a node is not connected; stalled: a source's messages wait for a retry", "least"),
+    ]
     waiting: Annotated[
         int, field(7, "sink: messages in its outbox or queue; source: messages read but not stored yet", "sum")
     ]
     delivered: Annotated[int, field(8, "messages forwarded since the node started", "sum")]
     failures: Annotated[int, field(9, "failed connections and rejected writes since the node started", "sum")]
     dropped: Annotated[int, field(10, "messages dropped since the node started", "sum")]
-    outages: Annotated[tuple[BridgeOutage, ...], field(11, "the nodes that are not connected", "all")] = ()
+    outages: Annotated[tuple[BridgeOutage, ...], field(11, "the nodes on which it is down or stalled", "all")] = ()
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 

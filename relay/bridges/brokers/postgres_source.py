@@ -60,6 +60,7 @@ class _Retry:
     failures: int
     due_at: float
     is_partly_executed: bool
+    reason: str
 
 
 class PostgresSource(ReconnectingService):
@@ -92,6 +93,12 @@ class PostgresSource(ReconnectingService):
             messages.append(f"cannot use the database: {_without_names(self.error)}; check dsn and the server")
         for message in messages:
             yield Problem("postgres", f"{self.label}: {message}")
+
+    def retry_reason(self) -> str:
+        """Return why the most recently failed row is waiting for a retry, or "" if no row is."""
+        if not self.up or not self._retry_by_partition:
+            return ""
+        return next(reversed(self._retry_by_partition.values())).reason
 
     async def serve(self) -> None:
         """Deliver rows whenever this node gets the table's lock, until the connection fails."""
@@ -231,7 +238,9 @@ class PostgresSource(ReconnectingService):
         is_partly_executed = self._progress_by_key[row.key].commands_done > 0
         if len(self._retry_by_partition) < REMEMBERED_MAX:
             due_at = self._clock.seconds() + delay_s
-            self._retry_by_partition[row.partition] = _Retry(failures + 1, due_at, is_partly_executed)
+            self._retry_by_partition[row.partition] = _Retry(
+                failures + 1, due_at, is_partly_executed, str(error) or error.label
+            )
 
     def _must_keep_lock(self) -> bool:
         """Return whether another node would repeat the commands that this one has executed for a waiting row."""

@@ -62,6 +62,10 @@ class ReconnectingService(Service):
         """Return the route's current problems, for the node's health."""
         return ()
 
+    def retry_reason(self) -> str:
+        """Return why messages that were read from the broker are waiting for a retry, or "" if none are."""
+        return ""
+
     async def serve(self) -> None:
         """Connect and process messages until a ``BrokerError`` is raised."""
         raise NotImplementedError

@@ -56,6 +56,11 @@ class Source(ReconnectingService):
         self._module = module
         self._deliver = deliver
         self._recent: dict[tuple[str, int], None] = {}
+        self._retry_reason = ""
+
+    def retry_reason(self) -> str:
+        """Return why records of the current batch are waiting for a retry, or "" if none are."""
+        return self._retry_reason
 
     async def serve(self) -> None:
         async with self.connected(lambda params: self._module.Reader(params, self.config)) as reader:
@@ -79,6 +84,7 @@ class Source(ReconnectingService):
         """
         connection_error: BrokerError | None = None
         unacknowledged = records
+        self._retry_reason = ""  # The previous batch may have ended with an exception.
 
         async def acknowledge_all_except(waiting: Sequence[BrokerRecord]) -> None:
             nonlocal connection_error, unacknowledged
@@ -107,6 +113,7 @@ class Source(ReconnectingService):
                 await acknowledge_all_except([*records, *(record for record, _ in dead)])
             failures += 1
 
+        self._retry_reason = ""
         if connection_error is not None:
             raise connection_error
 
@@ -136,6 +143,7 @@ class Source(ReconnectingService):
                 failure.raiseException()
             if error.temporary or error.outcome == "unknown":
                 self.warn_throttled("waits", f"will retry a message from {record.topic!r}: {error}")
+                self._retry_reason = str(error) or error.label
                 to_retry.append(record)
             else:
                 topic = self.config.dead_topic
@@ -199,6 +207,7 @@ class Source(ReconnectingService):
                 self._remember(record)
             else:
                 self.warn_throttled("dead_topic", f"waiting for dead_topic {topic}: {rejection.reason}")
+                self._retry_reason = f"dead_topic {topic}: {rejection.reason}"
                 to_retry.append((record, reason))
         if to_retry:
             self.counts.failed += 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from relay.admin.schema._bridges import NOT_CONNECTED_YET, BridgeOutage, BridgeShown
 from relay.config.bridges import Bridge, Sink, Source
@@ -33,16 +33,27 @@ def _describe(route: Source | Sink, service: ReconnectingService, queues: Queues
         queue = queues.registry.find(route.realm, route.queue)
         waiting = 0 if queue is None else queue.waiting
 
+    state, error = _state_and_error(service)
     return BridgeShown(
         bridge=route.name,
         direction="sink" if isinstance(route, Sink) else "source",
         kind=service.params.broker.kind,
         topic="" if isinstance(route, Sink) and route.events else route.topic,
         realm=route.realm,
-        state="up" if service.up else "down",
+        state=state,
         waiting=waiting,
         delivered=counts.delivered,
         failures=counts.failed,
         dropped=sum(counts.dropped.values()),
-        outages=() if service.up else (BridgeOutage(error=service.error or NOT_CONNECTED_YET),),
+        outages=(BridgeOutage(error=error),) if error else (),
     )
+
+
+def _state_and_error(service: ReconnectingService) -> tuple[Literal["up", "stalled", "down"], str]:
+    # This comes first, because a source does not reconnect until its waiting messages are stored.
+    retry_reason = service.retry_reason()
+    if retry_reason:
+        return "stalled", f"messages wait for a retry: {retry_reason}"
+    if service.up:
+        return "up", ""
+    return "down", service.error or NOT_CONNECTED_YET

@@ -92,6 +92,18 @@ class OutageTests(SynchronousTestCase):
             # A link that breaks again while Redis starts may cause a repetition, but no loss.
             self.assertEqual(list(dict.fromkeys(subscriber.receive_until(19))), list(range(20)))
 
+    def test_outbox_is_listed_as_stalled_while_its_rows_wait(self):
+        def states():
+            return {row["state"] for node in self.nodes for row in node.backend.request("bridge.list")["bridges"]}
+
+        self.start_nodes()
+        self.kill_redis()
+        self.outbox.publish("news", 1)
+        wait_until(lambda: "stalled" in states())
+
+        self.redis.start()
+        wait_until(lambda: states() == {"up"}, timeout_s=WAIT_S)
+
     def test_disconnect_of_centrifugo_waits_for_redis(self):
         self.start_nodes(format="centrifugo")
         self.kill_redis()

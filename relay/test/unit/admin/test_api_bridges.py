@@ -57,6 +57,13 @@ class BridgeListTests(SynchronousTestCase):
         self.assertEqual((connected.bridges[0].state, row.state, row.nodes), ("up", "down", ("1", "2")))
         self.assertEqual([(outage.node, outage.error) for outage in row.outages], [("2", "connection refused")])
 
+    def test_waiting_retry_is_shown_instead_of_a_lost_connection(self):
+        (source,) = self.node[BridgeService]._sources
+        source.error = "connection lost"
+        self.patch(source, "retry_reason", lambda: "Redis is down")
+        (row,) = self.page(search="orders").bridges
+        self.assertEqual((row.state, row.outages[0].error), ("stalled", "messages wait for a retry: Redis is down"))
+
     def ended_problems_after(self, outage_s):
         health = self.node[HealthService]
         health.tick(0)

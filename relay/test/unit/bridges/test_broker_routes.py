@@ -112,6 +112,7 @@ class BridgeHarness:
         intake = RecordImporter(config, 0, KINDS[self.bridge.kind], core.hub, core.node, core.router)
         source = Source(config, self.site, self.broker, intake.deliver)
         self.counts = source.counts
+        self.retry_reason = source.retry_reason
         source.startService()
         return self
 
@@ -198,6 +199,17 @@ class SourceTests(SynchronousTestCase):
         worker.send(kinds.ACK, "jobs", offset=worker.receive(kinds.PUSH)[0].get(kinds.OFFSET))
         harness.core.pass_time(6)
         self.assertEqual((harness.broker.committed, bodies(worker)), (["1", "2"], [b"b"]))
+
+    def test_retry_has_a_reason_until_it_succeeds(self):
+        harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
+        harness.receive_records(BrokerRecord("t", b"a", id="1"), BrokerRecord("t", b"b", id="2"))
+        harness.core.pass_time(20)
+        self.assertIn("messages_max", harness.retry_reason())
+
+        worker = harness.core.worker()
+        worker.send(kinds.ACK, "jobs", offset=worker.receive(kinds.PUSH)[0].get(kinds.OFFSET))
+        harness.core.pass_time(6)
+        self.assertEqual(harness.retry_reason(), "")
 
     def test_keys_and_topics_map_to_names(self):
         """A key always becomes one segment, and a topic keeps its levels."""

@@ -196,3 +196,9 @@ class YamlOptionTests(ReplyCase):
         result = CliRunner().invoke(cli, f"listener start extra --settings {self.file}")
         self.assertEqual(result.exit_code, 2)
         self.assertIn(f"cannot read '{self.file}': No such file", result.stderr)
+
+
+class TableTests(ReplyCase):
+    def test_empty_backlog_is_shown(self):
+        self.replies["bridge.list"] = {"bridges": [{"bridge": "mail", "waiting": 0, "outages": []}]}
+        self.assertEqual(self.invoke("bridge list").stdout, "bridge  backlog\nmail    0\n")
