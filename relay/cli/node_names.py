@@ -16,6 +16,8 @@ RANDOMLY_NUMBERED: Final = ("redis", "mesh", "bus")
 async def add_node_names(client: Client, operation_name: str, reply: dict[str, Any]) -> None:
     """Replace the node numbers in the rows of ``reply`` with names. A node without a known name keeps its number."""
     rows = _find_rows_with_nodes(reply)
+    if operation_name.startswith("queue.") and reply.get("node"):  # The node that has answered.
+        rows.append(reply)
     if not rows:
         return
 
@@ -26,7 +28,7 @@ async def add_node_names(client: Client, operation_name: str, reply: dict[str, A
         return
 
     for row in rows:
-        if operation_name == "cluster.show":  # Operators look up the number for --node here.
+        if operation_name == "cluster.show":  # Logs and JSON replies have only the number.
             row["name"] = names.get(row["node"], "")
         elif "nodes" in row:
             row["nodes"] = [names.get(node, node) for node in row["nodes"]]

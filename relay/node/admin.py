@@ -93,6 +93,7 @@ class AdminService(NodeService):
             first_worker_node,
             lambda: 0 if cluster is None else cluster.leader(),
             node.deployment.groups_workers,
+            cluster_status=lambda: dispatcher.execute_by_name("cluster.status", {}, ""),
         )
         dispatcher.set_remote_dispatcher(self._fanout)
         self._remote_requests = RemoteRequestHandler(dispatcher, has_workers)

@@ -6,6 +6,8 @@
  * `operations.d.ts` is generated from the node's catalog of operations when the types are checked.
  */
 
+import { withNodeNames } from "./format.js";
+
 /** @import {Replies, Requests} from "./operations.js" */
 
 const STORAGE_KEY = "relay-console";
@@ -58,7 +60,7 @@ async function post(path, request, key, signal) {
   }
   if (answer.ok) return answer;
   const value = await answer.json().catch(() => ({ detail: `The node responded with ${answer.status} ${answer.statusText}` }));
-  throw new Problem(value.detail ?? value.title, answer.status);
+  throw new Problem(withNodeNames(value.detail ?? value.title), answer.status);
 }
 
 /**

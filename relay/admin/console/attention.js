@@ -2,7 +2,7 @@
 
 import { ask, clusterStatus } from "./api.js";
 import { h, marked, named, update } from "./dom.js";
-import { count, duration, several } from "./format.js";
+import { count, duration, several, withNodeNames } from "./format.js";
 import { Reader } from "./reader.js";
 
 const QUEUES_MAX = 5;
@@ -40,7 +40,7 @@ export class Attention extends Reader {
     ]);
     const accessWarnings = [...new Set(views.flatMap((view) => view.health.access_warnings))];
     const items = [
-      ...troubles.map((text) => h("li", { class: "bad" }, text)),
+      ...troubles.map((text) => h("li", { class: "bad" }, withNodeNames(text))),
       ...accessWarnings.map((text) => h("li", {}, ...marked(text))),
       ...bridges.filter((row) => row.state !== "up").map(bridgeItem),
       ...overdue.queues.filter((row) => row.overdue_ms >= OVERDUE_MS_MIN).map(backlogItem),

@@ -2,6 +2,7 @@
 
 import { ask, Problem } from "./api.js";
 import { h, update } from "./dom.js";
+import { withNodeNames } from "./format.js";
 import { rememberNames } from "./nodes.js";
 import { Reader } from "./reader.js";
 
@@ -23,6 +24,6 @@ export class Banner extends Reader {
     rememberNames(views);
     const more = troubles.length - SHOWN_MAX;
     this.element.hidden = troubles.length === 0;
-    update(this.element, ...troubles.slice(0, SHOWN_MAX).map((each) => h("p", {}, each)), more > 0 && h("a", { href: "#/overview" }, `${more} more`));
+    update(this.element, ...troubles.slice(0, SHOWN_MAX).map((each) => h("p", {}, withNodeNames(each))), more > 0 && h("a", { href: "#/overview" }, `${more} more`));
   }
 }

@@ -76,3 +76,9 @@ export const address = (text) => h("bdi", { class: "address" }, ...text.split(/(
  * @param {string} [many]
  */
 export const several = (value, one, many = `${one}s`) => `${count(value)} ${value === 1 ? one : many}`;
+
+/** The nodes' names by number. Those of lost nodes are kept, because pages still mention them. @type {Map<string, string>} */
+export const nodeNames = new Map();
+
+/** Replace the number in each "node 3" of a message from the node with the name, if it is known. @param {string} text */
+export const withNodeNames = (text) => text.replace(/(?<=\bnode )\d+\b/g, (node) => nodeNames.get(node) ?? node);

@@ -4,6 +4,7 @@
 
 import { ask, clusterStatus } from "./api.js";
 import { h, put } from "./dom.js";
+import { nodeNames as names } from "./format.js";
 
 /** @typedef {{answered?: number, missing?: readonly Missing[]}} Answered the fields of a reply that say which nodes answered */
 
@@ -38,8 +39,6 @@ const RANDOM_NUMBERS = ["redis", "mesh", "bus"];
 
 const NAMES_MAX = 1000;
 
-/** The nodes' names by number. Those of lost nodes are kept, because pages still mention them. @type {Map<string, string>} */
-const names = new Map();
 let areNamesLoaded = false;
 
 /** Record the names in a reply to `cluster.status`. Workers have none of their own. @param {readonly View[]} views */

@@ -4,14 +4,14 @@
 
 import { ask } from "./api.js";
 import { h, update } from "./dom.js";
-import { duration, several, since } from "./format.js";
+import { duration, several, since, withNodeNames } from "./format.js";
 import { answered, nodeLabel } from "./nodes.js";
 import { Reader } from "./reader.js";
 
 /** @param {EndedProblem} problem */
 function problemItem({ kind, message, unready, started_at_ms, ended_at_ms, node }) {
   const facts = [`lasted ${duration(ended_at_ms - started_at_ms)}`, node && nodeLabel(node), kind, unready && "not ready"];
-  return h("li", {}, h("small", {}, "Ended ", since(ended_at_ms), ` · ${facts.filter(Boolean).join(" · ")}`), h("p", {}, message));
+  return h("li", {}, h("small", {}, "Ended ", since(ended_at_ms), ` · ${facts.filter(Boolean).join(" · ")}`), h("p", {}, withNodeNames(message)));
 }
 
 export class EndedProblems extends Reader {

@@ -10,7 +10,7 @@ not respond.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import attrs
@@ -25,6 +25,7 @@ from relay.admin.fanout.merge_pages import merge_node_pages
 from relay.admin.fanout.remote_requests import call_legacy_node, encode_request, send_request
 from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
 from relay.admin.schema.sessions import RevokeToken, Sessions
+from relay.admin.schema.status import ClusterStatus
 from relay.util.node_ids import NodeId
 from relay.util.redaction import is_jwt
 from relay.wire.internode import ERRANDS, NodeInfo, node_of, worker_of
@@ -62,6 +63,7 @@ class FanoutCoordinator:
         leader: Returns the leader's node number, or 0 if it is unknown.
         cluster: Whether the node is in a cluster. If it is, each worker's data is reported under the number of its
             node. If it is not, all other processes are workers of this node, and each is shown as a separate node.
+        cluster_status: Runs ``cluster.status``, which has the nodes' names. Without it, requests must use numbers.
     """
 
     def __init__(
@@ -72,7 +74,9 @@ class FanoutCoordinator:
         first: NodeId = 0,
         leader: Callable[[], NodeId] = lambda: 0,
         cluster: bool = False,
+        cluster_status: Callable[[], Awaitable[Reply]] | None = None,
     ) -> None:
+        self._cluster_status = cluster_status
         self._is_clustered = cluster
         self._primary_worker = first
         self._hub = hub
@@ -109,6 +113,7 @@ class FanoutCoordinator:
         if isinstance(request, Sessions | RevokeToken) and is_jwt(request.token):
             raise errors.BadBody("give the token's id (its claim jti) or its user, not the whole token")
 
+        request = await self.resolve_node_name(request)
         local_node, nodes = self.select_nodes(operation, request)
         pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, local_node)
         answers = await pending.send_all(nodes, request)
@@ -130,6 +135,26 @@ class FanoutCoordinator:
             reply = structs.replace(reply, answered=len(answered), missing=tuple(missing.values()))
         finalized: ReplyT = reply.finalized()
         return finalized
+
+    async def resolve_node_name(self, request: RequestT) -> RequestT:
+        """Return the request with a number in its ``node`` field, if that contains a node's name.
+
+        Raises:
+            NotFound: If no node that answers has the name.
+            BadBody: If several nodes have it.
+        """
+        name = str(getattr(request, "node", ""))
+        if name in ("", ALL) or name.isdecimal() or self._cluster_status is None:
+            return request
+
+        status = await self._cluster_status()
+        assert isinstance(status, ClusterStatus)
+        numbers = [view.node or "0" for view in status.views if view.health.name == name]  # 0: a standalone node
+        if not numbers:
+            raise errors.NotFound(f"there is no node {name} among those that answer; cluster.status lists them")
+        if len(numbers) > 1:
+            raise errors.BadBody(f"node: several nodes are named {name}; use one of the numbers {', '.join(numbers)}")
+        return structs.replace(request, node=numbers[0])
 
     def select_nodes(self, operation: Operation[Any, Any], request: Request) -> tuple[NodeId, Targets]:
         """Select the nodes that a request is for.

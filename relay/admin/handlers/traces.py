@@ -73,6 +73,7 @@ class TraceOperations:
                     yield self._assign_number(fragment.shown)
             return
 
+        request = await coordinator.resolve_node_name(request)
         local_node, nodes = coordinator.select_nodes(schema.FOLLOW, request)
         assembler = TraceAssembler(hub.wheel, subscriber.wake)
 

@@ -115,9 +115,11 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
         return self
 
 
-NODE_FILTER_FIELD: Final = field(90, "only this node, by its number in `cluster.show`; empty: all nodes")
-NODE_FIELD: Final = field(90, "another node, by its number in `cluster.show`; empty: this one")
-NODE_OR_ALL_FIELD: Final = field(90, "another node, by its number in `cluster.show`, or `all`; empty: this one")
+NODE_FILTER_FIELD: Final = field(90, "only this node, by its name or its number in `cluster.show`; empty: all nodes")
+NODE_FIELD: Final = field(90, "another node, by its name or its number in `cluster.show`; empty: this one")
+NODE_OR_ALL_FIELD: Final = field(
+    90, "another node, by its name or its number in `cluster.show`, or `all`; empty: this one"
+)
 """Annotations for the ``node`` field of a request."""
 NODE: Final = field(90, "the node it is on, by its number in `cluster.show`; empty on a standalone node")
 NODES: Final = field(90, "the nodes it is on, by their numbers in `cluster.show`; empty on a standalone node", "all")

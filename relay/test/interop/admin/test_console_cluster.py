@@ -2,9 +2,12 @@
 
 import re
 import signal
+import time
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.node._outages import DURATION_S_MIN
+from relay.node.service import TICK_S
 from relay.test.support.accessibility import violations
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
@@ -49,6 +52,23 @@ class ClusterConsoleTests(SynchronousTestCase):
             return "delivered to 3 sessions on 3 nodes" in self.tab.texts(".ways .end")
 
         wait_until(is_total_shown, interval_s=0.5)
+
+    def test_paused_node_is_named_and_later_listed_as_an_ended_problem(self):
+        sign_in(self.tab, self.nodes[1], "cluster")
+        self.tab.wait(lambda: "n3 (3)" in self.tab.texts("[data-part=links] .who"))
+        self.nodes[3].signal(signal.SIGSTOP)
+        try:
+            wait_until(
+                lambda: "node n3 (3) does not answer: this node has no link to it" in self.tab.texts(".banner p")
+            )
+            time.sleep(DURATION_S_MIN + TICK_S)
+        finally:
+            self.nodes[3].signal(signal.SIGCONT)
+
+        def ended_kinds():
+            return [problem["kind"] for problem in operate(self.nodes[1], "problem.list", {"node": "n1"})["problems"]]
+
+        wait_until(lambda: "missing-node" in ended_kinds(), interval_s=0.2)
 
     def test_figures_say_that_a_dead_node_is_missing(self):
         self.nodes[3].signal(signal.SIGKILL)

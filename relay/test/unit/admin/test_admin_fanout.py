@@ -23,7 +23,9 @@ from relay.admin.pagination import keys_to_scan, select_page
 from relay.admin.schema.base import FromNodes
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.channels import LIST_CHANNELS, ChannelPage, ChannelShown, ListChannels
+from relay.admin.schema.cluster import ClusterShown
 from relay.admin.schema.node import FiguresShown
+from relay.admin.schema.status import ClusterStatus, NodeHealth, View
 from relay.admin.schema.traces import TraceShown
 from relay.admin.schema.users import UserSeen
 from relay.config.auth import Permit
@@ -88,6 +90,30 @@ class ClusterCase(SynchronousTestCase):
 
     def session_id(self, guest: FakeClient) -> str:
         return str(guest.connection.session.id)
+
+
+class NodeNameTests(ClusterCase):
+    def setUp(self):
+        super().setUp()
+        names = {"1": "web", "2": "web", "3": "jobs"}
+        views = [View(node=node, sees=ClusterShown(by="redis"), health=NodeHealth(name=names[node])) for node in names]
+        status = ClusterStatus(views=tuple(views))
+        hub = self.cluster.cores[1].hub
+        fanout = FanoutCoordinator(hub, self.desks.config, tuple, cluster_status=lambda: succeed(status))
+        self.desks.by_node[1].set_remote_dispatcher(fanout)
+
+    def test_name_selects_a_node(self):
+        self.guest(2, "ann")
+        self.guest(3, "bob")
+        self.assertEqual([row.user for row in self.desks.ask(1, "session.list", node="jobs").sessions], ["bob"])
+
+    def test_shared_name_is_refused(self):
+        with self.assertRaisesRegex(errors.BadBody, "use one of the numbers 1, 2"):
+            self.desks.ask(1, "session.list", node="web")
+
+    def test_unknown_name_is_refused(self):
+        with self.assertRaisesRegex(errors.NotFound, "there is no node mail"):
+            self.desks.ask(1, "session.list", node="mail")
 
 
 class ListTests(ClusterCase):

@@ -101,6 +101,10 @@ class NodeNameTests(ReplyCase):
         self.replies["user.list"] = {"users": [{"user": "ann", "nodes": ["9041", "77"]}]}
         self.assertIn("web-1, 77", self.invoke("user list").stdout)
 
+    def test_node_that_answered_for_a_queue_is_named(self):
+        self.replies["queue.workers"] = {"workers": [], "node": "9041"}
+        self.assertIn("node  web-1", self.invoke("admin queue workers jobs").stdout)
+
     def test_configured_numbers_are_kept(self):
         self.replies["cluster.show"]["by"] = "cluster"
         self.assertIn("ann   9041", self.invoke("session list").stdout)
