@@ -11,6 +11,7 @@ from typing import Any, Final
 from relay.admin.schema.base import Operation
 from relay.admin.schema.catalog import PREFIX
 from relay.cli.client_run import Command, Options, run_command
+from relay.cli.exit_codes import FAILED
 from relay.cli.node_names import add_node_names
 from relay.client.aio import Client
 from relay.errors import DeadlineExceeded
@@ -65,6 +66,12 @@ MINOR_SESSION_FIELDS: Final = (
 )
 """The columns that a list of sessions loses, in this order, if the terminal is too narrow."""
 
+_NOT_CANCELLED: Final = {
+    "running": "a worker already has the job",
+    "gone": "the queue has no such job; if it has not ended, check the realm, the queue's name and the offset",
+}
+"""Explains the outcomes with which cancelling a job fails."""
+
 STREAM_TIMEOUT_S: Final = 3600.0
 """The timeout after which a streaming operation is restarted. The node may have a shorter limit."""
 
@@ -84,6 +91,11 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
             if operation.name == "token.revoke":
                 _print_revoked_realm(reply.pop("realm", ""))
             _print_reply(reply)
+
+        if operation.name in ("queue.cancel", "queue.withdraw") and reply["outcome"] in _NOT_CANCELLED:
+            if not options["as_json"]:
+                print(f"relay: not cancelled: {_NOT_CANCELLED[reply['outcome']]}", file=sys.stderr)
+            return FAILED
         return 0
 
     options = {**options, "operates": True}

@@ -206,3 +206,15 @@ class TableTests(ReplyCase):
     def test_empty_backlog_is_shown(self):
         self.replies["bridge.list"] = {"bridges": [{"bridge": "mail", "waiting": 0, "outages": []}]}
         self.assertEqual(self.invoke("bridge list").stdout, "bridge  backlog\nmail    0\n")
+
+
+class CancelTests(ReplyCase):
+    def cancel(self, outcome):
+        self.replies["queue.cancel"] = {"outcome": outcome}
+        return CliRunner().invoke(cli, "admin queue cancel jobs --offset 1 --yes", catch_exceptions=False)
+
+    def test_only_a_cancelled_job_is_a_success(self):
+        self.assertEqual([self.cancel(outcome).exit_code for outcome in ("cancelled", "running", "gone")], [0, 1, 1])
+
+    def test_missing_job_is_explained(self):
+        self.assertIn("check the realm", self.cancel("gone").stderr)
