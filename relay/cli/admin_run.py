@@ -8,13 +8,13 @@ import sys
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from relay.admin.schema.base import Operation
+from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN, Operation
 from relay.admin.schema.catalog import PREFIX
 from relay.cli.client_run import Command, Options, run_command
 from relay.cli.exit_codes import FAILED
 from relay.cli.node_names import add_node_names
 from relay.client.aio import Client
-from relay.errors import DeadlineExceeded
+from relay.errors import BadBody, DeadlineExceeded
 
 TIMESTAMP_SUFFIX: Final = "_at_ms"
 """The suffix of timestamp fields."""
@@ -66,6 +66,14 @@ MINOR_SESSION_FIELDS: Final = (
 )
 """The columns that a list of sessions loses, in this order, if the terminal is too narrow."""
 
+_NAME_RULES: Final = {
+    NAME_PATTERN: "a single name is expected; patterns (* and **) and control characters are not allowed",
+    PATTERN_PATTERN: "a name or pattern is expected, without control characters, and with ** only at its end",
+}
+
+_VALUE_CHARS_MAX: Final = 60
+"""The length to which a table shortens last values."""
+
 _NOT_CANCELLED: Final = {
     "running": "a worker already has the job",
     "gone": "the queue has no such job; if it has not ended, check the realm, the queue's name and the offset",
@@ -100,8 +108,23 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
 
     options = {**options, "operates": True}
     if operation.is_streaming:
-        return run_command(_streaming_command(operation, request), options, endless=True)
-    return run_command(command, options)
+        return run_command(_explain_bad_names(_streaming_command(operation, request)), options, endless=True)
+    return run_command(_explain_bad_names(command), options)
+
+
+def _explain_bad_names(command: Command) -> Command:
+    """Wrap ``command`` so that an error about a name or pattern states the rule instead of its regular expression."""
+
+    async def explaining(client: Client, options: Options) -> int:
+        try:
+            return await command(client, options)
+        except BadBody as error:
+            message = str(error)
+            for regex, rule in _NAME_RULES.items():
+                message = message.replace(f"Expected `str` matching regex {regex!r}", rule)
+            raise BadBody(message, outcome=error.outcome) from None
+
+    return explaining
 
 
 def _streaming_command(operation: Operation[Any, Any], request: Row) -> Command:
@@ -198,6 +221,10 @@ def _print_list(name: str, items: list[Any]) -> None:
             items = [_rename_waiting(row) for row in items]
         elif name == "bridges":
             items = [_bridge_row(row) for row in items]
+        elif name == "conversations":
+            items = [_conversation_row(row) for row in items]
+        elif name == "values":
+            items = [_retained_row(row) for row in items]
         elif name == "loggers":
             items = [row | {"logger": row.get("logger") or "(default)"} for row in items]
         print("\n".join(format_table(items)))
@@ -213,6 +240,36 @@ def _rename_waiting(queue: Row) -> Row:
 def _bridge_row(bridge: Row) -> Row:
     row = {"backlog" if name == "waiting" else name: value for name, value in bridge.items()}
     row["backlog"] = str(row["backlog"])  # A table omits a column of zeros, but not one of texts.
+    row["error"] = "; ".join(map(_describe_outage, row.pop("outages", ())))
+    return row
+
+
+def _describe_outage(outage: Row) -> str:
+    return f"node {outage['node']}: {outage['error']}" if outage.get("node") else str(outage["error"])
+
+
+def _conversation_row(conversation: Row) -> Row:
+    row = dict(conversation)
+    row["sides"] = "; ".join(map(_describe_side, row.pop("sides", ())))
+    return row
+
+
+def _describe_side(side: Row) -> str:
+    node = f" on node {side['node']}" if side.get("node") else ""
+    reason = f" ({side['reason']})" if side.get("reason") else ""
+    return f"{side['user'] or side['session']}{node}: {side['path']}{reason}"
+
+
+def _retained_row(retained: Row) -> Row:
+    """Put a last value's content, shortened, into one column, whichever field it is in."""
+    row = {name: value for name, value in retained.items() if name not in ("body", "text", "data", "codec")}
+    if "body" in retained:
+        value = _format_json(retained["body"])
+    elif "data" in retained:
+        value = f"{retained.get('codec', 'raw')}, base64: {retained['data']}"
+    else:
+        value = _format_value("text", retained.get("text", ""))
+    row["value"] = value if len(value) <= _VALUE_CHARS_MAX else value[: _VALUE_CHARS_MAX - 3] + "..."
     return row
 
 

@@ -9,6 +9,7 @@ import msgspec
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.schema._retained import DeleteRetained
 from relay.admin.schema.channels import MemberShown, MembersShown
 from relay.admin.schema.cluster import ClusterShown
 from relay.admin.schema.status import ClusterStatus, NodeHealth, View
@@ -16,7 +17,7 @@ from relay.cli import admin_run, queue_run
 from relay.cli.admin_run import format_table
 from relay.cli.main import cli
 from relay.config import Log
-from relay.errors import Denied
+from relay.errors import BadBody, Denied
 from relay.node.process.logs import LogLevelFilter
 
 
@@ -206,6 +207,36 @@ class TableTests(ReplyCase):
     def test_empty_backlog_is_shown(self):
         self.replies["bridge.list"] = {"bridges": [{"bridge": "mail", "waiting": 0, "outages": []}]}
         self.assertEqual(self.invoke("bridge list").stdout, "bridge  backlog\nmail    0\n")
+
+    def test_outages_are_sentences(self):
+        outages = [{"node": "2", "error": "connection refused"}]
+        self.replies["cluster.show"] = {"by": "cluster"}
+        self.replies["bridge.list"] = {"bridges": [{"bridge": "mail", "waiting": 0, "outages": outages}]}
+        self.assertIn("0        node 2: connection refused\n", self.invoke("bridge list").stdout)
+
+    def test_sides_are_sentences(self):
+        sides = [{"user": "ann", "path": "turn", "reason": "no route"}, {"user": "bob", "path": "direct"}]
+        self.replies["direct.list"] = {"conversations": [{"sides": sides}]}
+        self.assertEqual(self.invoke("direct list").stdout, "sides\nann: turn (no route); bob: direct\n")
+
+    def test_last_values_share_a_column_and_are_shortened(self):
+        self.replies["retained.list"] = {"values": [{"body": {"on": 0}}, {"text": "x" * 99}, {"data": "AA=="}]}
+        lines = self.invoke("retained list").stdout.splitlines()
+        self.assertEqual(lines, ["value", '{"on": 0}', "x" * 57 + "...", "raw, base64: AA=="])
+
+
+class BadNameTests(ReplyCase):
+    def test_pattern_in_place_of_a_name_is_explained(self):
+        async def validate(client, name, arguments):
+            try:
+                msgspec.convert(arguments, DeleteRetained)
+            except msgspec.ValidationError as error:
+                raise BadBody(str(error)) from None
+
+        self.patch(ScriptedClient, "call", validate)
+        self.patch(admin_run, "run_command", lambda command, options: command(ScriptedClient(), options).send(None))
+        with self.assertRaisesRegex(BadBody, "patterns .* are not allowed"):
+            self.invoke("retained delete --channel scooter.* --yes")
 
 
 class CancelTests(ReplyCase):
