@@ -42,6 +42,8 @@ def queue() -> None:
     """Enqueue and consume messages, and manage queues and their dead letters.
 
     A queue keeps each message until a consumer acknowledges it. The name "$inbox" refers to your user's own queue.
+
+    To find, run or cancel single jobs, use `relay admin queue`.
     """
 
 

@@ -132,7 +132,7 @@ function votes(found, node, comes) {
 const part = (each) => (each.leads ? h("strong", {}, "leader") : each.member === "voter" ? "voter" : each.member === "learner" ? "non-voting" : each.member || "–");
 
 /** @param {NodeSeen} each */
-const trip = (each) => (each.round_trip_us ? `${(each.round_trip_us / 1000).toFixed(1)} ms${each.via.length ? ` via ${each.via.join(", ")}` : ""}` : "–");
+const trip = (each) => (each.up && each.round_trip_us ? `${(each.round_trip_us / 1000).toFixed(1)} ms${each.via.length ? ` via ${each.via.join(", ")}` : ""}` : "–");
 
 /** Render the features that the nodes do not share, if there are any. @param {readonly View[]} views */
 function perNode(views) {

@@ -212,7 +212,7 @@ export class JobBrowser {
   /** @param {{queue: string, node: string, offset: number}} target */
   async #cancel(target) {
     const consequences = ["The job is deleted and will not be delivered.", "This cannot be undone."];
-    if ((await confirm(`Cancel job ${target.offset} in ${this.queue}?`, consequences, "Cancel the job")) === null) return;
+    if ((await confirm(`Cancel job ${target.offset} in ${this.queue}?`, consequences, "Cancel the job", "", "Keep the job")) === null) return;
     await this.#change(target.offset, "was cancelled", async () => (await ask("queue.cancel", target)).outcome);
   }
 

@@ -134,6 +134,9 @@ const allocations = () => new Section({
   ],
 });
 
+/** Complete the URL of a tunnel on a node that does not know its public host. @param {string} url */
+const withHost = (url) => url.replace("://:", `://${location.hostname}:`);
+
 /** @param {(row: TunnelShown) => void} close @returns {Section<TunnelShown>} */
 const tunnels = (close) => new Section({
   name: "tunnels",
@@ -149,7 +152,7 @@ const tunnels = (close) => new Section({
   },
   id: (row) => row.tunnel,
   columns: (isClustered) => [
-    ["Tunnel", "", (row) => h("span", { class: "cell" }, named(row.tunnel), h("small", { class: "route" }, named(row.url), " → ", named(row.target)))],
+    ["Tunnel", "", (row) => h("span", { class: "cell" }, named(row.tunnel), h("small", { class: "route" }, named(withHost(row.url)), " → ", named(row.target)))],
     ["Owner", "", (row) => owner(row.user, row.realm)],
     ["State", "", (row) => status(TUNNEL_STATES[row.state])],
     ["Connections", "number", (row) => `${count(row.streams)} open, ${count(row.opened)} in all`],

@@ -33,6 +33,7 @@ const KIND = {
     { name: "schedule", title: "Schedule", order: (row) => row.schedule, cell: (row) => named(row.schedule) },
     { name: "queue", title: "Queue", kind: "wide", order: (row) => row.queue, cell: (row) => named(row.queue) },
     { name: "cron", title: "Cron", kind: "wide", order: (row) => row.cron, cell: (row) => h("code", {}, row.cron) },
+    { name: "timezone", title: "Time zone", kind: "wide", order: (row) => row.timezone, cell: (row) => row.timezone },
     { ...nodeColumn(), kind: "extra node" },
     { name: "next", title: "Next run", kind: "time", order: (row) => row.run_at_ms, cell: countdown },
   ],

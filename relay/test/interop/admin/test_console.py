@@ -279,6 +279,7 @@ class ConsoleTests(ConsoleCase):
         tab.one("#job-search").send_keys("שרה", Keys.ENTER)
         self.wait_for(".jobs .line", HTML_NAME)
         tab.one(".jobs .said .bad").send_keys(Keys.ENTER)
+        self.assertEqual(tab.texts("dialog button"), ["Keep the job", "Cancel the job"])
         tab.one("dialog .main").click()
         self.wait_for(".jobs > div > .about", "No match among 21 jobs.")
 
@@ -416,6 +417,7 @@ class ConfiguredWorkTests(ConsoleCase):
         tab.wait(lambda: tab.texts(".tools a") == ["Schedules"])
         tab.one(".tools a").click()
         self.wait_for(".sheet tbody a", "report")
+        self.assertIn("UTC", tab.texts(".sheet tbody td"))
         tab.one(".sheet tbody a").send_keys(Keys.ENTER)
         self.wait_for(".detail [data-id='Queue'] a", "reports")
         self.assertRegex(tab.texts(".detail [data-id='Next run'] dd")[0], r"^in \d")

@@ -78,6 +78,7 @@ class ClusterConsoleTests(SynchronousTestCase):
 
         self.tab.driver.execute_script("location.hash = '#/cluster'")
         self.tab.wait(lambda: {"no answer" in lag for lag in self.tab.texts("td[data-title=Lag]")} == {True})
+        self.tab.wait(lambda: self.tab.texts("td[data-title='Round trip']")[2] == "\N{EN DASH}")
         self.assert_drawing_shows_the_dead_node()
         self.assert_dialog_says_how_to_force_a_removal()
 

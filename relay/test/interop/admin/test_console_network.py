@@ -88,6 +88,7 @@ class NetworkPageTests(SynchronousTestCase):
         sign_in(tab, self.node, "network")
         self.wait_for("allocations", "[data-title=Owner]", ["ann"])
         self.wait_for("tunnels", "[data-title=Owner]", ["laptop"])
+        self.assertIn(f"tcp://{HOST}:", tab.texts("[data-part=tunnels] .route")[0])
         self.assertEqual(len(tab.texts("[data-part=conversations] tbody tr")), ROWS_PER_PAGE)
         for size in (PHONE, DESKTOP):
             tab.resize(*size)

@@ -33,6 +33,9 @@ class HelpTests(SynchronousTestCase):
         self.assertRegex(output, r"Send and receive messages:\n  publish +Publish .*\n  subscribe ")
         self.assertEqual(listed(), [*COMMANDS, "completion"])
 
+    def test_queue_help_points_to_the_commands_for_single_jobs(self):
+        self.assertIn("`relay admin queue`", relay("queue", "--help").output)
+
     def test_aliases_are_not_listed(self):
         for group, shown, hidden in (
             ((), {"run", "publish", "subscribe"}, {"start", "pub", "sub"}),
