@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from relay.admin.schema._bridges import NOT_CONNECTED_YET, BridgeOutage, BridgeShown
+from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.config.bridges import Bridge, Sink, Source
 
 if TYPE_CHECKING:
     from relay.bridges.brokers.reconnect import ReconnectingService
     from relay.core.queues.queues import Queues
+
+_TAKEOVER_HINT: Final = (
+    "nodes that cannot reach each other, as when Redis is down, take the broker's session from each other"
+)
 
 
 def describe_routes(
@@ -56,4 +61,6 @@ def _state_and_error(service: ReconnectingService) -> tuple[Literal["up", "stall
         return "stalled", f"messages wait for a retry: {retry_reason}"
     if service.up:
         return "up", ""
+    if isinstance(service, ExclusiveSource) and service.error.startswith("connection lost"):
+        return "down", f"{service.error}; {_TAKEOVER_HINT}"
     return "down", service.error or NOT_CONNECTED_YET

@@ -4,6 +4,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.fanout.merge import merge_replies, set_origin
+from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.config import Config
 from relay.config.bridges import Bridge, Sink, Source
 from relay.node.assembly import service_classes
@@ -63,6 +64,12 @@ class BridgeListTests(SynchronousTestCase):
         self.patch(source, "retry_reason", lambda: "Redis is down")
         (row,) = self.page(search="orders").bridges
         self.assertEqual((row.state, row.outages[0].error), ("stalled", "messages wait for a retry: Redis is down"))
+
+    def test_lost_shared_session_points_to_the_other_nodes(self):
+        sources = self.node[BridgeService]._sources
+        source = sources[0] = ExclusiveSource(sources[0].config, sources[0].params, None, None, self.core.hub)
+        source.error = "connection lost (Unspecified error)"
+        self.assertIn("as when Redis is down", self.page(search="orders").bridges[0].outages[0].error)
 
     def ended_problems_after(self, outage_s):
         health = self.node[HealthService]
