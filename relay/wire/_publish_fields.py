@@ -7,5 +7,6 @@ FOLLOWS: Final = 143
 FROM_BROKER: Final = 144
 """The publication comes from a broker, which may be unable to wait or to send it again.
 
-It does not count against the realm's delivery limit, and its reply does not wait for the counts of other nodes.
+It does not count against the realm's delivery limit, and its reply does not wait for the counts of other nodes. Its
+event has no sender, which is how sinks know that they can trust the metadata that prevents loops.
 """

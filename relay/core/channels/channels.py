@@ -186,6 +186,8 @@ class Channels:
             event, and otherwise None.
         """
         hub = self._hub
+        if message.fields and FROM_BROKER in message.fields:
+            publisher = None  # The session only waits for the reply.
         fields = hub.forwarded_fields(message.fields, FORWARDED_IN_EVENTS, publisher) if message.fields else None
         if fields is not None and kinds.TTL_MS in fields:
             fields[kinds.ENDS_AT] = int(hub.unix_time() * 1000) + fields[kinds.TTL_MS]

@@ -103,3 +103,15 @@ class DeliveryLimitTests(SynchronousTestCase):
 
     def test_broker_is_not_limited(self):
         self.assertEqual(self.publish_many(fields={FROM_BROKER: True}), {kinds.REACHED: 1})
+
+
+class SenderTests(SynchronousTestCase):
+    def test_event_from_broker_has_no_sender(self):
+        """Sinks rely on this to avoid loops, and to keep a broker's messages out of the clients' share of an outbox."""
+        core = Core(Config(channels=RULES))
+        senders = []
+        core.router.channels.shared_subscriptions.tap(lambda realm, event: senders.append(event.sender))
+        for channel in ("news", "kept.a", "durable.a"):
+            core.router.backend_publisher.publish(CALLER, Message(kinds.PUBLISH, channel, fields={FROM_BROKER: True}))
+        core.store()
+        self.assertEqual(senders, [None, None, None])
