@@ -111,7 +111,7 @@ class WordTests(SampleCase):
                     (Path(folder) / types.name).write_text(types.read_text("utf-8"))
             for sample in self.samples_in("js"):
                 code = re.sub(r'from "(https?://[^/"]+)?/relay', 'from "./relay', sample.code)
-                if re.search(r'from "(?!\./relay)', code):
+                if re.search(r'from "(?!\./relay)|\bautobahn\.', code):
                     continue  # uses a third-party client
                 (Path(folder) / f"{identifier(sample.place)}.ts").write_text(code)
             command = ["node", str(compiler), *STRICT, *map(str, sorted(Path(folder).glob("*.ts")))]
