@@ -242,7 +242,8 @@ def recover(cluster: ClusterProcesses, ledger: Ledger) -> NodeProcess:
         kill(node)
     data = survivor.config["data"]
     section = survivor.config["cluster"]
-    Path(data, "revoked.jsonl").unlink()  # the revocation must come from the replicated data
+    # The revocation must come from the replicated data. The node may have been killed before it saved its own copy.
+    Path(data, "revoked.jsonl").unlink(missing_ok=True)
     relay("cluster", "recover", data)
     section["peers"] = [peer for peer in section["peers"] if peer["node"] == number]
     wait_until_ready(survivor.start())
