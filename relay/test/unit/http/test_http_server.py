@@ -72,6 +72,13 @@ class HeadCacheTests(SynchronousTestCase):
         request = POST + b"Content-Length: 0\r\nAuthorization: Bearer %b\r\n\r\n"
         self.assertFalse(self.is_cache_shared(request % b"a", request % b"b"))
 
+    def test_cache_is_replaced_for_another_query(self):
+        """An API key can be in the query, and a proxy sends many callers' requests over one connection."""
+        request = b"GET /mirror%b HTTP/1.1\r\nHost: x\r\n\r\n"
+        self.assertTrue(self.is_cache_shared(request % b"?api_key=a", request % b"?api_key=a"))
+        self.assertFalse(self.is_cache_shared(request % b"?api_key=a", request % b"?api_key=b"))
+        self.assertFalse(self.is_cache_shared(request % b"?api_key=a", request % b""))
+
 
 class RequestTests(SynchronousTestCase):
     def test_objects_provide_twisted_interfaces(self):
