@@ -14,7 +14,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.doc_samples import with_ports
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, LOGIN
 from relay.test.support.paths import DATA, ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
@@ -237,3 +237,21 @@ class Release4Tests(GuideTests, OperatorTests, ReleaseCase):
         redis = self.start_on_redis(store={"kind": "redis"})
         self.assertEqual(self.run_sample("queues.py"), "mail to ann\n")
         self.assertTrue(redis.call("KEYS", "*queues*"))
+
+
+class Release5Tests(Release4Tests):
+    release = 5
+    acl = ACL_0_5
+
+    def test_python(self):
+        self.start_without_configuration()
+        self.assertEqual(self.run_sample("readme.py"), "room.1 {'text': 'hello'}\n")
+
+    def test_plugin(self):
+        self.save_sample("shop.py")
+        self.node.config["handlers"] = {"plugins": ["shop:Shop"]}
+        self.node.start()
+        self.assertIn("order 17 is on its way to ann", self.run_sample("plugins.sh"))
+
+    def test_init_file_of_a_cluster_is_valid(self):
+        self.output_of("relay", "config", "check", self.save_sample("cluster.yaml"))

@@ -39,6 +39,7 @@ from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.tools.make_format import (
     BEGINNING,
+    CANCEL_KEY,
     FILE_CONTENT,
     LATER_S,
     LOGOUT_TIME,
@@ -343,6 +344,17 @@ class FixtureCase(SynchronousTestCase):
             pairs = (await ops.pull("$raft.range", {"prefix": ""})).value["pairs"]
         self.assertEqual(pairs, self.written["pairs"])
 
+    async def check_changed_jobs(self):
+        """A cancelled job stays away, a failed one waits for its retry, and a cancel key still fits."""
+        offsets = self.written["changed_jobs"]
+        async with await aio.connect(self.nodes[0].tcp, user="ops", password=PASSWORD) as ops:
+            jobs = (await ops.pull("$admin.queue.jobs", {"queue": "reports"})).value["jobs"]
+            request = {"queue": "reports", "offset": offsets["with_key"], "cancel_key": CANCEL_KEY}
+            withdrawn = (await ops.pull("$admin.queue.withdraw", request)).value
+        states = [(job["offset"], job["state"]) for job in jobs]
+        self.assertEqual(states, [(offsets["failed"], "retrying"), (offsets["with_key"], "waiting")])
+        self.assertEqual(withdrawn["outcome"], "cancelled")
+
     async def check_membership(self):
         """The server still subscribes the user."""
         async with await aio.connect(self.nodes[0].tcp, token=token("valid", "member")) as member:
@@ -529,8 +541,10 @@ class Format4RedisTests(Format3RedisTests):
 class Format4RedisStoreTests(FixtureCase):
     """All state in Redis, written by version 0.4. The node starts with an empty data directory."""
 
+    record = DATA / "format4" / "redis_store.json"
+
     def setUp(self):
-        self.written = json.loads((DATA / "format4" / "redis_store.json").read_text("utf-8"))
+        self.written = json.loads(self.record.read_text("utf-8"))
         redis = restore_redis(self, self.written["keys"], BEGINNING + 180)
         (outbox,) = redis.call("KEYS", "*$webhook.told")
         self.webhook_frames = redis.call("ZRANGE", outbox, 0, -1)
@@ -569,3 +583,41 @@ class Format4RedisStoreTests(FixtureCase):
         await self.check_revoked_users()
         await self.check_keys()
         await self.check_membership()
+
+
+class Format5NodeTests(Format4NodeTests):
+    """A node without a cluster, written by version 0.5."""
+
+    archive = DATA / "format5" / "node.tar.xz"
+    record = DATA / "format5" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_changed_jobs()
+
+
+class Format5ClusterTests(Format4ClusterTests):
+    """A cluster of three nodes, written by version 0.5."""
+
+    archive = DATA / "format5" / "cluster.tar.xz"
+    record = DATA / "format5" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_changed_jobs()
+
+
+class Format5RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 0.5."""
+
+    record = DATA / "format5" / "redis.json"
+
+
+class Format5RedisStoreTests(Format4RedisStoreTests):
+    """All state in Redis, written by version 0.5."""
+
+    record = DATA / "format5" / "redis_store.json"
+
+    async def check_state(self):
+        await super().check_state()
+        await self.check_changed_jobs()

@@ -176,6 +176,12 @@ class Record4Tests(Record2Tests):
     record = "public4.json"
 
 
+class Record5Tests(Record2Tests):
+    """The names of version 0.5."""
+
+    record = "public5.json"
+
+
 class AliasTests(SynchronousTestCase):
     """Old module paths."""
 

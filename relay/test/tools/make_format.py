@@ -26,6 +26,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 import urllib.request
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -61,6 +62,7 @@ LATER_S = 20 * DAY_S
 LOGOUT_TIME = BEGINNING + 10.5
 PASSWORD = "correct horse"
 JWT_SECRET = "the secret of the stored data fixtures"
+CANCEL_KEY = "the key that cancels a stored job"
 FILE_CONTENT = bytes(range(256)) * 4
 CLUSTER = {"name": "kept", "secret": "the secret of the stored cluster", "keys": {"election_ttl_s": 3600}}
 RAFT_GROUPS = 4
@@ -71,6 +73,7 @@ Written = dict[str, Any]
 def configuration(webhook: int, password: str) -> Written:
     """Return settings that make the node store everything it can."""
     history = {"kind": "durable"}
+    operator = {"call": ["$admin.**", "$raft.**"], "enqueue": ["reports"], "consume": ["reports"]}
     return {
         "auth": {
             "static": [
@@ -78,7 +81,7 @@ def configuration(webhook: int, password: str) -> Written:
                 {"name": "bob", "password_scrypt": password},
                 {"name": "dan", "password_scrypt": password},
                 {"name": "eve", "password_scrypt": password, "realm": "tenant"},
-                {"name": "ops", "password_scrypt": password, "permissions": {"call": ["$admin.**", "$raft.**"]}},
+                {"name": "ops", "password_scrypt": password, "permissions": operator},
             ],
             "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "leeway_s": 60}],
         },
@@ -150,6 +153,22 @@ async def queues(client: Client) -> Written:
     await client.queue("mails", "pause")
     found["inbox"] = (await client.push("hello", "to ann", user="ann", level=2, idempotency_key="p1")).offset
     return found
+
+
+async def changed_jobs(node: NodeProcess) -> Written:
+    """Store a job with a cancel key, a cancelled job, and one that waits for its retry. Return their offsets."""
+    async with await aio.connect(node.tcp, user="ops", password=PASSWORD) as ops:
+        failed = await ops.enqueue("reports", "failed")
+        consumption = ops.consume("reports", credits=1, ack="explicit")
+        delivery = await anext(aiter(consumption))
+        await delivery.nack(DAY_S, reason="no printer")
+        await consumption.stop()
+
+        cancelled = await ops.enqueue("reports", "cancelled")
+        await ops.pull("$admin.queue.cancel", {"queue": "reports", "offset": cancelled.offset})
+        request = {"queue": "reports", "body": "with a key", "cancel_key": CANCEL_KEY}
+        with_key = (await ops.pull("$admin.enqueue", request)).value
+        return {"failed": failed.offset, "cancelled": cancelled.offset, "with_key": with_key["offset"]}
 
 
 async def cluster(client: Client) -> Written:
@@ -253,6 +272,7 @@ async def first_run(first: NodeProcess, last: NodeProcess) -> Written:
         found["queues"] = await queues(bob)
     async with await aio.connect(last.tcp, user="eve", password=PASSWORD, realm="tenant") as eve:
         found["tenant"] = await place(eve, "rooms.blue", "another realm")
+    found["changed_jobs"] = await changed_jobs(first)
     offline_session(first, last)
     return found | await operations(first)
 
@@ -361,6 +381,13 @@ def write_cluster(checkout: str, config: Written, archive: Path) -> Written:
         return found
 
 
+def start_redis() -> RedisProcess:
+    """Start a Redis whose clock shows ``BEGINNING``, because the nodes take their time from it."""
+    redis = RedisProcess()
+    redis.shift_clock(BEGINNING - time.time())
+    return redis.start()
+
+
 def write_redis(checkout: str) -> Written:
     """Store histories in a Redis, and return its keys together with what was stored."""
     config = {
@@ -375,7 +402,7 @@ def write_redis(checkout: str) -> Written:
             return await channels(ann)
 
     with (
-        contextlib.closing(RedisProcess().start()) as redis,
+        contextlib.closing(start_redis()) as redis,
         contextlib.closing(NodeProcess(config | {"redis": {"address": redis.address}})) as node,
     ):
         use_sources([node], checkout)
@@ -389,7 +416,7 @@ def write_redis_store(checkout: str, config: Written) -> Written:
     """Store all of a node's state in a Redis, and return its keys together with what was stored."""
     config = config | {"store": {"kind": "redis"}}
     with (
-        contextlib.closing(RedisProcess().start()) as redis,
+        contextlib.closing(start_redis()) as redis,
         contextlib.closing(NodeProcess(config | {"redis": {"address": redis.address}})) as node,
     ):
         use_sources([node], checkout)
