@@ -43,6 +43,9 @@ class Identity:
         needs_new_credential: Whether the client was told to authenticate again, so that no hook may extend the session.
         dropped_user: The user that the client logged in as, if it has dropped its name with an empty ``bind``.
         plugin_index: Which of this process's authenticator plugins accepted the client, if any. relay sets it.
+        wamp_method: The method by which a WAMP client really logged in, or "" for other clients. relay sets it.
+        wamp_listener: The label of the listener on which it did so.
+        has_guest_realm: Whether it is a guest that no authenticator has assigned to its realm.
     """
 
     user: str
@@ -71,6 +74,17 @@ class Identity:
     needs_new_credential: bool = False
     dropped_user: str = ""
     plugin_index: int | None = None
+    wamp_method: str = ""
+    wamp_listener: str = ""
+    has_guest_realm: bool = False
+
+    @property
+    def source_kind(self) -> str:
+        """The type of authenticator, such as ``jwt`` or ``static``, or "" for a plugin.
+
+        Unlike ``method``, it is never a name that the operator has chosen, so decisions about access can rely on it.
+        """
+        return self.source.partition(":")[0]
 
     @property
     def owner(self) -> str:

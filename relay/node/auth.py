@@ -21,7 +21,7 @@ from relay.core.auth.dynamic import ProcedureCaller, has_authorizer, install_aut
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
-from relay.core.auth.sources import ANONYMOUS
+from relay.core.auth.wamp_logins import ANONYMOUS
 from relay.core.identity import Identity
 from relay.core.sessions.drain import OPERATE
 from relay.errors import Unauthenticated
@@ -70,9 +70,7 @@ class AuthService(NodeService):
         self._chain = self._build_chain(config)
         self._default_realms = _default_realms(config)
         self._warn_about_plugins(config)
-        self.cookies = CookieLogins(
-            core.hub, core.sessions, self.revocation_sync, lambda identity: self._chain.revalidate(identity)
-        )
+        self.cookies = CookieLogins(core.hub, core.sessions, self.revocation_sync)
         core.hub.on_logout.append(self.cookies.log_out)
 
         node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._chain.revalidate(identity)

@@ -10,6 +10,7 @@ jwt                     JSON Web Tokens
 jwt_keys                the keys that verify them
 callout                 an HTTP webhook that authenticates clients
 wamp                    challenge-response logins for WAMP and MQTT, and WAMP tickets
+wamp_logins             applies a listener's WAMP methods and realms to the resulting identity
 dynamic                 Crossbar.io-style dynamic authenticators and authorizers
 principal               checks the credential that a dynamic authenticator returns
 cookies                 remembers the logins of WAMP clients by cookie

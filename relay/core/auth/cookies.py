@@ -26,6 +26,7 @@ from twisted.logger import Logger
 
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.wamp import TICKET, wamp_hello_of
+from relay.core.auth.wamp_logins import ANONYMOUS, COOKIE_TOKEN_PREFIX, record_wamp_login
 from relay.core.identity import Identity
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.dialects.challenge_auth import AuthChallenge, is_token
@@ -33,8 +34,6 @@ from relay.errors import AuthUnavailable, RelayError, Unauthenticated
 from relay.util.header_filter import forwarded_headers_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from relay.config.wamp import LoginCookie
     from relay.core.auth.revocation_sync import RevocationSync
     from relay.core.auth.verification import Identify
@@ -46,7 +45,6 @@ if TYPE_CHECKING:
     from relay.wire.handshake import Hello, WampHello
 
 NAME: Final = "cookie"
-TOKEN_PREFIX: Final = "cookie:"
 LOOK_UP: Final = "cookies.look_up"
 LOOK_UP_S: Final = 2.0
 COOKIES_MAX: Final = 100_000
@@ -66,23 +64,12 @@ class _Replaced(NamedTuple):
 
 
 class CookieLogins:
-    """Remembers logins by cookie, on the listeners that have ``wamp.cookie``.
+    """Remembers logins by cookie, on the listeners that have ``wamp.cookie``."""
 
-    Args:
-        revalidate: Checks an earlier identity against the revocations and the configuration.
-    """
-
-    def __init__(
-        self,
-        hub: Hub,
-        sessions: SessionManager,
-        revocations: RevocationSync,
-        revalidate: Callable[[Identity], Identity],
-    ) -> None:
+    def __init__(self, hub: Hub, sessions: SessionManager, revocations: RevocationSync) -> None:
         self._hub = hub
         self._sessions = sessions
         self._revocations = revocations
-        self._revalidate = revalidate
         self._identities: dict[str, Identity] = {}
         self._previous_keys: dict[str, _Replaced] = {}
         """For the cookies whose connections have not logged in, the cookies that they replaced."""
@@ -115,7 +102,7 @@ class CookieLogins:
 
     def log_out(self, session: Session) -> None:
         """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
-        if session.identity.token_id.startswith(TOKEN_PREFIX):
+        if session.identity.token_id.startswith(COOKIE_TOKEN_PREFIX):
             Deferred.fromCoroutine(self._revoke(session))
 
     def remove_expired(self, now_s: float) -> None:
@@ -138,8 +125,10 @@ class CookieLogins:
         try:
             identity = await self._recall(hello, wamp, peer, settings) if wamp.offers_cookie else None
             if identity is None:
-                result = authenticate(await _with_credentials(hello, wamp, peer), peer)
+                hello = await _with_credentials(hello, wamp, peer)
+                result = authenticate(hello, peer)
                 identity = result if isinstance(result, Identity) else await result
+                identity = record_wamp_login(identity, hello, peer)
         finally:
             self._pending -= 1
         return self._remember(identity, wamp, peer, settings)
@@ -162,7 +151,7 @@ class CookieLogins:
         if requested_realm not in ("", identity.realm) or wamp.authid not in ("", identity.user):
             return None
         try:
-            return attrs.evolve(self._revalidate(identity), method=NAME)
+            return attrs.evolve(self._sessions.rights.revalidate(identity), method=NAME)
         except Unauthenticated:
             return None  # The client may still log in by its next method.
 
@@ -207,10 +196,12 @@ class CookieLogins:
         if identity.method != NAME:
             # A token has an ID and a lifetime of its own, which a cookie must not escape.
             is_token_login = identity.token_id or identity.issued_at is not None
-            if is_token_login or wamp.method == "anonymous" or not identity.user:
+            if is_token_login or identity.wamp_method == ANONYMOUS or not identity.user:
                 return identity
             valid_until = min(self._hub.unix_time() + settings.lifetime_s, identity.expires_at or math.inf)
-            identity = attrs.evolve(identity, token_id=TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until)
+            identity = attrs.evolve(
+                identity, token_id=COOKIE_TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until
+            )
 
         if len(self._identities) >= COOKIES_MAX:
             del self._identities[next(iter(self._identities))]

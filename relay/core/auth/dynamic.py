@@ -190,6 +190,8 @@ class ProcedureAuthenticator:
         wamp = wamp_hello_of(hello) or WampHello(method, authid=hello.user)
         user = hello.user if method == ANONYMOUS else wamp.authid
         details = self._describe_login(wamp, peer) | credentials
+        if method == ANONYMOUS:
+            details["authmethod"] = ANONYMOUS  # The client may have offered a ticket, and then sent an empty one.
 
         entry = _find_entry(settings, method, peer.listener)
         args: list[Any]

@@ -28,6 +28,7 @@ from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
+from relay.core.auth.wamp_logins import ANONYMOUS, APPROVED_GUEST
 from relay.core.authorization import is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -35,9 +36,6 @@ from relay.errors import Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello
 
-ANONYMOUS: Final = "anonymous"
-APPROVED_GUEST: Final = "anonymous-approved"
-"""The kind of source for the anonymous clients that an authenticator procedure has approved."""
 JWT: Final = "jwt"
 ANY_ROLE: Final = "procedure"
 """The kind of source for identities from an authenticator procedure. It is followed by the role."""

@@ -23,6 +23,7 @@ from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.auth.verification import Purpose, Verdict, verify
+from relay.core.auth.wamp_logins import check_wamp_login, record_wamp_login
 from relay.core.channel_access import pending_approvals
 from relay.core.identity import Identity
 from relay.core.internode.peers import Hosts, Peers
@@ -118,7 +119,9 @@ class PendingLogin:
 
     def _accept(self, verdict: Verdict) -> None:
         self._connection.authentication = None
-        self._identity = verdict.identity_for(Purpose.LOGIN)
+        self._identity = record_wamp_login(verdict.identity_for(Purpose.LOGIN), self._hello, self._peer)
+        # Step 6 checks this again, but by then step 5 may have ended the device's session on another node.
+        check_wamp_login(self._hub.config, self._identity)
         self._device = self._identity.device or self._hello.device
         self._device_key = self._identity.realm, self._identity.user, self._device
         if not self._check_may_proceed():

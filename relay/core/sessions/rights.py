@@ -21,6 +21,7 @@ import attrs
 
 from relay import errors
 from relay.core.auth.grant import KeyReplaced
+from relay.core.auth.wamp_logins import check_wamp_login
 from relay.core.authorization import allows_everything, session_may, subscription_request
 from relay.core.channel_access import (
     NO_PERMISSIONS,
@@ -83,8 +84,8 @@ class SessionRights:
 
         Raises ``Unauthenticated`` if the credential is no longer valid.
         """
-        kind = identity.source.partition(":")[0]
-        review = self.reviewers.get(kind) or self.reviewers[""]
+        check_wamp_login(self._hub.config, identity)
+        review = self.reviewers.get(identity.source_kind) or self.reviewers[""]
         return review(identity)
 
     def review(self, session: Session) -> bool:

@@ -1,0 +1,75 @@
+"""Applies a listener's ``wamp.methods`` and ``wamp.realms`` to the identity that a login has produced.
+
+The handshake knows only the method that the client claims. A client that offers a ticket and then sends an empty one is
+a guest, which shows only once the authenticators have answered. How the client really logged in is therefore recorded
+in its identity, and checked whenever that is revalidated: before its session starts, after a reload, on a resume, and
+when a cookie repeats the login.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import attrs
+
+from relay.core.auth.wamp import TICKET, wamp_hello_of
+from relay.errors import Unauthenticated
+
+if TYPE_CHECKING:
+    from relay.config import Config, Listener
+    from relay.core.identity import Identity
+    from relay.interfaces import IPeer
+    from relay.wire.handshake import Hello
+
+ANONYMOUS: Final = "anonymous"
+APPROVED_GUEST: Final = "anonymous-approved"
+"""The kind of source for the anonymous clients that an authenticator procedure has approved."""
+COOKIE_TOKEN_PREFIX: Final = "cookie:"
+"""Starts the token ID of a login that cookies can repeat."""
+
+
+def record_wamp_login(identity: Identity, hello: Hello, peer: IPeer) -> Identity:
+    """Return ``identity`` with the method and listener of a WAMP login. Other logins are returned unchanged."""
+    wamp = wamp_hello_of(hello)
+    if wamp is None or identity.wamp_method or identity.token_id.startswith(COOKIE_TOKEN_PREFIX):
+        return identity  # A cookie keeps the record of the login that it repeats.
+
+    has_empty_ticket = wamp.method == TICKET and not (hello.password or hello.token)
+    is_guest = (
+        wamp.method == ANONYMOUS
+        or identity.source_kind in (ANONYMOUS, APPROVED_GUEST)
+        or (has_empty_ticket and not identity.user)
+    )
+    # A procedure, webhook or plugin may put a guest into any realm. The client may not.
+    has_requested_realm = bool(wamp.realm) and identity.realm == (hello.realm or wamp.listener_realm)
+    return attrs.evolve(
+        identity,
+        wamp_method=ANONYMOUS if is_guest else wamp.method,
+        wamp_listener=peer.listener,
+        has_guest_realm=is_guest and (identity.source_kind == ANONYMOUS or has_requested_realm),
+    )
+
+
+def check_wamp_login(config: Config, identity: Identity) -> None:
+    """Raise ``Unauthenticated`` if the listener of a WAMP login does not accept its method or realm."""
+    listener = wamp_listener_of(config, identity)
+    if listener is None:
+        return
+    methods = listener.wamp.methods
+    if methods and identity.wamp_method not in methods:
+        raise Unauthenticated(
+            f"logins by {identity.wamp_method} are not accepted (wamp.methods); there are {', '.join(methods)}"
+        )
+    realms = listener.wamp.realms or (listener.realm,)
+    if identity.has_guest_realm and identity.realm not in realms:
+        raise Unauthenticated(
+            f"guests may not join the realm {identity.realm!r} (wamp.realms); there are {', '.join(realms)}"
+        )
+
+
+def wamp_listener_of(config: Config, identity: Identity) -> Listener | None:
+    """Return the listener on which a WAMP client logged in, or None if it is none of this node's."""
+    if not identity.wamp_method:
+        return None
+    listeners = (*config.listeners, *config.standby_listeners)
+    return next((listener for listener in listeners if listener.label == identity.wamp_listener), None)

@@ -1,0 +1,89 @@
+"""Tests that a listener's WAMP methods and realms apply to the identity that a login produces."""
+
+from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.logins import JWT, WEBHOOK
+from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
+
+ANN = {"name": "ann", "ticket": "right", "secret": "right", "realm": "staff"}
+
+
+class EmptyTicketTests(WampLoginCase):
+    def test_joins_where_a_guest_may(self):
+        self.start({"realms": ["public"]}, allow_anonymous=True)
+        self.assertEqual(self.log_in("ticket", realm="public").welcome["realm"], "public")
+
+    def test_is_refused_in_an_unlisted_realm(self):
+        self.start({"realms": ["public"]}, allow_anonymous=True)
+        self.assertIsNone(self.log_in("ticket", realm="staff"))
+        self.assertIn("wamp.realms", self.refusal)
+
+    def test_is_refused_in_another_realm_by_default(self):
+        self.start(allow_anonymous=True)
+        self.assertIsNone(self.log_in("ticket", realm="staff"))
+
+    def test_chosen_name_makes_no_difference(self):
+        self.start({"methods": ["ticket"]}, allow_anonymous=True)
+        self.assertIsNone(self.log_in("ticket", "eve"))
+
+    def test_is_refused_without_the_method_anonymous(self):
+        self.start({"methods": ["ticket"]}, allow_anonymous=True)
+        self.assertIsNone(self.log_in("ticket"))
+        self.assertIn("wamp.methods", self.refusal)
+
+    def test_visitor_of_a_webhook_is_a_guest(self):
+        self.start({"methods": ["ticket"]}, lambda request: {"user": ""}, http=[WEBHOOK])
+        self.assertIsNone(self.log_in("ticket"))
+
+    def test_user_of_a_webhook_is_no_guest(self):
+        self.start({"methods": ["ticket"]}, lambda request: {"user": "ann"}, http=[WEBHOOK])
+        self.assertIsNotNone(self.log_in("ticket"))
+
+    def test_webhook_that_repeats_the_realm_does_not_open_it(self):
+        self.start({"realms": ["public"]}, lambda request: {"user": "", "realm": request["realm"]}, http=[WEBHOOK])
+        self.assertIsNone(self.log_in("ticket", realm="staff"))
+
+    def test_procedure_is_told_that_it_is_a_guest(self):
+        procedures = {"authenticator": "app.decide", "methods": ["anonymous"]}
+        self.start(allow_anonymous=True, wamp_users=service_in("default"), procedures=procedures)
+        self.provide("app.decide", lambda *_: "visitor")
+        self.log_in("ticket")
+        ((_, _, details),) = self.calls
+        self.assertEqual(details["authmethod"], "anonymous")
+
+
+class RealmTests(WampLoginCase):
+    def test_guest_does_not_reach_an_unlisted_realm_by_naming_none(self):
+        self.start({"realms": ["public"]}, allow_anonymous=True)
+        self.assertIsNone(self.log_in("anonymous", realm=""))
+
+    def test_user_joins_an_unlisted_realm(self):
+        self.start({"realms": ["public"]}, wamp_users=[ANN])
+        self.assertIsNotNone(self.log_in("ticket", "ann", "right", "staff"))
+
+    def test_token_without_a_user_joins_an_unlisted_realm(self):
+        self.start({"realms": ["public"], "methods": ["ticket"]}, jwt=[JWT | {"guest_permissions": {}}])
+        self.assertIsNotNone(self.log_in("ticket", proof=token("")))
+
+    def test_webhook_may_assign_a_guest_to_an_unlisted_realm(self):
+        self.start({"realms": ["public"]}, lambda request: {"user": "", "realm": "lobby"}, http=[WEBHOOK])
+        self.assertEqual(self.log_in("anonymous", realm="").welcome["realm"], "lobby")
+
+
+class ReloadTests(WampLoginCase):
+    def setUp(self):
+        self.start({"realms": ["public", "staff"]}, wamp_users=[ANN], allow_anonymous=True)
+
+    def test_guest_of_a_removed_realm_is_closed(self):
+        guest = self.log_in("anonymous", realm="staff")
+        self.reload_listener(realms=["public"])
+        self.assertFalse(self.is_open(guest))
+
+    def test_other_sessions_stay_when_a_realm_is_removed(self):
+        clients = [self.log_in("anonymous", realm="public"), self.log_in("ticket", "ann", "right", "staff")]
+        self.reload_listener(realms=["public"])
+        self.assertEqual([self.is_open(client) for client in clients], [True, True])
+
+    def test_only_the_sessions_of_a_removed_method_are_closed(self):
+        clients = [self.log_in(method, "ann", "right", "staff") for method in ("ticket", "wampcra")]
+        self.reload_listener(methods=["wampcra"])
+        self.assertEqual([self.is_open(client) for client in clients], [False, True])
