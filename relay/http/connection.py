@@ -106,6 +106,16 @@ class HttpFactory:
         self.refused = refused or _noop
         self.closing = False
         """Whether to close each connection after its next response."""
+        self.is_closed = False
+        """Whether no further request may start."""
+        self.connections: set[HttpConnection] = set()
+
+    def close(self) -> None:
+        """Close the idle connections now, and the others when their current request has been answered."""
+        self.closing = True
+        self.is_closed = True
+        for connection in list(self.connections):
+            connection.close_if_idle()
 
     def later(self, function: Callable[[], None]) -> None:
         """Call ``function`` in a later reactor iteration."""
@@ -195,6 +205,7 @@ class HttpConnection(TimerEntry):
         if self._is_closing:
             return
 
+        keep_alive = keep_alive and not self.factory.is_closed  # The response may have begun before it was closed.
         body = None if exchange is None else exchange.body
         if body is not None and not body.is_complete:
             if not keep_alive or body.failure is not None:
@@ -233,6 +244,11 @@ class HttpConnection(TimerEntry):
             else:
                 self._transport.pauseProducing()
 
+    def close_if_idle(self) -> None:
+        """Close the connection unless a request is in progress."""
+        if self.exchange is None and not self._is_closing:
+            self._close(linger=False)
+
     def abort(self) -> None:
         """Abort the connection immediately."""
         self._is_closing = True
@@ -248,6 +264,7 @@ class HttpConnection(TimerEntry):
         self.exchange = None
         self._is_closing = True
         self.cancel()
+        self.factory.connections.discard(self)
 
         transport.unregisterProducer()
         if not self.reading:
@@ -380,6 +397,9 @@ class HttpConnection(TimerEntry):
         self.write = self._transport.write
         self._transport.registerProducer(self.writer, True)
         self.restart_timer()
+        self.factory.connections.add(self)
+        if self.factory.is_closed:  # The connection was still being set up.
+            self.close_if_idle()
 
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the current request's body, or buffer it if it belongs to a later request.
@@ -420,6 +440,7 @@ class HttpConnection(TimerEntry):
         self.write = _discard
         self.cancel()
         self.writer.detach()
+        self.factory.connections.discard(self)
 
         exchange = self.exchange
         self.exchange = None

@@ -126,6 +126,7 @@ class ListenersService(NodeService, MultiService):
             if not reconfigured:
                 del self.listening[name], self._core.listener_contexts[name]
                 closing.append(maybeDeferred(service.disownServiceParent))
+                _end_requests(service.listener_context)
             else:
                 service.listener_context.http_location = _http_location(config, service.listener_context.listener)
                 service.listener_context.header_filter = _header_filter(config)
@@ -296,6 +297,17 @@ class ListenersService(NodeService, MultiService):
             body["problems"] = node_problems
         status = 200 if state == READY else 503
         return status, body
+
+
+def _end_requests(context: ListenerContext) -> None:
+    """Keep the open connections of a closed listener from making further requests.
+
+    Their routes hold the former settings, such as a bridge's secret. Sessions may stay, because they are revalidated.
+    """
+    if context.http is not None:
+        context.http.close()
+    if context.grpc is not None:
+        context.grpc.stop()
 
 
 def _header_filter(config: Config) -> HeaderFilter:

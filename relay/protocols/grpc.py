@@ -99,6 +99,7 @@ class GrpcServer:
         self._listener_context = listener_context
         self._load_methods = load_methods
         self._connections: set[Http2Connection] = set()
+        self._is_stopped = False
 
     def serve_connection(self, pending_connection: PendingConnection, transport: Any, data: bytes) -> None:
         """Serve a connection whose first bytes are ``data``."""
@@ -107,7 +108,11 @@ class GrpcServer:
         transport.pauseProducing()
 
         def ready(methods: GrpcMethods) -> None:
-            if pending.transport is not None and not pending.closing:
+            if pending.transport is None or pending.closing:
+                return
+            if self._is_stopped:  # The connection was still being set up.
+                transport.abortConnection()
+            else:
                 pending_connection.cancel_handshake_timeout()
                 transport.resumeProducing()
                 switch_protocol(transport, self._build_connection(pending_connection, methods), pending.data)
@@ -120,6 +125,7 @@ class GrpcServer:
 
     def stop(self) -> None:
         """Reject new calls, and close each connection when its current calls have finished."""
+        self._is_stopped = True
         for connection in list(self._connections):
             connection.close_gracefully()
 

@@ -90,6 +90,9 @@ class HttpAcceptor(Protocol):
     def stop(self) -> None:
         """Close each connection after its next response, or at its idle timeout."""
 
+    def close(self) -> None:
+        """Start no further request, and close each connection once it has none in progress."""
+
     def serve(self, pending: PendingConnection) -> IProtocol:
         """Return the protocol for a connection.
 

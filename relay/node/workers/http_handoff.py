@@ -84,6 +84,9 @@ class HttpHandoff:
     def stop(self) -> None:
         """Do nothing, because worker 0 closes the connections."""
 
+    def close(self) -> None:
+        """Do nothing, because worker 0 closes the connections."""
+
     def serve_connection(self, pending: PendingConnection, transport: Any, data: bytes) -> None:
         """Hand off a gRPC connection. This implements ``relay.protocols.listener_context.GrpcAcceptor``."""
         pending.cancel_handshake_timeout()

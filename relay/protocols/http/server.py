@@ -161,6 +161,10 @@ class HttpServer:
         """Close each connection after its next response, or at its idle timeout."""
         self._factory.closing = True
 
+    def close(self) -> None:
+        """Start no further request, and close each connection once it has none in progress."""
+        self._factory.close()
+
     def serve(self, pending: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
         listener_context = self._listener_context

@@ -26,9 +26,7 @@ class WebSiteServer:
 
     def __init__(self, context: ListenerContext, resource: IResource, body_bytes_max: Callable[[], int]) -> None:
         self._context = context
-        self._site = _ListenerSite(  # type: ignore[no-untyped-call]  # Twisted's is untyped
-            resource, reactor=context.clock, parsePOSTFormSubmission=False
-        )
+        self._site = _ListenerSite(resource, context)
         self._body_bytes_max = body_bytes_max
 
     def configure(self) -> None:
@@ -38,9 +36,19 @@ class WebSiteServer:
         """Close each connection after its next response, or at its idle timeout."""
         self._site.closing = True
 
+    def close(self) -> None:
+        """Start no further request, and close each connection once it has none in progress."""
+        self._site.closing = True
+        self._site.is_closed = True
+        for channel in list(self._site.channels):
+            if not channel.requests:
+                channel.loseConnection()  # type: ignore[no-untyped-call]  # Twisted's is untyped
+
     def serve(self, pending: PendingConnection) -> HTTPChannel:
         """Create the protocol for a new connection."""
-        return _ListenerChannel(self._site, pending, self._body_bytes_max())
+        channel = _ListenerChannel(self._site, pending, self._body_bytes_max())
+        self._site.channels.add(channel)
+        return channel
 
 
 def listener_peer(request: Any) -> HttpPeer:
@@ -58,6 +66,13 @@ def listener_peer(request: Any) -> HttpPeer:
 
 class _ListenerSite(Site):
     closing = False
+    is_closed = False
+
+    def __init__(self, resource: IResource, context: ListenerContext) -> None:
+        super().__init__(  # type: ignore[no-untyped-call]  # Twisted's is untyped
+            resource, reactor=context.clock, parsePOSTFormSubmission=False
+        )
+        self.channels: set[_ListenerChannel] = set()
 
     def log(self, request: Any) -> None:
         """Do not log the request, because its query string may contain an authentication ticket."""
@@ -79,6 +94,9 @@ class _BoundedRequest(Request):
             super().handleContentChunk(data)  # type: ignore[no-untyped-call]  # Twisted's is untyped
 
     def process(self) -> None:
+        if self.channel.site.is_closed:
+            self.channel.loseConnection()
+            return
         if self.channel.site.closing:
             self.channel.persistent = False
             self.responseHeaders.setRawHeaders(b"Connection", [b"close"])
@@ -100,7 +118,7 @@ class _ListenerChannel(HTTPChannel):
 
     requestFactory = _BoundedRequest  # noqa: N815 - Twisted's name
 
-    def __init__(self, site: Site, pending: PendingConnection, body_bytes_max: int) -> None:
+    def __init__(self, site: _ListenerSite, pending: PendingConnection, body_bytes_max: int) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # Twisted's is untyped
         settings = pending.listener_context.listener.http
         self.pending = pending
@@ -113,4 +131,5 @@ class _ListenerChannel(HTTPChannel):
 
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]  # HTTPChannel has no default either
         self.pending.listener_context.remove_connection(self.pending.host)
+        self.site.channels.discard(self)
         super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's is untyped

@@ -37,6 +37,7 @@ EXTENDED_MODULES = frozenset(
         "test_file_transfers",
         "test_linters",
         "test_listener_control",
+        "test_reload_connections",
         "test_majula_node",
         "test_migration_nodes",
         "test_mqtt_garbage",

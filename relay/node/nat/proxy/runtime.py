@@ -68,6 +68,10 @@ class ProxyListener:
         """Start closing connections as their requests finish."""
         self._frontend.closing = True
 
+    def close(self) -> None:
+        """Start no further request, and close each connection once it has none in progress."""
+        self._frontend.close()
+
     def serve(self, pending: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
         listener_context = self.listener_context
