@@ -9,7 +9,8 @@ from relay.config._server_address import parse_url
 
 MASK: Final = "********"
 
-_SECRET_WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|authorization|api[_-]?key"
+_UNQUOTED_CHARACTERS_MIN: Final = 8
+_SECRET_WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|authorization|cookie|api[_-]?key"
 _SECRET_NAME: Final = re.compile(rf"{_SECRET_WORDS}|key\.pem|jaas", re.IGNORECASE)
 
 # Each pattern takes linear time, because clients control some of the text.
@@ -39,6 +40,19 @@ def redact(text: str) -> str:
             text = pattern.sub(replacement, text)
     if "eyJ" in text:  # Every JSON Web Token starts with this: base64 for '{"'.
         text = _JWT.sub(lambda match: MASK if match[1] else match[0], text)
+    return text
+
+
+def mask_values(text: str, *secrets: str) -> str:
+    """Mask the given secrets in an application's text, such as an error that quotes a mistyped password.
+
+    A very short one is masked only between quotation marks, because it may also be an ordinary word of the text.
+    """
+    for secret in filter(None, secrets):
+        if len(secret) >= _UNQUOTED_CHARACTERS_MIN:
+            text = text.replace(secret, MASK)
+        else:
+            text = re.sub(rf"""(?<=['"]){re.escape(secret)}(?=['"])""", MASK, text)
     return text
 
 

@@ -24,6 +24,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.handlers.bodies import describe_body
 from relay.admin.monitoring.trace_assembly import TraceFragment
 from relay.admin.schema.traces import Follow, StepShown, TraceShown
+from relay.core.auth.dynamic import is_authenticator
 from relay.core.authorization import is_allowed
 from relay.core.observers import MessageObserver
 from relay.errors import LimitExceeded
@@ -60,6 +61,8 @@ READ_KINDS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
 
 They are not traced when they come from the admin API, because the console sends them constantly.
 """
+PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$raft.")
+"""The procedures whose arguments are not shown, because the right to trace does not include reading what they store."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 
 StepName = Literal["accepted", "hook", "stored", "nodes", "delivered", "sent", "answered", "refused"]
@@ -80,6 +83,7 @@ class MessageTrace:
         "fields",
         "forwarded_count",
         "fragment_subscribers",
+        "has_credentials",
         "is_finished",
         "is_origin",
         "kind",
@@ -113,6 +117,7 @@ class MessageTrace:
         self.forwarded_count = 0  # The number of nodes it was forwarded to.
         self.offset = message.get(kinds.OFFSET, 0)
         self.is_finished = False
+        self.has_credentials = False  # Whether it calls an authenticator, so that its body and error stay hidden.
 
     def __str__(self) -> str:
         """Return the trace ID, which is sent to other nodes."""
@@ -456,7 +461,9 @@ class MessageTracer(MessageObserver):
         if trace is None:
             return
 
-        if message.kind == kinds.ERROR:
+        if message.kind == kinds.ERROR and trace.has_credentials:
+            trace.add_step(self.now(), "refused")
+        elif message.kind == kinds.ERROR:
             trace.add_step(self.now(), "refused", redact(message.body[:BODY_BYTES_MAX].decode("utf-8", "replace")))
         else:
             trace.offset = message.get(kinds.OFFSET, trace.offset)
@@ -498,6 +505,7 @@ class MessageTracer(MessageObserver):
 
         self._budget -= 1
         trace = MessageTrace(message, user, session, int(self._hub.unix_time() * 1000), self.now())
+        trace.has_credentials = is_authenticator(self._hub.config.auth.procedures, message.name)
         trace.subscribers = subscribers
         trace.fragment_subscribers = fragment_subscribers
         return trace
@@ -556,7 +564,9 @@ class MessageTracer(MessageObserver):
 
 def _body_fields(trace: MessageTrace) -> dict[str, Any]:
     """Return the reply fields for the body, without credentials."""
-    if len(trace.body) > BODY_BYTES_MAX or trace.kind == kinds.BIND:
+    if len(trace.body) > BODY_BYTES_MAX or trace.kind == kinds.BIND or trace.has_credentials:
+        return {}
+    if trace.name.startswith(PRIVILEGED_PREFIXES):
         return {}
     # The options of a request may include a token, which only JSON allows to be found reliably.
     if trace.kind not in PAYLOAD_KINDS and trace.codec != kinds.JSON:

@@ -37,6 +37,7 @@ from relay.core.http_hooks.endpoint import HttpEndpoint
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
+from relay.util.redaction import mask_values
 from relay.wire._http_hooks import REJECTION_STATUSES, HookFormat, HookRequest, rejection_reason
 from relay.wire._masked_repr import masked_repr
 from relay.wire.handshake import Hello
@@ -91,17 +92,19 @@ class CallOutAuthenticator:
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
         is_login = hello.is_login if isinstance(hello, Decoy) else not isinstance(hello, TokenCheck)
         header_source = peer if is_login else None
-        return self._request_identity(self._encode_request(hello, peer), header_source, self._realm_header(peer))
+        return self._request_identity(hello, self._encode_request(hello, peer), header_source, self._realm_header(peer))
 
     def _realm_header(self, peer: IPeer) -> str:
         """Return the value of ``X-Relay-Realm``. relay's format has none, because its response chooses the realm."""
         return ""
 
-    async def _request_identity(self, body: bytes, peer: IPeer | None, realm: str) -> Identity:
+    async def _request_identity(self, hello: Hello, body: bytes, peer: IPeer | None, realm: str) -> Identity:
         try:
             return await self._endpoint.post(body, peer, self._decode_response, realm=realm)
         except Unavailable:
             raise AuthUnavailable() from None
+        except Unauthenticated as error:
+            raise type(error)(mask_values(str(error), hello.password, hello.token)) from None
 
     def _encode_request(self, hello: Hello, peer: IPeer) -> bytes:
         request = CallOutRequest(

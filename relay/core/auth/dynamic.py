@@ -37,7 +37,8 @@ from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import EXACT, name_of
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.header_filter import HeaderFilter, forwarded_headers_of
-from relay.wire import kinds
+from relay.util.redaction import mask_values
+from relay.wire import kinds, names
 from relay.wire.audience import authid_of
 from relay.wire.contracts import DISCLOSE
 from relay.wire.handshake import Hello, WampHello
@@ -207,7 +208,7 @@ class ProcedureAuthenticator:
         try:
             response = await self._caller.call(settings, settings.authenticator, args, str | Principal | bool | None)
         except errors.ApplicationError as error:
-            raise errors.Unauthenticated(str(error)) from None
+            raise errors.Unauthenticated(mask_values(str(error), hello.password, hello.token)) from None
         if response is None or isinstance(response, bool):
             raise errors.Unauthenticated("the authenticator has assigned no role")
 
@@ -282,6 +283,14 @@ def has_authenticator_for(settings: Procedures | None, method: str, listener: st
     if settings.authenticators:
         return _find_entry(settings, method, listener) is not None
     return method in settings.methods
+
+
+def is_authenticator(settings: Procedures | None, name: str) -> bool:
+    """Return whether calls of the procedure ``name`` carry the credentials of clients."""
+    if settings is None:
+        return False
+    uris = (settings.authenticator, *(entry.procedure for entry in settings.authenticators))
+    return any(uri and names.to_name(uri) == name for uri in uris)
 
 
 def _find_entry(settings: Procedures, method: str, listener: str) -> MethodAuthenticator | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
@@ -9,7 +10,7 @@ from relay.admin.handlers.traces import TraceOperations
 from relay.admin.monitoring.message_trace import TIMEOUT_S, WAITING_MAX, TraceSubscriber
 from relay.admin.schema.traces import Follow, TraceShown
 from relay.config.api import Api as ApiConfig
-from relay.config.auth import Permit
+from relay.config.auth import Auth, Permit, Procedures
 from relay.core.permissions import permissions_for
 from relay.errors import LimitExceeded
 from relay.test.support.fixtures.admin_resource import OverResource
@@ -52,6 +53,39 @@ class TraceTests(ApiCase):
 
     def steps(self, trace: TraceShown) -> list[tuple[str, int]]:
         return [(step.step, step.count) for step in trace.steps]
+
+    def trace_refused_call(self, name, **procedures):
+        self.bob.send(kinds.REGISTER, name)
+        hub = self.core.hub
+        auth = Auth(procedures=msgspec.convert(procedures, Procedures))
+        hub.config = msgspec.structs.replace(hub.config, auth=auth)
+        follower = self.follow()
+        self.ann.send(kinds.PULL, name, {"x-session": "in the arguments"})
+        (call,) = self.bob.receive(kinds.PULL)
+        self.bob.send(kinds.ERROR, "", b"in the error", seq=call.seq)
+        self.core.pass_time(0.1)
+        return repr(follower.received)
+
+    def test_ordinary_call_is_shown(self):
+        shown = self.trace_refused_call("app.add", authenticator="app.decide")
+        self.assertIn("in the arguments", shown)
+        self.assertIn("in the error", shown)
+
+    def test_call_of_the_authenticator_is_hidden(self):
+        shown = self.trace_refused_call("app.decide", authenticator="app.decide")
+        self.assertIn("refused", shown)
+        self.assertNotIn("in the", shown)
+
+    def test_call_of_one_methods_authenticator_is_hidden(self):
+        shown = self.trace_refused_call("app.decide", authenticators=[{"method": "ticket", "procedure": "app.decide"}])
+        self.assertNotIn("in the", shown)
+
+    def test_value_of_a_key_is_hidden(self):
+        follower = self.follow()
+        self.ann.send(kinds.PULL, "$raft.put", {"key": "database", "value": "its address"})
+        self.core.pass_time(0.1)
+        self.assertIn("$raft.put", repr(follower.received))
+        self.assertNotIn("its address", repr(follower.received))
 
     def test_publish_trace_shows_each_step(self):
         follower = self.follow(channel="room.*")
