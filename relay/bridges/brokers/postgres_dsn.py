@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from typing import Final
-from urllib.parse import quote, unquote, unquote_to_bytes
+from urllib.parse import parse_qsl, quote, unquote, unquote_to_bytes
 
 import attrs
 import psycopg
@@ -32,6 +32,8 @@ _IGNORED_PARAMETERS: Final = frozenset(
     )
 )
 """Parameters that only tune another client. None that concerns security belongs here."""
+_SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
+"""From the weakest to the strictest."""
 _EXPECTED: Final = "expected a libpq connection string, such as postgresql://USER:PASSWORD@HOST/DATABASE"
 
 
@@ -58,10 +60,10 @@ def parse_dsn(text: str) -> Dsn:
             raise ConfigError(_EXPECTED)
         return Dsn(parameters)
 
-    return _parse_url(_escape_credentials(text[scheme.end() :]))
+    return _parse_url(_escape_credentials(text[scheme.end() :]), is_jdbc=text.startswith("jdbc:"))
 
 
-def _parse_url(location: str) -> Dsn:
+def _parse_url(location: str, is_jdbc: bool) -> Dsn:
     """Parse the part of a URL that follows the scheme."""
     address, _, query = location.partition("?")
 
@@ -82,7 +84,21 @@ def _parse_url(location: str) -> Dsn:
     parameters = _parse_with_libpq(f"postgresql://{address}?{libpq_query}")
     if parameters is None:
         raise ConfigError(_EXPECTED)
+    if "sslmode" in parameters:
+        parameters["sslmode"] = _strictest_ssl_mode(parameters["sslmode"], dict(parse_qsl(query)), is_jdbc)
     return Dsn(parameters, schema)
+
+
+def _strictest_ssl_mode(mode: str, query: dict[str, str], is_jdbc: bool) -> str:
+    """Return the ``mode`` that libpq has read from a URL, unless the client for which it was written is stricter.
+
+    libpq lets ``ssl`` override an earlier ``sslmode``, and verifies nothing with ``ssl=true``. JDBC verifies the name.
+    """
+    is_verified = is_jdbc and query.get("ssl") == "true"
+    intended = query.get("sslmode", "verify-full" if is_verified else mode)
+    if intended in _SSL_MODES and mode in _SSL_MODES:
+        return max(mode, intended, key=_SSL_MODES.index)
+    return intended  # libpq reports an unknown mode when it connects.
 
 
 def _describe_bad_parameter(name: str, query: str) -> str:

@@ -56,6 +56,24 @@ class AcceptedTests(SynchronousTestCase):
         self.assertNotIn("hunter2", repr(parse_dsn("postgresql://ann:hunter2@db")))
 
 
+class SslModeTests(SynchronousTestCase):
+    def mode_of(self, text):
+        return parse_dsn(text).parameters["sslmode"]
+
+    def test_jdbc_verifies_the_name(self):
+        self.assertEqual(self.mode_of("jdbc:postgresql://db/shop?ssl=true"), "verify-full")
+
+    def test_jdbc_follows_an_explicit_mode(self):
+        self.assertEqual(self.mode_of("jdbc:postgresql://db/shop?ssl=true&sslmode=require"), "require")
+
+    def test_ssl_does_not_weaken_the_mode(self):
+        for value in ("true", "false", "require"):
+            self.assertEqual(self.mode_of(f"postgresql://db?sslmode=verify-full&ssl={value}"), "verify-full")
+
+    def test_mode_does_not_weaken_a_later_ssl(self):
+        self.assertEqual(self.mode_of("postgresql://db?sslmode=prefer&ssl=true"), "require")
+
+
 class RefusedTests(SynchronousTestCase):
     def error_of(self, text):
         return str(self.assertRaises(ConfigError, parse_dsn, text))
