@@ -46,6 +46,7 @@ class Identity:
         wamp_method: The method by which a WAMP client really logged in, or "" for other clients. relay sets it.
         wamp_listener: The label of the listener on which it did so.
         has_guest_realm: Whether it is a guest that no authenticator has assigned to its realm.
+        is_from_cookie: Whether a cookie has repeated that login.
     """
 
     user: str
@@ -77,6 +78,7 @@ class Identity:
     wamp_method: str = ""
     wamp_listener: str = ""
     has_guest_realm: bool = False
+    is_from_cookie: bool = False
 
     @property
     def source_kind(self) -> str:

@@ -26,7 +26,7 @@ from twisted.logger import Logger
 
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.wamp import TICKET, wamp_hello_of
-from relay.core.auth.wamp_logins import ANONYMOUS, COOKIE_TOKEN_PREFIX, record_wamp_login
+from relay.core.auth.wamp_logins import ANONYMOUS, record_wamp_login
 from relay.core.identity import Identity
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.dialects.challenge_auth import AuthChallenge, is_token
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from relay.wire.handshake import Hello, WampHello
 
 NAME: Final = "cookie"
+TOKEN_PREFIX: Final = "cookie:"
 LOOK_UP: Final = "cookies.look_up"
 LOOK_UP_S: Final = 2.0
 COOKIES_MAX: Final = 100_000
@@ -102,7 +103,7 @@ class CookieLogins:
 
     def log_out(self, session: Session) -> None:
         """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
-        if session.identity.token_id.startswith(COOKIE_TOKEN_PREFIX):
+        if session.identity.token_id.startswith(TOKEN_PREFIX):
             Deferred.fromCoroutine(self._revoke(session))
 
     def remove_expired(self, now_s: float) -> None:
@@ -151,7 +152,7 @@ class CookieLogins:
         if requested_realm not in ("", identity.realm) or wamp.authid not in ("", identity.user):
             return None
         try:
-            return attrs.evolve(self._sessions.rights.revalidate(identity), method=NAME)
+            return attrs.evolve(self._sessions.rights.revalidate(identity), method=NAME, is_from_cookie=True)
         except Unauthenticated:
             return None  # The client may still log in by its next method.
 
@@ -193,15 +194,13 @@ class CookieLogins:
         key = _key_of(cookie, peer.listener)
         if identity.user:  # Whoever has logged in now, the previous user must not come back.
             self._previous_keys.pop(key, None)
-        if identity.method != NAME:
+        if not identity.is_from_cookie:
             # A token has an ID and a lifetime of its own, which a cookie must not escape.
             is_token_login = identity.token_id or identity.issued_at is not None
             if is_token_login or identity.wamp_method == ANONYMOUS or not identity.user:
                 return identity
             valid_until = min(self._hub.unix_time() + settings.lifetime_s, identity.expires_at or math.inf)
-            identity = attrs.evolve(
-                identity, token_id=COOKIE_TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until
-            )
+            identity = attrs.evolve(identity, token_id=TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until)
 
         if len(self._identities) >= COOKIES_MAX:
             del self._identities[next(iter(self._identities))]

@@ -28,6 +28,7 @@ from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.principal import Principal
 from relay.core.auth.uri_rules import find_rule
 from relay.core.auth.wamp import TICKET, WampAuthenticator, challenge_request, public_key_of, wamp_hello_of
+from relay.core.auth.wamp_logins import wamp_listener_of
 from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -420,9 +421,7 @@ class ProcedureAuthorizer:
         if query in cached:
             return cached[query]
 
-        authid = authid_of(session.identity.acting_user, session.id)
-        details = session_details(session) | {"realm": session.realm.name, "authid": authid}
-        args = [details, query.uri, query.action, dict(query.options)]
+        args = [self._describe_session(session), query.uri, query.action, dict(query.options)]
         try:
             response = await self._caller.call(settings, settings.authorizer, args, bool | AuthorizerResult)
         except errors.ApplicationError as error:
@@ -434,6 +433,28 @@ class ProcedureAuthorizer:
                 cached.clear()
             cached[query] = result
         return result
+
+    def _describe_session(self, session: Session) -> dict[str, Any]:
+        """Build the ``session`` argument of an authorizer."""
+        identity = session.identity
+        authid = authid_of(identity.acting_user, session.id)
+        details = session_details(session) | {"realm": session.realm.name, "authid": authid}
+
+        listener = wamp_listener_of(self._hub.config, identity)
+        if listener is not None and listener.wamp.conventions == "crossbar":
+            # An authorizer that was written for Crossbar knows neither relay's authenticators nor bare addresses.
+            details["authmethod"] = "cookie" if identity.is_from_cookie else identity.wamp_method
+            if session.peer is not None:
+                details["transport"]["peer"] = _crossbar_peer(session.peer.address)
+        return details
+
+
+def _crossbar_peer(address: str) -> str:
+    """Format a client's address as Crossbar does. The port is always 0, because relay does not keep it."""
+    if not address:
+        return "unix"
+    family = "tcp6" if ":" in address else "tcp4"
+    return f"{family}:{address}:0"
 
 
 def _build_query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:

@@ -24,14 +24,12 @@ if TYPE_CHECKING:
 ANONYMOUS: Final = "anonymous"
 APPROVED_GUEST: Final = "anonymous-approved"
 """The kind of source for the anonymous clients that an authenticator procedure has approved."""
-COOKIE_TOKEN_PREFIX: Final = "cookie:"
-"""Starts the token ID of a login that cookies can repeat."""
 
 
 def record_wamp_login(identity: Identity, hello: Hello, peer: IPeer) -> Identity:
     """Return ``identity`` with the method and listener of a WAMP login. Other logins are returned unchanged."""
     wamp = wamp_hello_of(hello)
-    if wamp is None or identity.wamp_method or identity.token_id.startswith(COOKIE_TOKEN_PREFIX):
+    if wamp is None or identity.wamp_method or identity.is_from_cookie:
         return identity  # A cookie keeps the record of the login that it repeats.
 
     has_empty_ticket = wamp.method == TICKET and not (hello.password or hello.token)

@@ -145,7 +145,7 @@ class Handshake:
         if self.challenge is not None:
             extra = extra | self.challenge.welcome
 
-        by_cookie = self._offers_cookie and identity.method == COOKIE
+        by_cookie = self._offers_cookie and identity.is_from_cookie
         details: dict[str, Any] = {}
         if extra or self.challenge is not None:
             details["authextra"] = extra

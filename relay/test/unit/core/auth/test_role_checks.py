@@ -1,0 +1,45 @@
+"""Tests for the authorizers and rules of roles: what they are told, and how long their answers apply."""
+
+from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
+from relay.test.support.samples.wamp_codes import SUBSCRIBE
+
+ANN = {"name": "ann", "ticket": "right", "authrole": "staff"}
+
+
+class AuthorizerArgumentTests(WampLoginCase):
+    def start_with(self, conventions):
+        roles = [{"name": "staff", "authorizer": "app.may"}]
+        self.start(
+            {"conventions": conventions, "cookie": {}},
+            wamp_users=[ANN, *service_in("default")],
+            allow_anonymous=True,
+            anonymous={"authrole": "staff"},
+            procedures={"roles": roles},
+        )
+        self.provide("app.may", lambda *_: True)
+
+    def details_of(self, client):
+        self.ask(client, SUBSCRIBE, "news")
+        return self.calls[-1][0]
+
+    def test_standard_listener_names_the_authenticator(self):
+        self.start_with("standard")
+        details = self.details_of(self.log_in("ticket", "ann", "right"))
+        self.assertEqual((details["authmethod"], details["transport"]), ("wamp", {"type": "ws"}))
+
+    def test_crossbar_listener_names_the_method(self):
+        self.start_with("crossbar")
+        self.assertEqual(self.details_of(self.log_in("ticket", "ann", "right"))["authmethod"], "ticket")
+
+    def test_empty_ticket_is_anonymous(self):
+        self.start_with("crossbar")
+        self.assertEqual(self.details_of(self.log_in("ticket"))["authmethod"], "anonymous")
+
+    def test_repeated_login_is_by_cookie(self):
+        self.start_with("crossbar")
+        client = self.come_back(self.log_in("ticket", "ann", "right"))
+        self.assertEqual(self.details_of(client)["authmethod"], "cookie")
+
+    def test_crossbar_listener_gives_the_address(self):
+        self.start_with("crossbar")
+        self.assertEqual(self.details_of(self.log_in("anonymous"))["transport"]["peer"], "tcp4:127.0.0.1:0")
