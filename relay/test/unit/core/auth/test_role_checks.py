@@ -42,4 +42,4 @@ class AuthorizerArgumentTests(WampLoginCase):
 
     def test_crossbar_listener_gives_the_address(self):
         self.start_with("crossbar")
-        self.assertEqual(self.details_of(self.log_in("anonymous"))["transport"]["peer"], "tcp4:127.0.0.1:0")
+        self.assertEqual(self.details_of(self.log_in("anonymous"))["transport"]["peer"], "tcp4:192.0.2.7:0")
