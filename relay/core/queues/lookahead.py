@@ -65,7 +65,7 @@ class Lookahead:
         if index.link_count > 2 * queue.waiting + STALE_LINKS_MAX:
             window.drop_priority_index()
         elif is_next and not self._registry.is_index_memory_full():
-            window.add_to_index(index, put)
+            window.add_to_index(index, put, self._registry.now_ms())
         else:
             index.caught_up = False
             index.missed = True
@@ -116,8 +116,9 @@ class Lookahead:
         def add_page(items: Sequence[QueueItem], is_last_page: bool) -> None:
             if window.priority_index is not index:
                 return
+            now_ms = self._registry.now_ms()
             for item in items:
-                window.add_to_index(index, item)
+                window.add_to_index(index, item, now_ms)
             index.caught_up = is_last_page and not index.missed
 
             # The read may return a message before its put is confirmed. It must then not enter the window twice.
@@ -174,5 +175,9 @@ class Lookahead:
         now_ms = self._registry.now_ms()
         if item.due_ms > now_ms:
             index.add_candidate(item.number, item.priority, item.due_ms)
-        elif not window.knows(item.number) and item.ordering_key not in window.key_queues:
+        elif window.knows(item.number):
+            return
+        elif item.ordering_key in window.key_queues or index.has_due_predecessor(item, now_ms):
+            index.defer(item)
+        else:
             self._registry.loader.offer(window, WindowEntry.of(queue, item), now_ms, is_first_of_key=True)

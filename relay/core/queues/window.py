@@ -36,14 +36,14 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from relay.core.queues.skipped_delays import SkippedDelays
-from relay.interfaces.records import PRIORITIES
+from relay.interfaces.records import PRIORITIES, QueueItem
 from relay.util.timer_wheel import TimerEntry
 
 if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
     from relay.core.queues.priority_index import PriorityIndex
     from relay.core.queues.queue import Queue
-    from relay.interfaces.records import QueueItem, QueuePut
+    from relay.interfaces.records import QueuePut
 
 READY: Final = 0
 LEASED: Final = 1
@@ -379,22 +379,22 @@ class QueueWindow:
 
     # --- the priority index -------------------------------------------------------------------------------------------
 
-    def add_to_index(self, index: PriorityIndex, message: QueueItem | QueuePut) -> None:
+    def add_to_index(self, index: PriorityIndex, message: QueueItem | QueuePut, now_ms: int) -> None:
         """Record the next stored message in ``index``, unless it has been settled meanwhile."""
         index.cursor = message.number
         entry = self.entries.get(message.number)
         if entry is not None:
-            index.add(message, is_loaded=entry.state != DELAYED)  # A delayed message can be evicted again.
+            is_delayed = entry.state == DELAYED
+            index.add(message, is_loaded=not is_delayed, is_delayed=is_delayed)  # A delayed one can be evicted again.
         elif not self.knows(message.number):
-            index.add(message, is_loaded=False)
+            is_retrying = isinstance(message, QueueItem) and message.deliveries > 0
+            index.add(message, is_loaded=False, is_delayed=message.due_ms > now_ms and not is_retrying)
 
     def remove_from_index(self, number: int, key: str = "") -> None:
         """Let the successor of a message that is settled or gone overtake the window."""
         if self.priority_index is None:
             return
-        successor = self.priority_index.remove(number, key)
-        if successor is not None:
-            successor_number, priority = successor
+        for successor_number, priority in self.priority_index.remove(number, key):
             entry = self.entries.get(successor_number)
             if entry is None or entry.state == DELAYED:
                 self.priority_index.add_candidate(successor_number, priority)

@@ -146,7 +146,7 @@ class OrderingKeyTests(PriorityCase):
         successor = self.put(0, "a")
         self.start_worker()
         self.core.pass_time(2)
-        self.assertEqual(self.work(2), [1, successor])
+        self.assertEqual(self.work(2), [successor, 1])
 
     def test_job_that_becomes_due_waits_while_its_key_is_in_use(self):
         for _ in range(RULE.window):
