@@ -5,7 +5,7 @@ core ── IRemoteNodes ─▶ links or another message transport ── ILocal
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from zope.interface import Attribute, Interface
@@ -208,6 +208,8 @@ class IRemoteNodes(Interface):
 class IQueueRouting(Interface):
     """Routes queue requests among the nodes of a cluster, including this one. Each queue has one leader node."""
 
+    own_node: NodeId = Attribute("The number of this node.")
+
     def leader(realm: str, queue: str) -> NodeId:
         """Return the last known leader of a queue, or 0 if none is known.
 
@@ -216,6 +218,21 @@ class IQueueRouting(Interface):
 
     def leads(realm: str, queue: str) -> bool:
         """Return whether this node leads the queue and has loaded its state."""
+
+    def confirm_leadership(realm: str, queue: str) -> Deferred[None]:
+        """Check that no other node had taken the queue over when this was called. Fails with ``RelayError``."""
+
+    def members(realm: str, queue: str) -> Collection[NodeId]:
+        """Return the nodes that the queue's store knows of, whether or not this node has ever reached them."""
+
+    def reachable_nodes() -> Collection[NodeId]:
+        """Return the nodes to which requests can be sent now, including this one."""
+
+    def supports(node: NodeId, feature: str) -> bool:
+        """Return whether a node's version has a feature. A node that has not introduced itself is assumed to."""
+
+    def was_paused_since(time_s: float) -> bool:
+        """Return whether this process has been suspended at any point after the reactor time ``time_s``."""
 
     def ask(node: NodeId, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Forward a local session's queue request to ``node``. Return False if the node is unreachable."""

@@ -236,6 +236,8 @@ _EMPTY_ROOMS: Final = "empty rooms"
 """Feature flag: the node can create a room without a player, and recognizes a retried join."""
 _ROOM_EVENT_COPIES: Final = "room event copies"
 """Feature flag, and the ``move`` of a ``ROOM`` target: the event goes to every node that may have the session."""
+_JOB_HOLDERS: Final = "job holders"
+"""Feature flag: the node answers a queue leader's questions about its consumers."""
 _PRESENCE_UPDATES: Final = "presence updates"
 """Feature flag: the node accepts ``updated`` events for the target ``WATCHERS``. Others mistake them for ``left``."""
 
@@ -303,6 +305,12 @@ BACK: Final = 2
 CUT: Final = 3
 ENDED: Final = 4
 LEFT: Final = 5
+_HOLDS_JOB: Final = 6
+"""A leader asks whether the session ``key`` has been passed the job in ``held``."""
+_ROLL_CALL: Final = 7
+"""A leader that took over ``key_s`` seconds ago asks whether all consumers have registered with it."""
+_LONGEST_LEASE: Final = 8
+"""A node announces in ``key_s`` the longest lease that its consumers have requested. Earlier versions ignore it."""
 
 
 class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
@@ -310,7 +318,8 @@ class QueueRequest(msgspec.Struct, array_like=True, frozen=True):
 
     Attributes:
         what: ``FRAME`` if the message is a frame from a session. The other values report that the session
-            disconnected, resumed, was cut off, ended, or left the queue named in the message.
+            disconnected, resumed, was cut off, ended, or left the queue named in the message. Values above
+            ``LEFT`` belong to ``relay.core.queues.cluster.holders``.
         queue: The queue's stored name.
         key: The idempotency key of an enqueue, remembered for at least ``key_s`` seconds.
         held: The messages that a previous leader delivered to the consumer, and that the consumer still holds.

@@ -41,6 +41,7 @@ FEATURES: Final = (
     internode._ROOM_EVENT_COPIES,
     PEER_REQUESTS,
     internode._PRESENCE_UPDATES,
+    internode._JOB_HOLDERS,
 )
 """The optional features that this node supports and earlier versions may not."""
 WATCHERS: Final = Target(internode.WATCHERS)

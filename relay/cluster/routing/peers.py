@@ -312,6 +312,10 @@ class PeerNodes:
         # After a pause, sockets may be read before or after the overdue check runs. Each term covers one order.
         return now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S or now < self._woke_at + AFTER_PAUSE_S
 
+    def was_paused_since(self, time_s: float) -> bool:
+        """Return whether this process has been suspended at any point after ``time_s``."""
+        return time_s < self._woke_at or self._clock.seconds() - self._checked_at > CHECK_INTERVAL_S + PAUSE_S
+
     def reset_pauses(self) -> None:
         """Make ``was_paused`` ignore any suspension that happened before this call."""
         self._checked_at = math.inf

@@ -1,8 +1,8 @@
 """Carries queue requests and their answers between nodes.
 
-Each queue is run by one node, its *leader*. ``QueueTransport`` implements all of ``IQueueRouting`` except finding that
-leader, which is left to subclasses. It does not track pending requests, because a request that is retried at a new
-leader outlives the link on which it was first sent. ``LeaderRequests`` tracks them instead.
+Each queue is run by one node, its *leader*. ``QueueTransport`` implements all of ``IQueueRouting`` except what
+concerns leadership, which is left to subclasses. It does not track pending requests, because a request that is retried
+at a new leader outlives the link on which it was first sent. ``LeaderRequests`` tracks them instead.
 
 Queues rely on one guarantee: either a record arrives, in order, or both nodes learn that they have lost contact. A link
 alone does not guarantee that. When the link to a peer is congested, records therefore wait in a backlog for that peer.
@@ -14,10 +14,12 @@ been silent for too long. The peer cannot notice this by itself, so this node se
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Collection
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from twisted.internet.defer import Deferred, succeed
 
 from relay.cluster.routing.codec import QUEUE_REPLY, QUEUE_REQUEST, encode, message_record
 from relay.cluster.routing.exchange import MessageExchange
@@ -75,6 +77,12 @@ class QueueTransport:
         self._exchange = exchange
         self._peers = exchange.peers
         self._backlogs: dict[int, _Backlog] = {}
+        self.was_paused_since = self._peers.was_paused_since
+
+    @property
+    def own_node(self) -> NodeId:
+        """The number of this node."""
+        return self._node
 
     def attach(self, leader: QueueLeader, proxy: QueueProxy, wheel: TimerWheel) -> None:
         """Attach the objects that handle incoming queue records.
@@ -87,6 +95,23 @@ class QueueTransport:
         self._wheel = wheel
         self._exchange.inbound.register_queue_handlers(self._request_received, self._answer_received)
         self._exchange.add_peer_callbacks(self._node_lost, self._node_ready)
+
+    def confirm_leadership(self, realm: str, queue: str) -> Deferred[None]:
+        """Succeed at once. A subclass must override this if a queue's leader can change."""
+        return succeed(None)
+
+    def members(self, realm: str, queue: str) -> Collection[NodeId]:
+        """Return no nodes. A subclass must override this if a queue's leader can change."""
+        return ()
+
+    def reachable_nodes(self) -> Collection[NodeId]:
+        """Return the nodes to which requests can be sent now, including this one."""
+        return [self._node, *(peer.node for peer in self._peers.in_mask(self._peers.usable_mask))]
+
+    def supports(self, node: NodeId, feature: str) -> bool:
+        """Return whether a node's version has a feature. A node that has not introduced itself is assumed to."""
+        peer = self._peers.by_node.get(node)
+        return peer is None or peer.info is None or feature in peer.info.knows
 
     def ask(self, node: NodeId, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Send a local session's request to ``node``. Return False if it could not be sent."""
@@ -191,4 +216,5 @@ class QueueTransport:
 
     def _node_ready(self, node: NodeId) -> None:
         self._drain(node)
+        self._proxy.holders.node_ready(node)
         self._proxy.schedule_check()

@@ -2,8 +2,10 @@
 
     withhold the job ─▶ read it ─▶ store the change ─▶ update the window ─▶ continue delivering
 
-The leader is the only process that delivers, so withholding the job decides the race with a delivery: either a consumer
-already has the job and nothing changes, or no consumer gets it before the change has been stored.
+Withholding the job decides the race with this leader's deliveries: either a consumer already has the job and nothing
+changes, or no consumer gets it before the change has been stored. If processes share the queue, a former leader may
+have delivered the job too, and a delivery may have been lost on its way. ``cluster.holders`` resolves both doubts. The
+job is not withheld meanwhile, because a silent node would then hold up the whole queue.
 
 To the store, a cancellation is an acknowledgement, and a new due time is a retry. Every version can apply both.
 """
@@ -26,6 +28,7 @@ from relay.wire import kinds
 from relay.wire.binary import decode_frame
 
 if TYPE_CHECKING:
+    from relay.core.queues.consumers import Consumer
     from relay.core.queues.queue import Queue
     from relay.core.queues.window import QueueWindow
 
@@ -47,14 +50,28 @@ async def cancel_job(queue: Queue, number: int, key_digest: str | None) -> dict[
         # A wrong key gets the same answer as a missing job, so that it reveals nothing about the queue.
         if item is None or (key_digest is not None and key_digest != _stored_key_digest(item)):
             return {"outcome": "gone"}
-        if holder_of(queue, number) is not None:
-            return {"outcome": "running"}
 
-        _, deliveries = _due_time_and_deliveries(queue, item)
-        if not await _store(queue, QueueSettlement(queue.realm, queue.name, number, ACKED)):
-            return {"outcome": "gone"}
-        _remove_cancelled(queue, item)
-        return {"outcome": "cancelled", "deliveries": deliveries}
+        holder = holder_of(queue, number) or _earlier_holder_of(queue, number)
+        takeover = queue.takeover
+        if holder is None and (takeover is None or not takeover.covers(item)):
+            return await _delete(queue, item)
+
+    if holder is not None:
+        return await _report_running(queue, holder, number)
+
+    assert takeover is not None
+    assert queue.registry.holders is not None
+    await queue.registry.holders.call_roll(queue, takeover)
+    queue.takeover = None
+    return await cancel_job(queue, number, key_digest)
+
+
+async def _delete(queue: Queue, item: QueueItem) -> dict[str, Any]:
+    _, deliveries = _due_time_and_deliveries(queue, item)
+    if not await _store(queue, QueueSettlement(queue.realm, queue.name, item.number, ACKED)):
+        return {"outcome": "gone"}
+    _remove_cancelled(queue, item)
+    return {"outcome": "cancelled", "deliveries": deliveries}
 
 
 async def run_job_now(queue: Queue, number: int) -> dict[str, Any]:
@@ -63,18 +80,37 @@ async def run_job_now(queue: Queue, number: int) -> dict[str, Any]:
         item = await _read_job(queue, number)
         if item is None:
             return {"outcome": "gone"}
-        if holder_of(queue, number) is not None:
-            return {"outcome": "running"}
+        holder = holder_of(queue, number)
+        if holder is None:
+            return await _end_delay(queue, item)
+    return await _report_running(queue, holder, number)
 
-        now_ms = queue.registry.now_ms()
-        due_ms, deliveries = _due_time_and_deliveries(queue, item)
-        if due_ms <= now_ms:
-            return {"outcome": "waiting"}
-        if not await _store(queue, QueueSettlement(queue.realm, queue.name, number, RETRY, deliveries, now_ms)):
-            return {"outcome": "gone"}
-        if queue.window is not None:
-            _make_due(queue, queue.window, item, now_ms)
+
+async def _end_delay(queue: Queue, item: QueueItem) -> dict[str, Any]:
+    now_ms = queue.registry.now_ms()
+    due_ms, deliveries = _due_time_and_deliveries(queue, item)
+    if due_ms <= now_ms:
         return {"outcome": "waiting"}
+    if not await _store(queue, QueueSettlement(queue.realm, queue.name, item.number, RETRY, deliveries, now_ms)):
+        return {"outcome": "gone"}
+    if queue.window is not None:
+        _make_due(queue, queue.window, item, now_ms)
+    return {"outcome": "waiting"}
+
+
+def _earlier_holder_of(queue: Queue, number: int) -> Consumer | None:
+    """Return a consumer that has not settled a job, although its lease has passed to another consumer.
+
+    It may still be working on the job, or receive it when its session resumes.
+    """
+    return next((consumer for consumer in queue.consumers or () if number in consumer.held), None)
+
+
+async def _report_running(queue: Queue, holder: Consumer, number: int) -> dict[str, Any]:
+    holders = queue.registry.holders
+    if holders is not None:
+        await holders.confirm_holder(holder, number)
+    return {"outcome": "running"}
 
 
 @contextmanager
@@ -153,8 +189,12 @@ def _remove_cancelled(queue: Queue, item: QueueItem) -> None:
         return
     if queue.is_reading:
         window.stale.add(item.number)
+    if item.ordering_key and window.priority_index is not None:
+        window.priority_index.splice_out(item)
 
     entry = window.entries.get(item.number)
+    if entry is None or entry.state == DELAYED:
+        window.remove_from_index(item.number, item.ordering_key)
     if entry is None:
         return
     if entry.state == DELAYED:
@@ -187,5 +227,5 @@ def _make_due(queue: Queue, window: QueueWindow, item: QueueItem, now_ms: int) -
             window.skipped_delays = SkippedDelays()
         window.skipped_delays.add(item.number, now_ms)
         window.skipped_delays.advance(now_ms)
-    elif window.priority_index is not None and not item.ordering_key:
-        window.priority_index.add_candidate(item.number, item.priority)
+    if window.priority_index is not None:
+        window.priority_index.make_due(item, now_ms)

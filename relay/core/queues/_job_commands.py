@@ -77,6 +77,10 @@ class JobCommands:
         queue = self._registry.find(session.realm.name, name)
         try:
             result = {} if queue is None else await self._ops[command.op](queue, command)
+            freshness = self._registry.freshness
+            if freshness is not None and command.op in ("cancel", "run") and result.get("outcome", "gone") == "gone":
+                # A leader that has been replaced lacks the jobs that were enqueued since.
+                await freshness.confirm(session.realm.name, name)
         except errors.RelayError as error:
             self._hub.send_error(session, message, error)
         except Exception:  # noqa: BLE001 - logged, and the caller would otherwise wait for ever

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from relay.core.queues.cluster.requests import RemoteConsumer
+from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
 
 if TYPE_CHECKING:
@@ -30,6 +31,8 @@ def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRec
     consumers = clients.sessions.pop(session, {}).values()
     for consumer in consumers:
         consumer.moved = True
+        if consumer.held:
+            clients.holders.consumers_exported()
         clients.requests.send_waiting(consumer)
     return tuple(
         ConsumerRecord(consumer.queue, encode_frame(consumer.consume_request), tuple(consumer.held), consumer.stopped)
@@ -46,4 +49,5 @@ def import_consumers(clients: QueueProxy, session: Session, consumed: Iterable[C
         consumer.stopped = record.stopped
         consumer.was_registered = True
         clients.sessions.setdefault(session, {})[request.name] = consumer
+        clients.holders.lease_requested(request.get(kinds.LEASE_MS, 0) / 1000)
         clients.join(consumer)

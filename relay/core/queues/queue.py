@@ -14,6 +14,7 @@ In a cluster, one node at a time runs a queue: the queue's *leader*. In a *leade
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from typing import TYPE_CHECKING
 
@@ -28,6 +29,7 @@ from relay.util.scheduler import SLICE_S
 
 if TYPE_CHECKING:
     from relay.config.queues import QueueRule
+    from relay.core.queues.cluster.holders import Takeover
     from relay.core.queues.consumers import Consumer
     from relay.core.queues.overdue import OverdueScan
     from relay.core.queues.registry import QueueRegistry
@@ -53,6 +55,7 @@ class Queue:
         "alarm_due_ms",
         "bytes",
         "claims",
+        "confirmed_at_s",
         "consumers",
         "counts",
         "dead",
@@ -70,6 +73,7 @@ class Queue:
         "rule",
         "settling",
         "survey_cursor",
+        "takeover",
         "waiting",
         "window",
         "withheld",
@@ -89,6 +93,10 @@ class Queue:
         """While there is no window, a time until which at least one message stays unexpired."""
         self.is_awaiting_claims = False
         """Whether delivery is suspended after a leader change, while consumers report the messages that they hold."""
+        self.confirmed_at_s = -math.inf
+        """The latest time at which this node is known to have led the queue; see ``cluster.freshness``."""
+        self.takeover: Takeover | None = None
+        """Set after a leader change, until it is certain that all workers have reported the jobs that they hold."""
         self.claims: dict[int, Consumer] | None = None
         """The messages that must be loaded because a consumer held them before a leader change.
 
@@ -273,6 +281,7 @@ class Queue:
             return
 
         registry = self.registry
+        freshness = registry.freshness
         counts = window.counts
         retries_max = self.rule.retries_max
         now_ms = registry.now_ms()
@@ -304,6 +313,8 @@ class Queue:
                     return
                 rotation.rotate(-1)
                 continue
+            if freshness is not None and not freshness.check(self):
+                return
 
             rotation.popleft()
             consumer.in_rotation = False

@@ -20,6 +20,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.queues.admin import QueueAdmin
+from relay.core.queues.cluster.freshness import Freshness
 from relay.core.queues.consumers import Delivery, LocalConsumer
 from relay.core.queues.enqueue import EnqueueHandler
 from relay.core.queues.registry import QueueRegistry
@@ -80,6 +81,8 @@ class Queues:
     def join(self, clients: QueueProxy) -> None:
         """Switch to cluster mode, in which other nodes may lead queues. Call it before the first session starts."""
         self.proxy = self.sessions = clients
+        self.registry.freshness = Freshness(self._hub, clients.nodes)
+        self.registry.holders = clients.holders
 
     def open(self, store: IQueueStore, opened: Callable[[], None] | None = None) -> None:
         """Load the list of queues from ``store``, then call ``opened``. Requests are buffered until then."""

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
     from twisted.internet.interfaces import IDelayedCall
 
     from relay.core.hub import Hub
+    from relay.core.queues.cluster.freshness import Freshness
+    from relay.core.queues.cluster.holders import JobHolders
     from relay.interfaces import IQueueStore
     from relay.util.timer_wheel import TimerCall
 
@@ -69,6 +71,7 @@ class QueueRegistry:
     Attributes:
         queues: The queues that have messages or consumers, by realm and stored name. The *stored name* is the queue's
             name in the store, such as ``$inbox.ann`` for an inbox.
+        freshness, holders: None unless other processes share the queues.
     """
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
@@ -81,6 +84,8 @@ class QueueRegistry:
         self.dead_letters = DeadLetters(hub, publish)
         self.loader = QueueLoader(self)
         self.settlement_handler = SettlementHandler(self)
+        self.freshness: Freshness | None = None
+        self.holders: JobHolders | None = None
         self._expiry = ExpirySweep(self)
         self._store: IQueueStore | None = None
         self._puts: list[QueuePut] = []
@@ -271,14 +276,15 @@ class QueueRegistry:
 
         puts = self._puts
         settlements = self._settlements
+        sent_at_s = self.clock.seconds()
         if puts:
             self._puts = []
-            self.store.put(puts, self._put_done)
+            self.store.put(puts, partial(self._put_done, sent_at_s))
         if settlements:
             self._settlements = []
-            self.store.settle(settlements, self._settled)
+            self.store.settle(settlements, partial(self._settled, sent_at_s))
 
-    def _put_done(self, batch: Sequence[QueuePut]) -> None:
+    def _put_done(self, sent_at_s: float, batch: Sequence[QueuePut]) -> None:
         metrics = self.metrics
         for put in batch:
             queue, done = put.context
@@ -292,19 +298,22 @@ class QueueRegistry:
             if put.error is None and not put.repeated:
                 metrics.queue_put += 1
                 queue.counts.put += 1
+                queue.confirmed_at_s = sent_at_s
                 # Look the queue up again: it is a new object if this node lost and regained leadership.
                 self.queues.get((put.realm, put.queue), queue).stored(put)
             elif not queue.waiting:
                 queue.run()
             done(put)
 
-    def _settled(self, batch: Sequence[QueueSettlement]) -> None:
+    def _settled(self, sent_at_s: float, batch: Sequence[QueueSettlement]) -> None:
         self.settling -= len(batch)
         for settlement in batch:
             entry, done = settlement.context
             queue = entry.queue
             error = settlement.error
-            if error is not None and not isinstance(error, errors.NotFound):
+            if error is None:
+                queue.confirmed_at_s = sent_at_s
+            elif not isinstance(error, errors.NotFound):
                 _log_settlement_error(self._throttle, queue, error)
                 if error.temporary and done is None and settlement.action != RETRY:
                     # No caller will see the failure, so retry it here.

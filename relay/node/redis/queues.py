@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
 from typing import Final
 
+from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from relay.cluster.routing.exchange import MessageExchange
@@ -53,6 +55,14 @@ class RedisQueueRouting(QueueTransport):
     def leads(self, realm: str, queue: str) -> bool:
         """Return whether this process runs the queue."""
         return self._store.partition(realm, queue).is_owned
+
+    def confirm_leadership(self, realm: str, queue: str) -> Deferred[None]:
+        """Have Redis confirm that this process owns the queue's partition."""
+        return self._store.partition(realm, queue).confirm_ownership()
+
+    def members(self, realm: str, queue: str) -> Collection[NodeId]:
+        """Return the processes in the roster."""
+        return self._roster.nodes
 
     def _describe_outage(self, realm: str, queue: str) -> str:
         partition = self._store.partition(realm, queue)

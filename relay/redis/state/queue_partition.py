@@ -104,6 +104,10 @@ class QueuePartition:
             realm_bytes[realm] += size
         return realm_bytes
 
+    def confirm_ownership(self) -> Deferred[None]:
+        """Check that the partition has no new owner. Fails with ``RelayError``."""
+        return self.read(queue_scripts.CONFIRM)
+
     def read(self, script: str, *arguments: Word) -> Deferred[Any]:
         """Run a fenced script that changes nothing."""
         if not self.is_owned:

@@ -28,6 +28,8 @@ MEASURE: Final = PRELUDE + read_lua("queues/measure")
 
 _FENCED: Final = PRELUDE + read_lua("queues/fenced")
 
+CONFIRM: Final = _FENCED
+
 _WRITING: Final = _FENCED + read_lua("queues/writing")
 
 PUT: Final = _WRITING + read_lua("queues/put")

@@ -35,8 +35,8 @@ PLANTS = (
     (
         "joins-twice",
         "core.queues.cluster.proxy",
-        "if not consumer.joining and self._nodes.leader(",
-        "if self._nodes.leader(",
+        "if not consumer.joining and self.nodes.leader(",
+        "if self.nodes.leader(",
     ),
     (
         "follower-serves",
@@ -47,7 +47,7 @@ PLANTS = (
     (
         "stand-ins-of-the-dead-stay",
         "core.queues.cluster.leader",
-        "                proxy.end_timer = self._hub.wheel.call_later(PROXY_GRACE_S, end)\n",
+        "                proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)\n",
         "",
     ),
     (

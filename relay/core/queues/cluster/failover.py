@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from relay.core.queues.cluster.holders import Takeover
 from relay.interfaces.records import ACKED, DEAD, QueuePut, QueueSettlement, QueueState
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -38,9 +39,14 @@ class QueueFailover:
 
     def take_over(self, states: Sequence[QueueState]) -> None:
         """Start leading the queues in ``states``. Delivery starts after ``CLAIMS_S``."""
-        taken = self._queues.registry.take_over(states)
+        registry = self._queues.registry
+        last_numbers = {(state.realm, state.queue): state.last for state in states}
+        taken = registry.take_over(states)
         for queue in taken:
             queue.is_awaiting_claims = True
+            queue.takeover = Takeover(
+                registry.clock.seconds(), registry.now_ms(), last_numbers[queue.realm, queue.name]
+            )
         self._wait_for_claims(taken, CLAIMS_S)
 
     def _wait_for_claims(self, queues: Sequence[Queue], remaining_s: float) -> None:
@@ -91,9 +97,12 @@ class QueueFailover:
         entry = None if window is None else window.entries.get(settle.number)
         if queue.claims:
             queue.claims.pop(settle.number, None)
+        if window is not None:
+            window.drop_priority_index()  # The settlement does not tell which ordering key to unlink.
         if window is not None and entry is None and queue.is_reading:
             window.stale.add(settle.number)
         if window is None or entry is None:
+            queue.run()
             return
 
         if entry.consumer is not None:

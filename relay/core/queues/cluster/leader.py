@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerEntry
 
 PROXY_GRACE_S: Final = 30.0
-"""How many seconds to keep the session proxies of a node that has become unreachable."""
+"""How many seconds to keep the session proxies of a node that has become unreachable, unless a lease is longer."""
 
 
 class _AllFilters:
@@ -133,7 +133,7 @@ class QueueLeader:
         sender = message.sender
         session = "" if sender is None else sender.session
         if request.what != internode.FRAME:
-            self._handle_state_change(node, session, request.what, message.name)
+            self._handle_notice(node, session, realm, request, message)
             return
         if message.kind == kinds.PUSH:
             self._put(node, session, realm, request, message)
@@ -141,6 +141,8 @@ class QueueLeader:
 
         try:
             self._check_leadership(realm, request.queue)
+            if message.kind == kinds.RENEW:
+                self._check_freshness(realm, request.queue)
             if message.kind == kinds.QUEUE_KIND:
                 temporary = _as_session(RemoteSessionProxy(self._hub, self._nodes, node, realm, sender))
                 self._queues.admin.execute(temporary, message, request.queue)
@@ -156,6 +158,17 @@ class QueueLeader:
         except errors.RelayError as error:
             self._refuse(node, session, message.seq, error)
 
+    def _handle_notice(self, node: NodeId, session: str, realm: str, request: QueueRequest, message: Message) -> None:
+        """Handle a request that is not a client's frame."""
+        holders = self._queues.registry.holders
+        assert holders is not None
+        if request.what in (internode._HOLDS_JOB, internode._ROLL_CALL):
+            holders.answer(node, realm, request, message.seq)
+        elif request.what == internode._LONGEST_LEASE:
+            holders.lease_announced(node, request.key_s)
+        else:
+            self._handle_state_change(node, session, request.what, message.name)
+
     def _handle_state_change(self, node: NodeId, session_id: str, change: int, queue: str) -> None:
         proxy = self._proxies.get(session_id)
         if proxy is None or proxy.node != node:
@@ -170,6 +183,14 @@ class QueueLeader:
     def _check_leadership(self, realm: str, queue: str) -> None:
         if not self._nodes.leads(realm, queue):
             raise errors.Unavailable(self._describe_outage(realm, queue) or "this node does not lead the queue")
+
+    def _check_freshness(self, realm: str, name: str) -> None:
+        """Raise ``Unavailable`` if this node may have been replaced. The session's node then repeats the request."""
+        registry = self._queues.registry
+        queue = registry.find(realm, name)
+        assert registry.freshness is not None
+        if queue is not None and not registry.freshness.check(queue):
+            raise errors.Unavailable("this node may no longer lead the queue; try again")
 
     def _consume(self, session: Any, node: NodeId, request: QueueRequest, message: Message) -> None:
         session.peer = None if request.away else CONNECTED
@@ -197,13 +218,18 @@ class QueueLeader:
             self._proxies.pop(session.id, None)
 
     def lost(self, node: NodeId) -> None:
-        """Handle the loss of a node or its link. Its session proxies end unless used within ``PROXY_GRACE_S``."""
+        """Handle the loss of a node or its link. Its session proxies end unless they are used again in time."""
         for proxy in list(self._proxies.values()):
             if proxy.node == node and proxy.end_timer is None:
                 proxy.peer = None
                 self._update_state(proxy, internode.CUT)
                 end = partial(self._update_state, proxy, internode.ENDED)
-                proxy.end_timer = self._hub.wheel.call_later(PROXY_GRACE_S, end)
+                proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)
+
+    def _grace_s(self, session: Any) -> float:
+        """Return how long to keep an unreachable session. Its jobs cannot be cancelled until it has ended."""
+        consumers = self._queues.hosted.sessions.get(session, {}).values()
+        return max([PROXY_GRACE_S, *(consumer.lease_s for consumer in consumers if consumer.held)])
 
     def _proxy_for(self, node: NodeId, realm: str, sender: Any) -> Any:
         proxy = self._proxies.get(sender.session)

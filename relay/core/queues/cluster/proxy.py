@@ -6,6 +6,9 @@ A consumer accepts deliveries only from the node that confirmed its consume requ
 while it is registering with a new leader, and it can send that leader a complete list of the messages that it holds.
 This is called *claiming* the messages. The new leader redelivers all other messages, including any that were lost in
 transit or arrived late from the previous leader.
+
+A consumer also registers again instead of accepting a delivery that may have waited through a pause of this process.
+The leader may have given up on that delivery, and the job may have been cancelled since.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import msgspec
 from relay import errors
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.idempotency import check_key
+from relay.core.queues.cluster.holders import JobHolders
 from relay.core.queues.cluster.requests import Answered, LeaderRequests, RemoteConsumer, discard_response
 from relay.core.queues.registry import INBOX
 from relay.core.queues.sessions import QueueSessions, Settlement
@@ -51,12 +55,14 @@ class QueueProxy:
         self, hub: Hub, nodes: IQueueRouting, names: QueueSessions, sequencer: FrameSequencer, incarnation: str
     ) -> None:
         self._hub = hub
-        self._nodes = nodes
+        self.nodes = nodes
+        self._own_node = nodes.own_node
         self._names = names
         self._sequencer = sequencer
         self.requests = LeaderRequests(hub, nodes, incarnation, self._joined)
         self.sessions: dict[Session, dict[str, RemoteConsumer]] = {}
         """Each session's consumers, by the queue name that the session uses."""
+        self.holders = JobHolders(hub, nodes, self.requests, self.sessions)
         self._check_scheduled = False
 
     # --- session lifecycle --------------------------------------------------------------------------------------------
@@ -91,16 +97,16 @@ class QueueProxy:
         consumer = self.sessions.get(session, {}).get(name)
         if consumer is not None:
             self._forget(consumer)
-            _report_consumer_left(self._nodes, consumer, consumer.node)
+            _report_consumer_left(self.nodes, consumer, consumer.node)
 
     def _report_state(self, session: Session, change: int) -> None:
         """Report a change in the session's state to the leaders of the queues that it consumes."""
         for node in {consumer.node for consumer in self.sessions.get(session, {}).values() if consumer.node}:
-            self._nodes.ask(node, session.realm.name, QueueRequest(change), Message(0, sender=session.sender))
+            self.nodes.ask(node, session.realm.name, QueueRequest(change), Message(0, sender=session.sender))
 
     def leads(self, realm: str, queue: str) -> bool:
         """Return whether this node leads the queue with this stored name."""
-        return self._nodes.leads(realm, queue)
+        return self.nodes.leads(realm, queue)
 
     # --- requests from sessions ---------------------------------------------------------------------------------------
 
@@ -116,6 +122,7 @@ class QueueProxy:
             if consumer is None:
                 consumer = self.sessions.setdefault(session, {})[name] = RemoteConsumer(session, stored_name, message)
             consumer.consume_request = message
+            self.holders.lease_requested(message.get(kinds.LEASE_MS, 0) / 1000)
             consumer.stopped = False
             if not consumer.node and not consumer.joining:
                 self.join(consumer, answered)
@@ -164,7 +171,7 @@ class QueueProxy:
                 consumer.held.pop(offset, None)
         if consumer.stopped and not consumer.held and not consumer.ended:
             self._forget(consumer)
-            _report_consumer_left(self._nodes, consumer, consumer.node)
+            _report_consumer_left(self.nodes, consumer, consumer.node)
         answered(answer)
 
     def _forget(self, consumer: RemoteConsumer) -> None:
@@ -224,6 +231,7 @@ class QueueProxy:
         session = consumer.session
         request = QueueRequest(queue=consumer.queue, held=tuple(consumer.held), away=session.peer is None, anew=True)
         consumer.joining = True
+        consumer.registering_at_s = self._hub.clock.seconds()
         consumer.away = request.away
         copy = msgspec.structs.replace(consumer.consume_request, sender=session.sender)
         if consumer.stopped:  # it registers only to settle the messages that it holds
@@ -237,14 +245,14 @@ class QueueProxy:
         present = self.sessions.get(session, {}).get(name)
         if present is not consumer:
             if present is None and answer.kind != kinds.ERROR:  # the consumer ended in the meantime
-                _report_consumer_left(self._nodes, consumer, node)
+                _report_consumer_left(self.nodes, consumer, node)
             return
 
         if answer.kind != kinds.ERROR:
             consumer.node = node
             consumer.was_registered = True
             if consumer.away and session.peer is not None:  # the client reconnected while the request was in flight
-                self._nodes.ask(
+                self.nodes.ask(
                     node, session.realm.name, QueueRequest(internode.BACK), Message(0, sender=session.sender)
                 )
         elif consumer.was_registered:
@@ -268,14 +276,19 @@ class QueueProxy:
         if node != consumer.node:
             return  # Race with a leader change: this message is not among the claims, so it will be redelivered.
 
-        if message.kind == kinds.UNCONSUME:  # the node lost leadership, and may have regained it
-            consumer.node = 0
-            self.requests.moved(consumer)
-            self.schedule_check()
+        # UNCONSUME means that the node has lost leadership, although it may have regained it.
+        may_be_outdated = node != self._own_node and self.nodes.was_paused_since(consumer.registering_at_s)
+        if message.kind == kinds.UNCONSUME or may_be_outdated:
+            self._register_again(consumer)
         else:
             consumer.deliveries += 1
             consumer.held[message.get(kinds.OFFSET, 0)] = consumer.deliveries
             session.send(self._hub.adapt_filters(message, session), ahead=True)  # bounded by the queue's held_bytes_max
+
+    def _register_again(self, consumer: RemoteConsumer) -> None:
+        consumer.node = 0
+        self.requests.moved(consumer)
+        self.schedule_check()
 
     # --- cluster changes ----------------------------------------------------------------------------------------------
 
@@ -285,6 +298,7 @@ class QueueProxy:
             for consumer in consumers.values():
                 if consumer.node == node:
                     consumer.node = 0
+        self.holders.node_lost(node)
         self.requests.lost(node)
         self.schedule_check()
 
@@ -301,7 +315,7 @@ class QueueProxy:
             consumer
             for session, consumers in self.sessions.items()
             for consumer in consumers.values()
-            if not consumer.joining and self._nodes.leader(session.realm.name, consumer.queue) != consumer.node
+            if not consumer.joining and self.nodes.leader(session.realm.name, consumer.queue) != consumer.node
         ]
         for consumer in moving:
             consumer.node = 0

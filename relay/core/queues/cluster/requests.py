@@ -25,7 +25,7 @@ from relay.core.rpc.pending_calls import error_of
 from relay.util.node_ids import NodeId
 from relay.util.request_table import RequestTable, TrackedRequest
 from relay.util.timer_wheel import TimerCall
-from relay.wire import kinds
+from relay.wire import internode, kinds
 from relay.wire.internode import QueueRequest
 from relay.wire.message import Message
 
@@ -74,6 +74,7 @@ class RemoteConsumer:
         "moved",
         "node",
         "queue",
+        "registering_at_s",
         "session",
         "stopped",
         "waiting",
@@ -89,6 +90,8 @@ class RemoteConsumer:
         self.ended = False
         self.node = 0
         self.joining = False
+        self.registering_at_s = 0.0
+        """When the latest registration began. Every delivery that the consumer accepts was sent after that."""
         self.away = False
         """Whether the client was disconnected when the registration was sent."""
         self.was_registered = False
@@ -141,6 +144,16 @@ class PendingRequest(TrackedRequest):
         """For a put that is waiting to be retried, the error if its latest attempt was rejected as ``Full``."""
         self.serial = 0
         """For a put, its position among this node's puts; otherwise 0."""
+
+    @property
+    def is_question(self) -> bool:
+        """Whether this is a leader's question to one particular node, and not a request for the leader."""
+        return self.request.what != internode.FRAME
+
+    @property
+    def may_be_repeated(self) -> bool:
+        """Whether the request can be sent to the leader again after a failure."""
+        return not self.is_question and not (self.maybe_applied and self.message.kind == kinds.QUEUE_KIND)
 
 
 class LeaderRequests:
@@ -237,6 +250,13 @@ class LeaderRequests:
         order.wait(pending)
         order.proceed(leader)
 
+    def ask_node(self, node: NodeId, realm: str, question: QueueRequest, answered: Answered) -> None:
+        """Send a leader's question to ``node``, and call ``answered`` with the reply or error. It is not retried."""
+        self._open += 1
+        if self._open == 1:
+            self._hub.wheel.add(self._sweeps, SWEEP_S)
+        self._send_to(node, PendingRequest(realm, Message(0), question, None, answered, self._hub.clock.seconds()))
+
     def _send_put(self, pending: PendingRequest) -> None:
         """Send a put, or fail it if it was rejected as ``Full`` and a later put has been stored ahead of it."""
         order = self._orders[pending.realm, pending.request.queue]
@@ -269,7 +289,9 @@ class LeaderRequests:
             node = self._nodes.leader(pending.realm, pending.request.queue)
         else:
             node = consumer.node  # the node that delivered its messages
+        self._send_to(node, pending)
 
+    def _send_to(self, node: NodeId, pending: PendingRequest) -> None:
         number = self._pending.next_number()
         pending.node = node
         pending.message.seq = number
@@ -356,6 +378,8 @@ class LeaderRequests:
         """
         self._pipelining_from_s = self._hub.clock.seconds() + ACCEPT_TIMEOUT_S
         for number, pending in list(self._pending.items()):
+            if pending.is_question:
+                continue
             consuming = pending.consumer
             deposed = self._nodes.leader(pending.realm, pending.request.queue) not in (0, pending.node)
             if consuming is None and deposed:
@@ -388,7 +412,7 @@ class LeaderRequests:
         pending.maybe_applied = pending.maybe_applied or error.outcome == "unknown"
         if pending.serial:
             self._put_failed(pending, error)
-        elif self._is_overdue(pending) or (pending.maybe_applied and pending.message.kind == kinds.QUEUE_KIND):
+        elif not pending.may_be_repeated or self._is_overdue(pending):
             self._give_up(pending, error)
         else:
             self._hub.wheel.call_later(RETRY_S, partial(self.send, pending))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from zope.interface import implementer
 
@@ -14,6 +15,7 @@ from relay.config.store import Store
 from relay.core.queues.cluster.failover import QueueFailover
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
+from relay.errors import Unavailable
 from relay.interfaces import IQueueRouting
 from relay.store.memory.store import MemoryStore
 from relay.test.support.fixtures.queue import QueueCore
@@ -28,7 +30,7 @@ class Nodes:
 
     def __init__(self, cluster: Cluster, own: int) -> None:
         self.cluster = cluster
-        self.own = own
+        self.own = self.own_node = own
 
     def leader(self, realm: str, queue: str) -> int:
         """Return the leader, or the node that ``Cluster.believed`` says this one takes for the leader."""
@@ -37,6 +39,26 @@ class Nodes:
     def leads(self, realm: str, queue: str) -> bool:
         """Return whether this node is the leader."""
         return self.cluster.leader == self.own
+
+    def confirm_leadership(self, realm: str, queue: str) -> Deferred[None]:
+        """Succeed if this node is the leader."""
+        return succeed(None) if self.leads(realm, queue) else fail(Unavailable("another node leads"))
+
+    def members(self, realm: str, queue: str) -> list[int]:
+        """Return no nodes, so that only those that have been met are known."""
+        return []
+
+    def reachable_nodes(self) -> list[int]:
+        """Return the living nodes."""
+        return [node for node in self.cluster.nodes if node not in self.cluster.dead]
+
+    def supports(self, node: int, feature: str) -> bool:
+        """Return True."""
+        return True
+
+    def was_paused_since(self, time_s: float) -> bool:
+        """Return False."""
+        return False
 
     def ask(self, node: int, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Send a request to a queue's leader: immediately if it is local, otherwise in the next reactor iteration."""

@@ -229,6 +229,15 @@ class CancelTests(JobCase):
         self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
         self.assertEqual(self.received(self.core.worker()), [offset])
 
+    def test_job_is_running_until_each_worker_that_got_it_has_settled_it(self):
+        self.core.worker(credits=1, lease_ms=1000)
+        offset = self.enqueue()
+        second = self.core.worker()
+        self.core.pass_time(RULE.backoff_s_max + 2)
+        self.assertEqual(self.received(second), [offset])
+        second.send(kinds.NACK, "jobs", offset=offset)
+        self.assertEqual(self.cancel(offset), "running")
+
     def test_job_that_a_worker_claims_after_a_leader_change_is_running(self):
         offset = self.enqueue()
         self.queue.claims = {offset: object()}
@@ -346,6 +355,99 @@ class RunNowTests(JobCase):
 
     def test_missing_job_is_gone(self):
         self.assertEqual(self.run_now(self.enqueue() + 1), "gone")
+
+
+class PriorityTests(JobCase):
+    """An urgent job has the same ordering key as earlier ones, and all are behind a backlog."""
+
+    def setUp(self):
+        super().setUp()
+        self.worker = self.core.worker(credits=1)
+        self.backlog = [self.enqueue() for _ in range(40)]
+        self.enqueue(priority=0)  # The mixture makes the queue build its index.
+        self.work(2)
+
+    def enqueue_keyed(self, priority, delay_s=0):
+        return self.enqueue(priority=priority, ordering_key="a", delay_s=delay_s)
+
+    def work(self, count):
+        """Acknowledge jobs one by one, and return those that are not part of the backlog."""
+        offsets = []
+        for _ in range(count):
+            (offset,) = self.received(self.worker)
+            self.worker.send(kinds.ACK, "jobs", offset=offset)
+            offsets.append(offset)
+        return [offset for offset in offsets if offset not in self.backlog]
+
+    def test_cancelled_job_does_not_hold_up_its_successor(self):
+        first, urgent = self.enqueue_keyed(1), self.enqueue_keyed(0)
+        self.cancel(first)
+        self.assertEqual(self.work(3), [urgent])
+
+    def test_cancelled_job_does_not_hold_up_one_that_is_enqueued_later(self):
+        self.cancel(self.enqueue_keyed(1))
+        urgent = self.enqueue_keyed(0)
+        self.assertEqual(self.work(3), [urgent])
+
+    def test_successor_of_a_cancelled_job_waits_for_the_earlier_one(self):
+        first, second, urgent = self.enqueue_keyed(1), self.enqueue_keyed(1), self.enqueue_keyed(0)
+        self.cancel(second)
+        self.assertEqual(self.work(len(self.backlog) + 1), [first, urgent])
+
+    def test_successor_of_a_cancelled_job_follows_the_earlier_one_at_once(self):
+        first, second, third = self.enqueue_keyed(0), self.enqueue_keyed(1), self.enqueue_keyed(0)
+        self.cancel(second)
+        self.assertEqual(self.work(4), [first, third])
+
+    def test_job_follows_the_earlier_one_after_the_last_was_cancelled(self):
+        first, second = self.enqueue_keyed(1), self.enqueue_keyed(1)
+        self.cancel(second)
+        urgent = self.enqueue_keyed(0)
+        self.assertEqual(self.work(len(self.backlog) + 1), [first, urgent])
+
+    def test_delayed_job_does_not_hold_up_its_successor(self):
+        self.enqueue_keyed(1, delay_s=DAY_S)
+        urgent = self.enqueue_keyed(0)
+        self.assertEqual(self.work(3), [urgent])
+
+    def test_delayed_job_between_two_others_does_not_hold_up_the_second(self):
+        first, _, third = self.enqueue_keyed(0), self.enqueue_keyed(1, delay_s=DAY_S), self.enqueue_keyed(0)
+        self.assertEqual(self.work(4), [first, third])
+
+    def test_delayed_job_is_not_overtaken_once_it_is_due(self):
+        delayed = self.enqueue_keyed(1, delay_s=1)
+        self.core.pass_time(2)
+        urgent = self.enqueue_keyed(0)
+        self.assertEqual(self.work(len(self.backlog) + 1), [delayed, urgent])
+
+    def test_cancelling_a_job_that_has_become_due_frees_its_successor(self):
+        delayed = self.enqueue_keyed(1, delay_s=1)
+        self.core.pass_time(2)
+        urgent = self.enqueue_keyed(0)
+        self.cancel(delayed)
+        self.assertEqual(self.work(3), [urgent])
+
+    def test_urgent_jobs_that_fall_due_together_overtake_in_order(self):
+        delayed = [self.enqueue_keyed(0, delay_s=1) for _ in range(3)]
+        self.core.pass_time(2)
+        self.assertEqual(self.work(8), delayed)
+
+    def test_urgent_job_that_is_run_now_overtakes(self):
+        delayed = self.enqueue_keyed(0, delay_s=DAY_S)
+        self.execute("queue.run", offset=delayed)
+        self.assertEqual(self.work(3), [delayed])
+
+    def test_job_that_is_run_now_is_not_overtaken(self):
+        delayed = self.enqueue_keyed(1, delay_s=DAY_S)
+        self.execute("queue.run", offset=delayed)
+        urgent = self.enqueue_keyed(0)
+        self.assertEqual(self.work(len(self.backlog) + 1), [delayed, urgent])
+
+    def test_cancelled_jobs_leave_nothing_in_the_index(self):
+        offsets = [self.enqueue_keyed(1, delay_s) for delay_s in (DAY_S, 0, DAY_S, 0, 0)]
+        for position in (2, 4, 1, 0, 3):
+            self.cancel(offsets[position])
+        self.assertEqual(self.core.queues.registry.memory.index_bytes, 0)
 
 
 class RaceTests(JobCase):

@@ -1,0 +1,357 @@
+"""Tests that the answers to a cancellation stay true while nodes are paused, cut off or replaced."""
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
+
+from relay import errors
+from relay.admin.dispatcher import Caller
+from relay.admin.handlers.queues import run_queue_command
+from relay.admin.handlers.router_requests import RouterRequester
+from relay.cluster.routing import exchange
+from relay.cluster.routing.queue_transport import QueueTransport
+from relay.config.queues import QueueRule
+from relay.core.queues.cluster.failover import QueueFailover
+from relay.core.queues.cluster.freshness import FRESH_S
+from relay.core.queues.cluster.holders import MIGRATION_S
+from relay.core.queues.cluster.leader import PROXY_GRACE_S, QueueLeader
+from relay.core.queues.cluster.proxy import QueueProxy
+from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S
+from relay.core.queues.migration import export_consumers
+from relay.interfaces import IQueueRouting
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.queue import QueueCore
+from relay.wire import internode, kinds
+
+LEASE_S = 20
+RULE = QueueRule(pattern="**", lease_s=LEASE_S, backoff_s_min=1000, backoff_s_max=1000)
+
+
+@implementer(IQueueRouting)
+class Routing(QueueTransport):
+    """A node's belief about the leader. Only ``confirm_leadership`` consults the truth."""
+
+    def __init__(self, cluster, node):
+        super().__init__(node, cluster.messages[node])
+        self.cluster = cluster
+        self.believed_leader = 1
+        self.confirmations = 0
+
+    def leader(self, realm, queue):
+        return self.believed_leader
+
+    def leads(self, realm, queue):
+        return self.believed_leader == self._node
+
+    def members(self, realm, queue):
+        return self.cluster.members
+
+    def confirm_leadership(self, realm, queue):
+        self.confirmations += 1
+        result = Deferred()
+        if self.cluster.leader == self._node:
+            self.cluster.clock.callLater(self.cluster.confirmation_s, result.callback, None)
+        else:
+            result.errback(errors.Unavailable("another node leads"))
+        return result
+
+
+class Cluster(MessageCluster):
+    """Three linked nodes that share a store. Node 1 leads at first."""
+
+    def __init__(self):
+        first = QueueCore(RULE, prefix="s1")
+        others = [QueueCore(RULE, clock=first.clock, store=first.queue_store, prefix=f"s{node}") for node in (2, 3)]
+        super().__init__(3, made=[first, *others])
+        self.leader = 1
+        self.members = ()
+        self.confirmation_s = 0
+        self.routing = {}
+        self.failover = {}
+        for node, core in self.cores.items():
+            routing = self.routing[node] = Routing(self, node)
+            proxy = QueueProxy(core.hub, routing, core.queues.hosted, core.router.sequencer, f"s{node}")
+            leader = QueueLeader(core.hub, routing, core.queues)
+            routing.attach(leader, proxy, core.hub.wheel)
+            core.queues.join(proxy)
+            self.failover[node] = QueueFailover(core.queues, proxy, leader)
+
+    def elect(self, leader, unaware=()):
+        self.leader = leader
+        self.cores[leader].queue_store.states(self.failover[leader].take_over)
+        for node in self.cores.keys() - set(unaware):
+            self.inform(node)
+        self.settle(1)
+
+    def inform(self, node):
+        self.routing[node].believed_leader = self.leader
+        if node != self.leader:
+            self.failover[node].hand_over(lambda realm, name: True)
+        self.failover[node].check_leaders()
+
+
+class FaultCase(SynchronousTestCase):
+    def setUp(self):
+        self.cluster = Cluster()
+
+    def start_worker(self, node, credits=1, **fields):
+        worker = self.cluster.connect(node, features=["resume"])
+        worker.send(kinds.CONSUME, "jobs", credits=credits, **fields)
+        self.cluster.settle()
+        return worker
+
+    def enqueue(self, delay_s=0):
+        leader = self.cluster.leader
+        producer = self.cluster.connect(leader)
+        fields = {"deliver_at": self.cluster.cores[leader].queues.registry.now_ms() + delay_s * 1000} if delay_s else {}
+        seq = producer.send(kinds.PUSH, "job", b"x", queue="jobs", **fields)
+        self.cluster.settle()
+        return producer.reply_to(seq).get(kinds.OFFSET)
+
+    def received(self, worker):
+        self.cluster.settle(0.2)
+        return [job.get(kinds.OFFSET) for job in worker.receive(kinds.PUSH)]
+
+    def cancel(self, offset, node=None):
+        """Return the outcome, or "refused" for a temporary error."""
+        core = self.cluster.cores[node or self.cluster.leader]
+        command = {"op": "cancel", "offset": offset}
+        request = run_queue_command(RouterRequester(core.hub), core.queues, Caller(name="operator"), "jobs", command)
+        results = []
+        Deferred.fromCoroutine(request).addBoth(results.append)
+        while not results:
+            self.cluster.settle(0.05)
+        if isinstance(results[0], dict):
+            return results[0].get("outcome", "gone")
+        results[0].trap(errors.Unavailable)
+        self.assertEqual(results[0].value.outcome, "not_done")
+        return "refused"
+
+
+class FreshnessTests(FaultCase):
+    def test_replaced_leader_does_not_deliver_a_delayed_job_that_was_cancelled(self):
+        worker = self.start_worker(1)
+        offset = self.enqueue(delay_s=8)
+        self.cluster.partition(1)
+        self.cluster.elect(2, unaware=[1])
+        self.assertEqual(self.cancel(offset), "cancelled")
+        self.cluster.settle(10)
+        self.assertEqual(self.received(worker), [])
+
+    def test_pause_between_two_deliveries_is_noticed(self):
+        self.enqueue()
+        self.enqueue()
+        delivered = []
+
+        def pause_and_lose_leadership(delivery):
+            delivered.append(delivery.number)
+            self.cluster.clock.rightNow += FRESH_S
+            self.cluster.leader = 2
+
+        self.cluster.cores[1].queues.consume("default", "jobs", pause_and_lose_leadership, credits=2)
+        self.cluster.settle(1)
+        self.assertEqual(delivered, [1])
+
+    def test_late_confirmation_is_no_proof(self):
+        worker = self.start_worker(1)
+        self.cluster.confirmation_s = FRESH_S
+        self.enqueue(delay_s=5)
+        self.cluster.settle(6)
+        self.cluster.leader = 2
+        self.cluster.settle(FRESH_S + 1)
+        self.assertEqual(self.received(worker), [])
+
+    def test_idle_leader_delivers_after_a_confirmation(self):
+        worker = self.start_worker(1)
+        offset = self.enqueue(delay_s=5)
+        self.cluster.settle(5)
+        self.assertEqual((self.received(worker), self.cluster.routing[1].confirmations), ([offset], 1))
+
+    def test_failed_confirmation_is_repeated(self):
+        worker = self.start_worker(1)
+        offset = self.enqueue(delay_s=5)
+        self.cluster.leader = 0
+        self.cluster.settle(6)
+        self.cluster.leader = 1
+        self.assertEqual(self.received(worker), [offset])
+
+    def test_busy_queue_needs_no_confirmation(self):
+        worker = self.start_worker(2)
+        for offset in [self.enqueue() for _ in range(10)]:
+            self.cluster.settle(1)
+            self.assertEqual(self.received(worker), [offset])
+            worker.send(kinds.ACK, "jobs", offset=offset)
+        self.assertEqual(self.cluster.routing[1].confirmations, 0)
+
+    def test_idle_leader_renews_a_lease(self):
+        worker = self.start_worker(1)
+        offset = self.enqueue()
+        self.cluster.settle(FRESH_S + 1)
+        seq = worker.send(kinds.RENEW, "jobs", {"offsets": [offset]})
+        self.cluster.settle(0.2)
+        self.assertEqual(worker.reply_to(seq).kind, kinds.REPLY)
+
+    def test_replaced_leader_renews_no_lease(self):
+        worker = self.start_worker(1)
+        offset = self.enqueue()
+        self.cluster.leader = 2
+        self.cluster.settle(FRESH_S + 1)
+        seq = worker.send(kinds.RENEW, "jobs", {"offsets": [offset]})
+        self.cluster.settle(ACCEPT_TIMEOUT_S + 1)
+        self.assertEqual(worker.reply_to(seq).kind, kinds.ERROR)
+
+    def test_replaced_leader_does_not_report_a_job_as_gone(self):
+        self.cluster.leader = 2
+        self.assertEqual(self.cancel(1, node=1), "refused")
+
+
+class PausedNodeTests(FaultCase):
+    def deliver_to_paused_node(self, pause_s):
+        """Have a delivery wait on its link while the worker's node is paused. Return the worker and the offset."""
+        worker = self.start_worker(2)
+        self.cluster.settle(1)
+        link = self.cluster.transports[1]
+        link.held.add(2)
+        offset = self.enqueue()
+        self.cluster.clock.rightNow += pause_s
+        link.held.clear()
+        link.carry(2)
+        return worker, offset
+
+    def test_delivery_that_waited_through_a_pause_is_not_passed_on(self):
+        worker, _ = self.deliver_to_paused_node(4)
+        self.assertEqual(worker.receive(kinds.PUSH), [])
+
+    def test_discarded_delivery_is_repeated_without_counting_as_a_failure(self):
+        worker, offset = self.deliver_to_paused_node(4)
+        self.cluster.settle(1)
+        jobs = [(job.get(kinds.OFFSET), job.get(kinds.DELIVERIES)) for job in worker.receive(kinds.PUSH)]
+        self.assertEqual(jobs, [(offset, 1)])
+
+    def test_job_that_never_arrived_is_not_reported_as_running(self):
+        self.start_worker(2)
+        self.patch(self.cluster.cores[2].queues.proxy, "handle_from_leader", lambda *arguments: None)
+        self.assertEqual(self.cancel(self.enqueue()), "refused")
+
+
+class MissingNodeTests(FaultCase):
+    def take_over_from_cut_off_worker(self, **fields):
+        self.start_worker(1, **fields)
+        offset = self.enqueue()
+        self.cluster.partition(1)
+        self.cluster.elect(2, unaware=[1])
+        return offset
+
+    def test_job_that_a_missing_node_may_hold_is_not_cancelled(self):
+        self.assertEqual(self.cancel(self.take_over_from_cut_off_worker()), "refused")
+
+    def test_job_is_running_once_the_node_is_back(self):
+        offset = self.take_over_from_cut_off_worker()
+        self.cluster.join(1)
+        self.cluster.inform(1)
+        self.assertEqual(self.cancel(offset), "running")
+
+    def test_job_is_cancelled_once_the_leases_have_expired(self):
+        offset = self.take_over_from_cut_off_worker()
+        self.cluster.settle(FRESH_S + LEASE_S)
+        self.assertEqual(self.cancel(offset), "cancelled")
+
+    def test_longer_lease_that_a_worker_asked_for_is_awaited(self):
+        offset = self.take_over_from_cut_off_worker(lease_ms=60_000)
+        self.cluster.settle(45)
+        self.assertEqual(self.cancel(offset), "refused")
+        self.cluster.settle(10)
+        self.assertEqual(self.cancel(offset), "cancelled")
+
+    def test_job_that_was_enqueued_after_the_takeover_is_cancelled_at_once(self):
+        self.take_over_from_cut_off_worker()
+        self.assertEqual(self.cancel(self.enqueue()), "cancelled")
+
+    def test_job_that_fell_due_just_after_the_takeover_may_be_running(self):
+        offset = self.enqueue(delay_s=2)
+        self.cluster.partition(1)
+        self.cluster.elect(2, unaware=[1])
+        self.assertEqual(self.cancel(offset), "refused")
+
+    def test_member_that_the_leader_has_never_met_may_hold_a_job(self):
+        self.cluster.members = (1, 2, 3, 4)
+        offset = self.enqueue()
+        self.cluster.elect(2)
+        self.assertEqual(self.cancel(offset), "refused")
+
+    def test_leader_learns_of_a_missing_node_from_the_others(self):
+        offset = self.enqueue()
+        self.cluster.cores[3].queues.proxy.lost(4)
+        self.cluster.elect(2)
+        self.assertEqual(self.cancel(offset), "refused")
+
+    def test_node_that_left_long_before_the_takeover_does_not_count(self):
+        offset = self.enqueue()
+        self.cluster.partition(3)
+        self.cluster.settle(FRESH_S + LEASE_S)
+        self.cluster.elect(2)
+        self.assertEqual(self.cancel(offset), "cancelled")
+
+    def test_job_of_a_lost_worker_is_not_cancelled_before_its_lease_has_expired(self):
+        self.start_worker(2, lease_ms=60_000)
+        offset = self.enqueue()
+        self.cluster.partition(2)
+        self.cluster.settle(PROXY_GRACE_S + 1)
+        self.assertEqual(self.cancel(offset), "refused")
+        self.cluster.settle(20)
+        self.assertEqual(self.cancel(offset), "cancelled")
+
+    def test_lost_worker_still_counts_after_another_has_failed_the_job(self):
+        self.start_worker(2)
+        offset = self.enqueue()
+        second = self.start_worker(3)
+        self.cluster.partition(2)
+        self.cluster.settle(RULE.absence_s + 1)
+        self.assertEqual(self.received(second), [offset])
+        second.send(kinds.NACK, "jobs", offset=offset)
+        self.cluster.settle()
+        self.assertEqual(self.cancel(offset), "refused")
+
+
+class RollCallTests(FaultCase):
+    def test_job_is_cancelled_at_once_if_all_nodes_answer(self):
+        self.start_worker(3)
+        running, waiting = self.enqueue(), self.enqueue()
+        self.cluster.elect(2)
+        self.assertEqual((self.cancel(waiting), self.cancel(running)), ("cancelled", "running"))
+
+    def test_worker_that_is_still_with_the_former_leader_may_hold_a_job(self):
+        self.start_worker(3)
+        offset = self.enqueue()
+        self.patch(self.cluster.cores[3].queues.proxy, "handle_from_leader", lambda *arguments: None)
+        self.cluster.elect(2, unaware=[3])
+        self.assertEqual(self.cancel(offset), "refused")
+
+    def test_former_leader_that_has_not_stopped_may_still_deliver(self):
+        offset = self.enqueue()
+        self.cluster.elect(2, unaware=[1])
+        self.assertEqual(self.cancel(offset), "refused")
+
+    def test_silent_node_may_hold_a_job(self):
+        offset = self.enqueue()
+        self.cluster.transports[3].held.update((1, 2))
+        self.cluster.elect(2)
+        self.assertEqual(self.cancel(offset), "refused")
+
+    def test_roll_call_waits_for_a_migrating_worker(self):
+        worker = self.start_worker(3)
+        self.enqueue()
+        waiting = self.enqueue()
+        export_consumers(self.cluster.cores[3].queues.proxy, worker.connection.session)
+        exported_at = self.cluster.clock.seconds()
+        self.cluster.elect(2)
+        self.cancel(waiting)
+        self.assertGreaterEqual(self.cluster.clock.seconds() - exported_at, MIGRATION_S)
+
+    def test_node_of_an_earlier_version_is_not_asked(self):
+        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode._JOB_HOLDERS}))
+        self.cluster = Cluster()
+        self.patch(self.cluster.cores[3].queues.proxy.holders, "answer", lambda *arguments: None)
+        offset = self.enqueue()
+        self.cluster.elect(2)
+        self.assertEqual(self.cancel(offset), "cancelled")
