@@ -37,7 +37,8 @@ from twisted.logger import Logger
 from relay.errors import ConfigError, Refused, RelayError
 from relay.interfaces import INode, IPeer
 from relay.util.call_timing import CallTimer
-from relay.util.coroutines import APPLICATION_EXCEPTIONS, run_eagerly
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.plugin_runner import EAGER, PluginRunner, asyncio_advice, runner_for
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import matches
@@ -72,12 +73,20 @@ Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 class PluginHook:
     """Wraps one hook of one plugin to time it, count its errors and convert them to ``RelayError``."""
 
-    __slots__ = ("_function", "_is_awaited", "_timer", "label")
+    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "label")
 
-    def __init__(self, label: str, function: Callable[..., Any], operations: CallTimer, awaited: bool = True) -> None:
+    def __init__(
+        self,
+        label: str,
+        function: Callable[..., Any],
+        operations: CallTimer,
+        awaited: bool = True,
+        runner: PluginRunner = EAGER,
+    ) -> None:
+        self._start = runner.start
         self.label = label
         self._is_awaited = awaited
-        self._function = function
+        self._function = runner.adapt(function)
         self._timer = operations
 
     def selects(self, kind: int, name: str) -> bool:
@@ -91,7 +100,7 @@ class PluginHook:
         try:
             result = self._function(*args)
             if isinstance(result, CoroutineType):
-                result = run_eagerly(result, timer, self.label)
+                result = self._start(result, timer, self.label)
         except APPLICATION_EXCEPTIONS as error:
             timer.record_duration(self.label, timer.now() - started_at)
             raise self._error_for_client(error) from error
@@ -144,9 +153,15 @@ class ScopedHook(PluginHook):
     __slots__ = ("_patterns",)
 
     def __init__(
-        self, label: str, function: Callable[..., Any], operations: CallTimer, awaited: bool, patterns: Iterable[str]
+        self,
+        label: str,
+        function: Callable[..., Any],
+        operations: CallTimer,
+        awaited: bool,
+        patterns: Iterable[str],
+        runner: PluginRunner = EAGER,
     ) -> None:
-        super().__init__(label, function, operations, awaited)
+        super().__init__(label, function, operations, awaited, runner)
         self._patterns = tuple(patterns)
 
     def selects(self, kind: int, name: str) -> bool:
@@ -204,6 +219,8 @@ class Hooks:
     def use(self, plugins: Iterable[Any]) -> None:
         """Replace the current plugins with ``plugins`` and rebuild the hooks."""
         self._plugins = list(plugins)
+        # Keyed by id(), because a plugin need not be hashable.
+        self._runners = {id(plugin): runner_for(plugin, self._clock) for plugin in self._plugins}
         steps = {hook: self._collect_steps(hook, self._plugins) for hook in HOOKS}
         self.accept: Callable[[IPeer], Awaitable[None] | None] | None = self._combine_checks(steps["accept"])
         self.before_message: Rewrite | None = _combine_rewrites(steps["before_message"])
@@ -253,11 +270,12 @@ class Hooks:
         """Start all plugins in order. If one fails, stop those already started and raise ``ConfigError``."""
         for number, plugin in enumerate(self._plugins):
             try:
-                await _call_if_defined(plugin, "start", node)
+                await self._call_if_defined(plugin, "start", node)
             except APPLICATION_EXCEPTIONS as error:
                 log.failure("the plugin {name} failed to start", name=plugin.name)
                 await self._stop_plugins(self._plugins[:number])
-                raise ConfigError(f"the plugin {plugin.name} failed to start: {error}") from error
+                advice = asyncio_advice(error)
+                raise ConfigError(f"the plugin {plugin.name} failed to start: {error}{advice}") from error
 
         for plugin in self._plugins:
             tick = self._combine_ticks(self._collect_steps("tick", [plugin])) if hasattr(plugin, "tick_s") else None
@@ -278,13 +296,20 @@ class Hooks:
             deferred.cancel()
         await self._stop_plugins(self._plugins)
 
-    @staticmethod
-    async def _stop_plugins(plugins: Sequence[Any]) -> None:
+    async def _stop_plugins(self, plugins: Sequence[Any]) -> None:
         for plugin in reversed(plugins):
             try:
-                await _call_if_defined(plugin, "stop")
-            except APPLICATION_EXCEPTIONS:  # the remaining plugins must still be stopped
-                log.failure("the plugin {name} failed to stop", name=plugin.name)
+                # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.
+                await self._runners[id(plugin)].wait_for_cancelled()
+                await self._call_if_defined(plugin, "stop")
+            except APPLICATION_EXCEPTIONS as error:  # the remaining plugins must still be stopped
+                log.failure("the plugin {name} failed to stop{advice}", name=plugin.name, advice=asyncio_advice(error))
+
+    async def _call_if_defined(self, plugin: Any, method: str, *args: object) -> None:
+        """Call an optional plugin method, and await its result if it is asynchronous."""
+        function = getattr(plugin, method, None)
+        if function is not None:
+            await self._runners[id(plugin)].call(function, *args)
 
     def _collect_steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:
         steps: list[PluginHook] = []
@@ -295,14 +320,15 @@ class Hooks:
 
             label = f"{plugin.name}.{hook}"
             is_awaited = hook in AWAITED
+            runner = self._runners[id(plugin)]
             patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
             selects_route = getattr(plugin, "_selects_route", None)
             if selects_route is not None:
                 steps.append(_SelectiveHook(label, function, self._timer, selects_route))
             elif patterns is None:
-                steps.append(PluginHook(label, function, self._timer, is_awaited))
+                steps.append(PluginHook(label, function, self._timer, is_awaited, runner))
             else:
-                steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns))
+                steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns, runner))
         return steps
 
     @staticmethod
@@ -407,15 +433,6 @@ def _combine_rewrites(steps: list[PluginHook]) -> Rewrite | None:
         return message
 
     return rewrite
-
-
-async def _call_if_defined(plugin: Any, method: str, *args: object) -> None:
-    """Call an optional plugin method, and await its result if it is asynchronous."""
-    function = getattr(plugin, method, None)
-    if function is not None:
-        result = function(*args)
-        if isinstance(result, Awaitable):
-            await result
 
 
 # Former names, kept for compatibility.

@@ -12,9 +12,10 @@
 The first diagram shows a handler class and the route names that it gets with the prefix "group". The second shows how a
 method's result becomes the reply.
 
-A coroutine starts immediately, and a Deferred is created only if it suspends. If a handler raises a ``RelayError``, the
-caller receives that error and its code. Use ``ApplicationError`` for your own errors. Any other exception is logged
-with its traceback and reported as ``internal``. See ``docs/guides/plugins.md``.
+A coroutine starts immediately, and a Deferred is created only if it suspends. If its plugin has ``@use_asyncio``, it
+runs as an asyncio task instead. If a handler raises a ``RelayError``, the caller receives that error and its code. Use
+``ApplicationError`` for your own errors. Any other exception is logged with its traceback and reported as ``internal``.
+See ``docs/guides/plugins.md``.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ from relay.config import Handlers
 from relay.errors import Cancelled, ConfigError, InternalError, NoProvider, RelayError, Unavailable
 from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder
 from relay.util.call_timing import CallTimer
-from relay.util.coroutines import APPLICATION_EXCEPTIONS, run_eagerly
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.plugin_runner import EAGER, PluginRunner, runner_for
+from relay.util.plugin_runner import use_asyncio as use_asyncio
 from relay.wire import kinds
 from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
 from relay.wire.message import Message
@@ -148,12 +151,13 @@ catch ``GeneratorExit`` too.
 class Method:
     """A handler method together with the decoder for its arguments."""
 
-    __slots__ = ("arguments", "function", "label", "stream", "takes_context", "where")
+    __slots__ = ("arguments", "function", "label", "start", "stream", "takes_context", "where")
 
-    def __init__(self, found: RouteSpec, built_in: bool = False) -> None:
+    def __init__(self, found: RouteSpec, built_in: bool = False, runner: PluginRunner = EAGER) -> None:
+        self.start = runner.start
         self.label = found.names[0] or "**"
         self.where = found.where
-        self.function = found.function
+        self.function = runner.adapt(found.function)
         self.stream = found.stream
         self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in)
         self.takes_context = bool(self.arguments.context)
@@ -248,8 +252,10 @@ class Application:
         """
         for plugin in plugins:
             if hasattr(plugin, "routes"):
+                runner = runner_for(plugin, self.clock)
                 for instance in plugin.routes():
-                    self.add(instance, getattr(instance, "prefix", ""))
+                    for spec in routes_of(instance, getattr(instance, "prefix", "")):
+                        self._add_route(spec, runner=runner)
 
     def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
         """Register the public methods of ``instance`` as routes.
@@ -274,8 +280,8 @@ class Application:
         spec = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
         self._add_route(spec, built_in=True)
 
-    def _add_route(self, spec: RouteSpec, built_in: bool = False) -> None:
-        method = Method(spec, built_in)
+    def _add_route(self, spec: RouteSpec, built_in: bool = False, runner: PluginRunner = EAGER) -> None:
+        method = Method(spec, built_in, runner)
         table = self._unknown_routes if spec.unknown else self._routes
         for name in spec.names:
             if name not in table:
@@ -350,9 +356,9 @@ class Application:
         timer = self._timer
         try:
             if method.stream:
-                result = run_eagerly(self._stream_replies(result, session, answer, codec), timer, method.label)
+                result = method.start(self._stream_replies(result, session, answer, codec), timer, method.label)
             elif isinstance(result, CoroutineType):
-                result = run_eagerly(result, timer, method.label)
+                result = method.start(result, timer, method.label)
             if not hasattr(result, "__await__"):
                 if not method.stream:
                     _reply(answer, result, codec)
@@ -382,7 +388,7 @@ class Application:
             context = self._begin_call(method, session, message)
             result = method.arguments.call(method.function, message.body, message.codec, context)
             if isinstance(result, CoroutineType):
-                result = run_eagerly(result, self._timer, method.label)
+                result = method.start(result, self._timer, method.label)
         except HANDLER_EXCEPTIONS as error:
             raise self._error_for_caller(method, error) from error
         finally:

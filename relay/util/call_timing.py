@@ -13,6 +13,7 @@ reactor before it first suspended.
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
@@ -23,6 +24,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.util.log_throttle import LogThrottle
+from relay.util.plugin_runner import asyncio_advice
 
 WATCH_S_MIN: Final = 0.01
 
@@ -95,8 +97,9 @@ class CallTimer:
         self.errors[label] += 1
         suppressed = self._throttle.check(f"failed {label}")
         if suppressed is not None:
-            text = "{what} {label} failed ({others} more suppressed)"
-            log.failure(text, failure, what=description, label=label, others=suppressed)
+            advice = asyncio_advice(sys.exception() if failure is None else failure.value)
+            text = "{what} {label} failed ({others} more suppressed){advice}"
+            log.failure(text, failure, what=description, label=label, others=suppressed, advice=advice)
 
     def stop(self) -> None:
         """Stop watching all calls."""

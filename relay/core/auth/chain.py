@@ -16,6 +16,7 @@ anonymous clients can use this to choose a different realm.
 from __future__ import annotations
 
 import difflib
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import product
@@ -27,6 +28,7 @@ from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 from twisted.web.iweb import IAgent
+from zope.interface import implementer
 
 from relay.config import Config, Listener
 from relay.config._credentials import CREDENTIAL_KINDS
@@ -55,6 +57,7 @@ from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticat
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.log_throttle import LogThrottle
+from relay.util.plugin_runner import asyncio_advice, runner_for, uses_asyncio
 from relay.util.reactor_interface import IReactor
 from relay.wire._http_hooks import HookFormat
 from relay.wire.handshake import Hello
@@ -194,7 +197,9 @@ class AuthenticatorChain:
         self.pending = 0
         self.failures = 0
 
-        self._chain: list[IAuthenticator] = [plugin for plugin in plugins if getattr(plugin, "authenticate", None)]
+        self._chain: list[IAuthenticator] = [
+            _plugin_authenticator(plugin, reactor) for plugin in plugins if getattr(plugin, "authenticate", None)
+        ]
         self._plugin_count = len(self._chain)
         has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
         procedures = config.procedures if "procedures" in credential_settings(config) else None
@@ -401,8 +406,27 @@ class AuthenticatorChain:
         name = self._chain[index].name
         suppressed = self._log_throttle.check(name)
         if suppressed is not None:
-            log.failure("the authenticator {name} failed ({others} more suppressed)", name=name, others=suppressed)
+            text = "the authenticator {name} failed ({others} more suppressed){advice}"
+            log.failure(text, name=name, others=suppressed, advice=asyncio_advice(sys.exception()))
         return AuthUnavailable()
+
+
+@implementer(IAuthenticator)
+class _AsyncioAuthenticator:
+    """Runs the ``authenticate`` hook of a plugin that has ``@use_asyncio``."""
+
+    def __init__(self, plugin: Any, reactor: IReactor) -> None:
+        self.name: str = plugin.name
+        self._plugin = plugin
+        self._runner = runner_for(plugin, reactor)
+
+    async def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
+        identity: Identity | None = await self._runner.call(self._plugin.authenticate, hello, peer)
+        return identity
+
+
+def _plugin_authenticator(plugin: Any, reactor: IReactor) -> Any:
+    return _AsyncioAuthenticator(plugin, reactor) if uses_asyncio(plugin) else plugin
 
 
 def _enables_anonymous(listener: Listener) -> bool:

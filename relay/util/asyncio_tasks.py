@@ -1,0 +1,204 @@
+"""Runs coroutines as asyncio tasks in which Deferreds can be awaited too.
+
+Libraries such as httpx need a current task, so converting their futures to Deferreds is not enough. A task, however,
+fails when its coroutine yields a Deferred. ``DeferredAwareCoroutine`` stands between the two, and gives the task a
+future in place of each Deferred:
+
+    caller's Deferred ──cancel──▶ task ──cancel──▶ _DeferredWaiter ──cancel──▶ the Deferred that is awaited
+
+``TaskGroup`` and ``gather`` create their tasks through the loop, so the loop gets a task factory that wraps every
+coroutine in the same way. A coroutine that awaits no Deferred behaves as it does without the wrapper.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable, Coroutine, Generator
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.python.failure import Failure
+
+if TYPE_CHECKING:
+    from relay.util.call_timing import CallTimer
+
+T = TypeVar("T")
+
+
+class _DeferredWaiter(asyncio.Future[None]):
+    """A future that is done when a Deferred has fired. The result stays in the Deferred, where ``await`` reads it."""
+
+    def __init__(self, deferred: Deferred[Any]) -> None:
+        super().__init__()
+        self._deferred = deferred
+        self._is_cancelling = False
+        deferred.addBoth(self._wake)
+
+    def cancel(self, msg: Any = None) -> bool:
+        if not super().cancel(msg):
+            return False
+        # Cancel it now. If that waited for the task's next step, the Deferred could fire with a result that is lost.
+        self._is_cancelling = True
+        self._deferred.cancel()
+        self._is_cancelling = False
+        return True
+
+    def _wake(self, result: object) -> object:
+        if not self.cancelled():
+            self.set_result(None)
+        elif isinstance(result, Failure) and (self._is_cancelling or isinstance(result.value, CancelledError)):
+            # The task gets asyncio's CancelledError in place of this one, which may be of any type.
+            return None
+        return result
+
+
+class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
+    """Wraps the coroutine of an asyncio task, so that it can await Deferreds.
+
+    Args:
+        timer: Records the time that each step takes, under ``label``.
+    """
+
+    __slots__ = ("_coroutine", "_label", "_timer", "_waiter")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T], timer: CallTimer | None = None, label: str = "") -> None:
+        self._coroutine = coroutine
+        self._timer = timer
+        self._label = label
+        self._waiter: _DeferredWaiter | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        # asyncio and anyio inspect a task's coroutine through attributes such as ``cr_frame``.
+        return getattr(self._coroutine, name)
+
+    def __await__(self) -> Generator[Any, None, T]:
+        return self._coroutine.__await__()
+
+    def send(self, value: Any) -> Any:
+        """Run the coroutine until it next suspends."""
+        return self._step(self._coroutine.send, value)
+
+    def throw(self, error: Any, *details: Any) -> Any:
+        """Raise ``error`` in the coroutine, and run it until it next suspends."""
+        waiter = self._waiter
+        if waiter is not None and waiter.done() and not waiter.cancelled():
+            return self._deliver_result_before(error)
+        return self._step(self._coroutine.throw, error, *details)
+
+    def close(self) -> None:
+        """Close the coroutine."""
+        self._coroutine.close()
+
+    def _deliver_result_before(self, cancellation: BaseException) -> Any:
+        """Resume with the result of a Deferred that fired just before the task was cancelled, and cancel afterwards.
+
+        Twisted code relies on getting that result, which may be a lock that it must release.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        requests = task.cancelling()
+        awaited = self.send(None)
+        # If the step has left an ``asyncio.timeout`` block, that has withdrawn its request.
+        if task.cancelling() >= requests:
+            task.uncancel()
+            task.cancel(*cancellation.args)
+        return awaited
+
+    def _step(self, resume: Callable[..., Any], *args: Any) -> Any:
+        self._waiter = None
+        timer = self._timer
+        if timer is None:
+            awaited = resume(*args)
+        else:
+            started_at = timer.now()
+            try:
+                awaited = resume(*args)
+            finally:
+                timer.record_duration(self._label, timer.now() - started_at)
+
+        if not isinstance(awaited, Deferred):
+            return awaited
+        self._waiter = _DeferredWaiter(awaited)
+        # This marks the future as awaited, which the task checks. A bare yield resumes the task if it is done already.
+        return next(self._waiter.__await__(), None)
+
+
+class _TaskFactory:
+    """Wraps the coroutine of each new task, and then calls the factory that the loop had before."""
+
+    def __init__(self, previous: Callable[..., asyncio.Future[Any]] | None) -> None:
+        self._previous = previous
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        if asyncio.iscoroutine(coroutine) and not isinstance(coroutine, DeferredAwareCoroutine):
+            coroutine = DeferredAwareCoroutine(coroutine)
+        if self._previous is None:
+            return asyncio.Task(coroutine, loop=loop, **options)
+        return self._previous(loop, coroutine, **options)
+
+
+def event_loop_of(reactor: object) -> asyncio.AbstractEventLoop | None:
+    """Return the asyncio event loop on which ``reactor`` runs, or None if it has none."""
+    loop: asyncio.AbstractEventLoop | None = getattr(reactor, "_asyncioEventloop", None)
+    return loop
+
+
+def allow_deferreds_in_tasks(loop: asyncio.AbstractEventLoop) -> None:
+    """Let the tasks that ``loop`` creates from now on await Deferreds."""
+    factory = loop.get_task_factory()
+    if not isinstance(factory, _TaskFactory):
+        loop.set_task_factory(_TaskFactory(factory))
+
+
+def start_task(
+    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], timer: CallTimer | None, label: str
+) -> asyncio.Task[T | Failure]:
+    """Start a task for ``coroutine``. Pass it to ``wait_for_task`` to get the result."""
+    wrapped = DeferredAwareCoroutine(_catch_exit(coroutine), timer, label)
+    return loop.create_task(wrapped, name=label or None)
+
+
+async def wait_for_task(task: asyncio.Task[T | Failure]) -> T:
+    """Wait for ``task`` in a Twisted coroutine, and pass each cancellation on to it.
+
+    This returns only when the task has ended. If it was cancelled, Twisted's ``CancelledError`` is raised.
+    """
+    while not task.done():
+        try:
+            await _when_done(task)
+        except CancelledError:
+            _cancel_once_started(task)
+
+    if task.cancelled():
+        raise CancelledError
+    try:
+        result = task.result()
+    finally:
+        del task  # The task refers to its exception, whose traceback refers to this frame.
+    if isinstance(result, Failure):
+        result.raiseException()
+    return result
+
+
+def _when_done(task: asyncio.Task[Any]) -> Deferred[None]:
+    done: Deferred[None] = Deferred()
+    task.add_done_callback(lambda _: done.callback(None))
+    return done
+
+
+def _cancel_once_started(task: asyncio.Task[Any]) -> None:
+    """Cancel ``task``, but let it reach its first ``await``, as a coroutine that Twisted runs always does."""
+    coroutine: Any = task.get_coro()
+    if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+        task.get_loop().call_soon(task.cancel)
+    else:
+        task.cancel()
+
+
+async def _catch_exit(coroutine: Coroutine[Any, Any, T]) -> T | Failure:
+    """Return the exceptions that would stop the event loop if they left a task."""
+    try:
+        return await coroutine
+    except (SystemExit, KeyboardInterrupt):
+        return Failure()
