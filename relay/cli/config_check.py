@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -17,6 +18,7 @@ from relay.config.loader.load import review
 from relay.config.loader.schema import Path
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
+from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.warnings import notes
 from relay.node.plugins import add_config_directory_to_path, load_plugins
@@ -29,11 +31,15 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
     the servers that it names.
     """
     try:
-        config, errors, bad_paths, _ = review(file, environ)
+        config, errors, bad_paths, source = review(file, environ)
     except ConfigError as error:
         return str(error).splitlines(), []
 
-    check_errors = _without_side_effects([*problems(config), *_plugin_errors(config, file)], bad_paths)
+    check_errors = problems(config)
+    plugins, plugin_errors = _import_plugins(config, file)
+    check_errors = _without_side_effects([*check_errors, *plugin_errors], bad_paths)
+    if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
+        errors += located_settings_problems(config, plugins, bad_paths, source)
     directory_warnings = []
     for message, is_fatal in unwritable_directories(config):
         if is_fatal:
@@ -72,8 +78,8 @@ def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]
     return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
 
 
-def _plugin_errors(config: Config, file: str) -> list[str]:
-    """Import the plugins and return the errors.
+def _import_plugins(config: Config, file: str) -> tuple[list[Any], list[str]]:
+    """Import the plugins, and return them and the errors. If there are errors, no plugins are returned.
 
     Each plugin is first imported on its own, so that an error in one cannot hide an error in another.
     """
@@ -86,9 +92,9 @@ def _plugin_errors(config: Config, file: str) -> list[str]:
         except ConfigError as error:
             errors.append(str(error))
 
+    if errors:
+        return [], errors
     try:
-        if not errors:
-            load_plugins(handlers)
+        return load_plugins(handlers), []
     except ConfigError as error:
-        errors.append(str(error))
-    return errors
+        return [], [str(error)]

@@ -185,6 +185,11 @@ class Config(Section, frozen=True, kw_only=True):
         tuple[HttpHook, ...], Meta(description="URLs that approve subscriptions and publications, and answer calls")
     ] = ()
     handlers: Handlers = Handlers()
+    plugin_settings: Annotated[
+        dict[str, dict[str, Any]],
+        Meta(description="settings of application plugins, by the plugin's name; see docs/guides/plugins.md"),
+        LIVE,
+    ] = msgspec.field(default_factory=dict)
     protocol_settings: Annotated[
         dict[str, dict[str, Any]],
         Meta(description="settings of protocol plugins, by protocol; see docs/guides/custom-protocols.md"),

@@ -50,7 +50,7 @@ Secret = str | SecretRef
 @functools.cache
 def _secret_settings(section: type) -> list[str]:
     """Return the settings of the type ``Secret``, and any free-form ones, which may hold a ``sasl.password``."""
-    free_form = ("options", "protocol_settings")
+    free_form = ("options", "plugin_settings", "protocol_settings")
     return [name for name, hint in get_type_hints(section).items() if SecretRef in get_args(hint) or name in free_form]
 
 

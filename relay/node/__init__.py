@@ -11,6 +11,7 @@ Modules:
     storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
+    plugin_settings: Gives the plugins their settings.
     hook_formats, reloading: The formats of HTTP hooks, and the parts of a reload that depend on the running node.
 
 Packages:

@@ -32,6 +32,7 @@ from relay.core.wamp import meta_api
 from relay.errors import ConfigError
 from relay.hooks import Hooks
 from relay.interfaces.problems import Problem
+from relay.node.plugin_settings import SettingsDistributor
 from relay.node.plugins import load_plugins
 from relay.node.process.malloc_trim import HeapTrimmer, load_trim_function
 from relay.node.service import TICK_S, NodeService, NodeServices
@@ -77,6 +78,7 @@ class CoreService(NodeService):
 
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers, node.host_plugins)
+        self.plugin_settings = SettingsDistributor(self.plugins, config, reactor)
         self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
         self._flush_scheduler = Scheduler(reactor)  # Sending does not share its time with the hub's bulk work.
         self.flusher = Flusher(

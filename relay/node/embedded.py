@@ -29,6 +29,7 @@ from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
+from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import with_port_overrides
 from relay.node.checks.warnings import log_guard_warnings
 from relay.node.core import CoreService
@@ -358,6 +359,7 @@ class RelayService(MultiService):
             for problem in problems(config)
             if not any(is_caused_by_placeholder(problem, bad_path) for bad_path in bad_paths)
         ]
+        messages += located_settings_problems(config, parts[CoreService].plugins, bad_paths, source)
         if messages:
             raise ConfigError("\n".join(messages))
         if sent is None:
@@ -399,4 +401,5 @@ class RelayService(MultiService):
         full_config = with_port_overrides(load(self.path, os.environ), self._ports)
         config = parts[ListenersService].control.overrides.apply_to(full_config)
         check(config)
+        parts[CoreService].plugin_settings.check(config)
         return full_config, config

@@ -6,6 +6,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.config import Config
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 
@@ -23,13 +24,23 @@ class HandlerService(NodeService):
         """Start the plugins."""
         super().startService()
         core = self._core
-        Deferred.fromCoroutine(core.hooks.start(core.node_api)).addErrback(self._plugin_start_failed)
+        started = Deferred.fromCoroutine(core.hooks.start(core.node_api))
+        started.addCallbacks(lambda _: core.plugin_settings.start(), self._plugin_start_failed)
+
+    def reconfigure(self, config: Config) -> None:
+        """Reject invalid plugin settings. The plugins get valid ones only when no other service can reject them."""
+        self._core.plugin_settings.check(config)
+
+    def reconfigured(self, config: Config) -> None:
+        """Give the plugins their new settings."""
+        self._core.plugin_settings.apply(config)
 
     def stopService(self) -> Deferred[None] | None:
         """Fail the calls that are still in flight, and stop the plugins."""
         was_running = self.running
         super().stopService()
         self._core.application.stop()
+        self._core.plugin_settings.stop()
         if not was_running:  # start-up failed before the plugins were started
             return None
         return Deferred.fromCoroutine(self._core.hooks.stop())

@@ -27,6 +27,7 @@ from relay.config import Handlers
 from relay.errors import BadName, ConfigError
 from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
+from relay.node.checks.plugin_settings import declaration_of
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire.names import check_pattern
 
@@ -129,6 +130,7 @@ def _check_plugin(plugin: Any) -> None:
             f"the plugin {name}: tick_s must be the seconds between ticks, {TICK_S_MIN} to {TICK_S_MAX}, not {tick_s!r}"
         )
 
+    declaration_of(plugin)
     _check_message_names(name, getattr(plugin, "message_names", None))
     for attribute in dir(plugin):
         if attribute.startswith(HOOK_PREFIXES) and attribute not in HOOKS:

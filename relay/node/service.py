@@ -77,6 +77,9 @@ class NodeService(Service):
     def reconfigure(self, config: Config) -> None:
         """Apply the settings that can change at run time, or raise ``ConfigError`` without changing anything."""
 
+    def reconfigured(self, config: Config) -> None:
+        """Do what cannot be undone, now that every service has accepted ``config``."""
+
     def tick(self, now_s: float) -> None:
         """Do periodic work. This is called every ``TICK_S`` seconds with the reactor's time."""
 
@@ -215,6 +218,8 @@ class NodeServices(MultiService):
                     log.error("returning to the old configuration failed: {error}", error=str(error))
             raise
         self.config = config
+        for service in self._services:
+            service.reconfigured(config)
 
     def adopt_config(self, config: Config, source: NodeService) -> None:
         """Adopt a configuration that the service ``source`` changed at run time.

@@ -8,6 +8,7 @@ coercion         converts values such as ``2m`` and ``127.0.0.1:8080`` to their 
 invisible        finds invisible characters
 file_notes       warns about text that is valid but probably a mistake
 paths            expands file paths
+plugin_values    finds the references in ``plugin_settings``, and masks that section
 schema           inspects the types of the settings
 error_messages   explains validation errors
 suggestions      suggests corrections for common errors

@@ -76,11 +76,21 @@ def explain(error: msgspec.ValidationError, tree: Any, source: Callable[[Path], 
         problem = "there is no such setting" + (f"; {suggestion}" if suggestion else suggest_closest(unknown[1], names))
     elif missing:
         problem = f"{missing[1]} is missing"
+    elif type_info is not None and path[:1] == ("plugin_settings",):
+        problem = f"expected {schema.words(type_info)}"  # The value may hold a secret under any name.
     elif type_info is not None:
         line = "" if value is None else corrected_value(path, type_info, value)
         problem = _describe_mismatch(type_info, value) + (f"; write `{line}`" if line else "")
 
     return f"{source(path)}: {dotted(path)}: {problem}" if path else f"{source(path)}: {problem}"
+
+
+def split_location(error: msgspec.ValidationError) -> tuple[str, Path]:
+    """Return the problem that ``error`` describes, and its path as far as msgspec reports it."""
+    location = _ERROR_LOCATION.fullmatch(str(error))
+    assert location is not None  # the pattern matches any string
+    known_steps = (location["path"] or "").partition("[...]")[0]
+    return location["what"], tuple(int(index) if index else name for name, index in _STEP.findall(known_steps))
 
 
 def _non_text_keys(value: object) -> list[object]:
@@ -211,8 +221,10 @@ def _parent_of(tree: Any, path: Path) -> Any:
 
 def _invalid_key(values: dict[str, object], type_info: inspect.Type | None) -> str:
     """Return the key of the first entry in ``values`` that has a value that ``type_info`` does not allow."""
-    literal = schema.strip_metadata(type_info) if type_info is not None else None
-    allowed = literal.values if isinstance(literal, inspect.LiteralType) else ()
+    expected = schema.strip_metadata(type_info) if type_info is not None else None
+    if isinstance(expected, inspect.DictType):
+        return next((key for key, value in values.items() if not isinstance(value, dict) or _non_text_keys(value)), "…")
+    allowed = expected.values if isinstance(expected, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")
 
 

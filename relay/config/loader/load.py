@@ -22,7 +22,7 @@ import yaml
 
 from relay.config import Config, Listener
 from relay.config._markers import DIALED, has_marker
-from relay.config.loader import redaction, schema
+from relay.config.loader import plugin_values, redaction, schema
 from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader._secret_text import SecretText as SecretText
 from relay.config.loader._urls import expand_urls
@@ -370,7 +370,8 @@ def _resolve_references(
 
     resolved = _map_secrets(config, (), follow, follow_address)
     assert isinstance(resolved, Config)
-    return expand_urls(resolved, refuse)
+    entries = plugin_values.map_references(config.plugin_settings, follow)
+    return expand_urls(msgspec.structs.replace(resolved, plugin_settings=entries), refuse)
 
 
 def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]) -> SecretText:
@@ -414,11 +415,12 @@ def mask_secrets(config: Config) -> Config:
     def mask_address(address: str | SecretRef, path: Path) -> str | SecretRef:
         return redact_url(address) if isinstance(address, str) else address
 
+    entries = plugin_values.masked_entries(config.plugin_settings)
     masked = _map_secrets(config, (), mask, mask_address, redaction.masked_setting)
     assert isinstance(masked, Config)
     # Only a plugin knows which of its settings are secret.
     plugins = {protocol: dict.fromkeys(settings, MASK) for protocol, settings in config.protocol_settings.items()}
-    return msgspec.structs.replace(masked, protocol_settings=plugins)
+    return msgspec.structs.replace(masked, plugin_settings=entries, protocol_settings=plugins)
 
 
 def _map_secrets(

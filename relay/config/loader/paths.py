@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from relay.config._markers import INPUT_PATH, OUTPUT_PATH, has_marker
-from relay.config.loader import schema
+from relay.config.loader import plugin_values, schema
 from relay.errors import ConfigError
 
 
@@ -74,6 +74,8 @@ def expand_all_paths(value: Section, environ: Mapping[str, str], folder: str = "
             new = tuple(
                 expand_all_paths(item, environ, folder) if isinstance(item, msgspec.Struct) else item for item in old
             )
+        elif name == plugin_values.SECTION:
+            new = plugin_values.map_references(old, lambda reference, _: expand_all_paths(reference, environ, folder))
         elif name in READ.get(type(value), ()):
             new = resolve_file_path(old, environ, folder)
         elif name in MADE.get(type(value), ()):

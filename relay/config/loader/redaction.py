@@ -44,7 +44,9 @@ def masked_line(line: str) -> str:
 
 @functools.cache
 def _secret_assignment_pattern() -> re.Pattern[str]:
-    return re.compile(rf"""\b(?:{"|".join(sorted(_secret_names()))})["']?\s*[:=]\s*(?=\S)""", re.IGNORECASE)
+    names = "|".join(sorted(_secret_names()))
+    endings = "|".join(sorted(_COMMON_SECRET_NAMES))  # as in a plugin's ``registry_token``
+    return re.compile(rf"""(?:\b(?:{names})|_(?:{endings}))["']?\s*[:=]\s*(?=\S)""", re.IGNORECASE)
 
 
 @functools.cache

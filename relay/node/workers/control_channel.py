@@ -21,6 +21,7 @@ from zope.interface import implementer
 
 from relay.config import Config
 from relay.config.loader.load import follow_secrets
+from relay.config.loader.plugin_values import as_resolved
 from relay.errors import ConfigError
 
 MESSAGE_BYTES_MAX: Final = 65_536
@@ -77,7 +78,8 @@ def config_to_fd(config: Config) -> int:
 def config_from_fd(file: int) -> Config:
     """Read the configuration from a descriptor created by ``config_to_fd``, and close it."""
     with os.fdopen(file, "rb") as opened:
-        return follow_secrets(msgspec.msgpack.decode(opened.read(), type=Config), {})
+        config = follow_secrets(msgspec.msgpack.decode(opened.read(), type=Config), {})
+    return msgspec.structs.replace(config, plugin_settings=as_resolved(config.plugin_settings))
 
 
 @implementer(IReadDescriptor)

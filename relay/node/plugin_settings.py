@@ -1,0 +1,119 @@
+"""Gives the plugins their settings, and tells them when a reload has changed those."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.logger import Logger
+
+from relay.app.settings import PluginSettings, change_listeners
+from relay.config import Config
+from relay.node.checks.plugin_settings import convert_settings, declaration_of
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.plugin_runner import PluginRunner, asyncio_advice, runner_for
+
+log = Logger()
+
+
+class SettingsDistributor:
+    """Keeps the ``PluginSettings`` attribute of each plugin in step with the node's configuration.
+
+    Raises:
+        ConfigError: The settings in ``config`` are invalid.
+    """
+
+    def __init__(self, plugins: Sequence[Any], config: Config, reactor: object) -> None:
+        self._plugins = plugins
+        self._entries = config.plugin_settings
+        self._holders: dict[str, _SettingsHolder] = {}
+        settings = convert_settings(config, plugins)
+        for plugin in plugins:
+            declared = declaration_of(plugin)
+            if declared is not None:
+                runner = runner_for(plugin, reactor)
+                self._holders[plugin.name] = _SettingsHolder(plugin, *declared, settings[plugin.name], runner)
+
+    def check(self, config: Config) -> None:
+        """Raise ``ConfigError`` if the settings in ``config`` are invalid."""
+        convert_settings(config, self._plugins)
+
+    def apply(self, config: Config) -> None:
+        """Replace the settings that have changed in ``config``, which has passed ``check``."""
+        settings = convert_settings(config, self._plugins)
+        previous_entries = self._entries
+        self._entries = config.plugin_settings
+        for name, holder in self._holders.items():
+            if self._entries.get(name, {}) != previous_entries.get(name, {}):
+                holder.replace(settings[name])
+
+    def start(self) -> None:
+        """Begin to report changes, including those made while the plugins were starting."""
+        for holder in self._holders.values():
+            holder.start()
+
+    def stop(self) -> None:
+        """Stop reporting changes, and cancel the reports in progress."""
+        for holder in self._holders.values():
+            holder.stop()
+
+
+class _SettingsHolder:
+    """Holds one plugin's settings, and calls its ``changed`` methods, one at a time."""
+
+    def __init__(
+        self,
+        plugin: Any,
+        attribute: str,
+        declaration: PluginSettings[Any],
+        settings: msgspec.Struct,
+        runner: PluginRunner,
+    ) -> None:
+        self._plugin = plugin
+        self._attribute = attribute
+        self._runner = runner
+        self._reported = self._current = vars(plugin)[attribute] = settings
+        self._listeners = change_listeners(plugin, declaration)
+        self._is_started = False
+        self._is_stopped = False
+        self._is_reporting = False
+        self._report: Deferred[None] | None = None
+
+    def replace(self, settings: msgspec.Struct) -> None:
+        self._current = vars(self._plugin)[self._attribute] = settings
+        self._start_report()
+
+    def start(self) -> None:
+        self._is_started = True
+        self._start_report()
+
+    def stop(self) -> None:
+        self._is_stopped = True
+        if self._report is not None:
+            self._report.cancel()
+
+    def _start_report(self) -> None:
+        if self._is_started and not self._is_reporting:
+            self._report = Deferred.fromCoroutine(self._report_changes())
+
+    async def _report_changes(self) -> None:
+        """Call the listeners until they know the current settings. Reloads during a call are reported as one."""
+        self._is_reporting = True
+        while self._reported is not self._current:
+            previous = self._reported
+            self._reported = self._current
+            for listener in self._listeners:
+                await self._call(listener, previous)
+        self._is_reporting = False
+
+    async def _call(self, listener: Any, previous: msgspec.Struct) -> None:
+        if self._is_stopped:
+            return
+        try:
+            await self._runner.call(listener, previous)
+        except APPLICATION_EXCEPTIONS as error:
+            if not (self._is_stopped and isinstance(error, CancelledError)):
+                text = "the plugin {name} failed to apply its new settings{advice}"
+                log.failure(text, name=self._plugin.name, advice=asyncio_advice(error))
