@@ -16,8 +16,10 @@ Any write or sync error terminates the process through ``on_fatal`` and is never
 unknown, and a second fsync may report success for pages that the kernel has dropped. A full disk is the exception. It
 is detected while preallocating the next segment, before any record is written there, so the log can wait for space.
 
-While the disk or the queue is full, or the log has ``LogOptions.segments_max`` segments, entries are rejected with the
-temporary error ``LogFull``. On a full disk, the last quarter of the current segment is reserved for compaction.
+Entries are accepted only if the segments that already exist have room for them and for everything queued before them.
+The last quarter of the newest segment is reserved for other records, so a compaction can always be written. Otherwise,
+or if the queue is full, entries are rejected with the temporary error ``LogFull``. No segment can be added while the
+disk is full or the log has ``LogOptions.segments_max`` of them.
 
 Records that may be lost, such as a commit index alone, use ``must_sync=False`` and go with the next batch. A node
 caches entries for 5 to 10 seconds, and reads older ones from disk.
@@ -33,7 +35,7 @@ from typing import NoReturn, TypeVar
 
 from relay.errors import ConfigError, Unavailable
 from relay.store.filesystem import File, FileSystem
-from relay.store.wal.format import OFFSET_MASK, SEQUENCE_SHIFT, Record
+from relay.store.wal.format import HEADER_BYTES, OFFSET_MASK, SEQUENCE_SHIFT, Record
 from relay.store.wal.groups import GroupTable
 from relay.store.wal.queue import LogFull, SubmissionQueue
 from relay.store.wal.raft_storage import GroupLog
@@ -44,7 +46,7 @@ from relay.store.wal.writer import Batch, GroupWrite, LogOptions, LogWriter
 
 EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
 COPY_DIVISOR = 8  # entries copied from the oldest segment fill at most 1/n of a new one
-RESERVE_DIVISOR = 4  # when no new segment can be created, the last 1/n is reserved for compaction records
+RESERVE_DIVISOR = 4  # the last 1/n of the newest segment takes no entries
 
 T = TypeVar("T")
 
@@ -129,6 +131,8 @@ class WriteAheadLog:
         # Readable segments by ascending sequence number, and segments awaiting deletion.
         self._segments: dict[int, Segment] = {}
         self._obsolete: deque[Segment] = deque()
+        # The segment and offset at which the last completed batch ends. The writer may already be further on.
+        self._completed_end: tuple[Segment, int] | None = None
 
     # --- opening and closing --------------------------------------------------------------------------------------
 
@@ -193,6 +197,7 @@ class WriteAheadLog:
             self._segments[active.sequence] = active
 
         self._writer = LogWriter(active, preallocator, self.table.logs(), preallocator.oldest_sequence)
+        self._completed_end = active, active.end
         self._hint = SyncedHint(self._files, self.directory, active)
         self.counters.segments = preallocator.next_sequence - preallocator.oldest_sequence
 
@@ -238,8 +243,8 @@ class WriteAheadLog:
             size += self.table.validate_write(write)
         try:
             self.queue.check_capacity(size)
-            if self.disk_full is not None and any(write.entries for write in writes):
-                self._check_reserve(size)
+            if any(write.entries for write in writes):
+                self._check_room(size)
         except LogFull:
             self.counters.refused += 1
             raise
@@ -257,16 +262,32 @@ class WriteAheadLog:
         """
         return self._preallocator.disk_full if self._preallocator is not None else None
 
-    def _check_reserve(self, size: int) -> None:
-        """Raise LogFull if ``size`` more bytes of entries would use the reserved end of the last segment.
+    def _check_room(self, size: int) -> None:
+        """Raise LogFull unless the existing segments can take the queued submissions and ``size`` bytes of entries.
 
-        When the disk is full, that space is kept for the compaction records that allow old segments to be deleted.
+        This must not rely on ``disk_full``, which the maintenance thread may set arbitrarily late. An entry that was
+        accepted without room would block the writer, and with it the compaction that could make room.
         """
-        assert self._writer is not None
-        active = self._writer.segment
-        bytes_left = active.size - active.end - self.queue.pending_bytes - size
-        if bytes_left < active.size // RESERVE_DIVISOR:
-            raise LogFull(self.disk_full or "")
+        assert self._completed_end is not None
+        if self.queue.pending_bytes + size > self._room_after(*self._completed_end):
+            raise LogFull(self.disk_full or "the next segment of the log is not ready yet; try again later")
+
+    def _room_after(self, segment: Segment, offset: int) -> int:
+        """Return how many bytes of entries certainly fit after ``offset`` in ``segment``. Any thread may call this.
+
+        The reserve is not counted. Besides compactions, it takes the marks and checkpoints that the writer adds.
+        """
+        assert self._preallocator is not None
+        options = self.options
+        room = segment.size - offset
+        has_successor = self._preallocator.next_sequence > segment.sequence + 1
+        if has_successor:
+            # A batch is never split, so one that does not fit leaves the end of the segment unused.
+            room = max(0, room - options.largest_batch_bytes) + options.segment_bytes - HEADER_BYTES
+
+        # An empty segment must be able to take the largest submission, or that one would be rejected for ever.
+        reserve_max = options.segment_bytes - HEADER_BYTES - options.largest_batch_bytes
+        return room - min(options.segment_bytes // RESERVE_DIVISOR, reserve_max)
 
     def complete(self, batch: Batch) -> None:
         """Finish a ``batch`` that has become durable.
@@ -287,6 +308,7 @@ class WriteAheadLog:
             for write in submission.writes:
                 apply(write)
         self.queue.completed(batch)
+        self._completed_end = segment, batch.end
         self.counters.submissions += len(batch.submissions)
         self.counters.batches += 1
         self.counters.bytes += batch.size
@@ -369,6 +391,11 @@ class WriteAheadLog:
         assert batch.segment is not None and self._hint is not None
         self._run_disk_step(batch.segment.file.sync_data)
         self._run_disk_step(self._hint.write, batch.segment)
+
+    def is_short_of_room(self, batch: Batch) -> bool:
+        """Return whether little room is left after ``batch``, and ``maintain`` has yet to try to add a segment."""
+        assert batch.segment is not None
+        return self.disk_full is None and self._room_after(batch.segment, batch.end) < self.options.batch_bytes_max
 
     def _run_disk_step(self, step: Callable[..., T], *arguments: object) -> T:
         """Run a step that writes to disk. A disk error is fatal and is never retried."""

@@ -86,6 +86,7 @@ class LogThreads:
                 started = seconds()
                 log.sync(batch)
                 log.sync_times.add(seconds() - started)
+                self._wait_for_room(batch)
                 self._call_in_loop(log.complete, batch)
         except LogStopped:
             pass  # a custom on_fatal was called and returned
@@ -122,6 +123,18 @@ class LogThreads:
             if self._stopping and self._log.disk_full is not None:
                 return False
         return True
+
+    def _wait_for_room(self, batch: Batch) -> None:
+        """If ``batch`` has used up the room for entries, wait until the next segment exists or has proved impossible.
+
+        Delaying the acknowledgement slows the callers down. Their next entries would otherwise be rejected, although
+        the disk is healthy and the maintenance thread is merely late.
+        """
+        log = self._log
+        while log.is_short_of_room(batch) and not self._stopping and log.failed is None:
+            self._segment_ready.clear()
+            self._maintenance_requested.set()
+            self._segment_ready.wait(DISK_FULL_RETRY_S)
 
     def _run_maintenance(self) -> None:
         log = self._log

@@ -63,6 +63,11 @@ class LogOptions:
     cache_group_bytes_max: int = 16 << 20  # as much as a leader may have uncommitted
     copy_bytes_max: int = 1 << 20  # larger groups are not copied, and must be compacted instead
 
+    @property
+    def largest_batch_bytes(self) -> int:
+        """The size limit of one write. A single submission may be larger than ``batch_bytes_max``."""
+        return max(self.submission_bytes_max, self.batch_bytes_max)
+
     def __attrs_post_init__(self) -> None:
         """Validate the limits.
 
@@ -72,7 +77,7 @@ class LogOptions:
             raise ValueError(f"segment_bytes must be {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}")
         fixed = HEADER_BYTES + BATCH_OVERHEAD_BYTES
         checkpoint = self.groups_max * (CHECKPOINT_BYTES + self.conf_state_bytes_max)
-        if fixed + checkpoint + max(self.submission_bytes_max, self.batch_bytes_max) > self.segment_bytes:
+        if fixed + checkpoint + self.largest_batch_bytes > self.segment_bytes:
             raise ValueError("segment_bytes does not hold a checkpoint of groups_max groups and the largest batch")
         if self.record_bytes_max + RECORD_HEAD_BYTES > self.submission_bytes_max:
             raise ValueError("record_bytes_max does not fit into submission_bytes_max")
@@ -117,6 +122,7 @@ class Batch:
     submissions: list[Submission]
     size: int
     segment: Segment | None = None  # where it was written
+    end: int = 0  # the offset in that segment at which it ends
     oldest: int = 0  # segments before this one may be removed once the batch is durable
 
 
@@ -184,6 +190,7 @@ class LogWriter:
         segment.append(data)
         self._needs_checkpoint = False
         batch.segment = segment
+        batch.end = offset
         batch.oldest = oldest
         return True
 

@@ -297,6 +297,55 @@ class LimitTests(unittest.TestCase):
         self.disk.crash(Random(1))
         self.assertEqual(opened(self.disk).group(1).last_index(), tail + 3)
 
+    def fill_without_maintenance(self) -> int:
+        """Write entries until they are refused, while no segment is added. Return the index of the last one."""
+        tail = 0
+        while True:
+            try:
+                self.log.submit([GroupWrite(1, entries(tail + 1, 1, 1500))])
+                tail += 1
+            except LogFull:
+                if not self.write_one_batch():
+                    return tail
+
+    def write_one_batch(self) -> bool:
+        """Complete the next batch, which must not need a new segment. Return False if nothing is queued."""
+        batch = self.log.queue.take()
+        if batch is None:
+            return False
+        self.assertTrue(self.log.write(batch), "an accepted write has no room")
+        self.log.sync(batch)
+        self.log.complete(batch)
+        return True
+
+    def test_accepted_entries_fit_before_a_full_disk_is_noticed(self):
+        self.log.maintain()
+        tail = self.fill_without_maintenance()
+        self.assertIsNone(self.log.disk_full)
+        self.assertEqual(self.log.group(1).last_index(), tail)
+        self.assertEqual(self.log.counters.segments_begun, 1)
+
+    def test_compaction_fits_before_a_full_disk_is_noticed(self):
+        tail = self.fill_without_maintenance()
+        for index in range(1, tail + 1):
+            self.log.submit([GroupWrite(1, compact=index)])
+            self.write_one_batch()
+        self.assertEqual(self.log.group(1).first_index(), tail + 1)
+
+    def test_entries_are_accepted_again_once_a_segment_is_ready(self):
+        tail = self.fill_without_maintenance()
+        self.log.maintain()
+        fill(self.log, 1, 1, 1500)
+        self.assertEqual(self.log.group(1).last_index(), tail + 1)
+
+    def test_bursts_on_a_healthy_disk_are_not_refused(self):
+        self.log.maintain()
+        for tail in range(0, 150, 3):
+            for index in range(tail + 1, tail + 4):
+                self.log.submit([GroupWrite(1, entries(index, 1, 1800), compact=tail)])
+            drain(self.log)
+        self.assertEqual(self.log.group(1).last_index(), 150)
+
     def test_number_of_segments_is_limited(self):
         with self.assertRaises(LogFull) as caught:
             fill(self.log, 1, 1000)
@@ -446,6 +495,26 @@ class ThreadTests(unittest.TestCase):
             self.write_and_wait(GroupWrite(1, entries(tail + 1, 1, 1000), compact=tail - 1))
             tail += 1
         self.assertEqual(self.log.group(1).last_index(), tail)
+
+    def test_late_segment_slows_the_writer_without_refusing(self):
+        """The maintenance thread adds a segment only once the writer has found itself short of room."""
+        real_is_short = self.log.is_short_of_room
+        real_maintain = self.log.maintain
+        is_short = threading.Event()
+
+        def is_short_of_room(batch) -> bool:
+            if not real_is_short(batch):
+                is_short.clear()
+                return False
+            is_short.set()
+            return True
+
+        self.log.is_short_of_room = is_short_of_room
+        self.log.maintain = lambda: is_short.is_set() and real_maintain()
+        self.patch(threads, "DISK_FULL_RETRY_S", 0.01)
+        for tail in range(60):
+            self.write_and_wait(GroupWrite(1, entries(tail + 1, 1, 1000), compact=tail))
+        self.assertEqual(self.log.group(1).last_index(), 60)
 
     def test_stop_writes_what_waits(self):
         done: list[int] = []
