@@ -16,7 +16,8 @@ a snapshot while it receives the same snapshot from its leader. The file is then
 synced, and older snapshots are deleted.
 
 Compact the log only up to the older of the two snapshots (:meth:`SnapshotStore.oldest_kept`), so that the node can
-still start if the newer one is corrupt.
+still start if the newer one is corrupt. To compact further, first call :meth:`SnapshotStore.duplicate_newest`. It
+stores the same bytes as ``group-index-term.snap.spare``, which replaces a corrupt original at start-up.
 
 An fsync error terminates the process, as it does in the write-ahead log. A full disk only makes that one snapshot fail.
 
@@ -30,7 +31,7 @@ from __future__ import annotations
 import hashlib
 import os.path
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from itertools import count
 from struct import Struct
 from typing import NamedTuple
@@ -52,6 +53,7 @@ CHUNK_BYTES_MAX = 1 << 20
 METADATA_BYTES_MAX = 64 << 10
 SUFFIX = ".snap"
 DAMAGED_SUFFIX = ".damaged"
+SPARE_SUFFIX = ".spare"
 
 _MAGIC = b"RLYSNP\r\n"
 _HEADER = Struct("<8sIIQQI")
@@ -114,11 +116,11 @@ class SnapshotInfo:
 class SnapshotWriter:
     """Writes one snapshot: ``write`` the chunks in order, then ``commit`` or ``abort``. It may run in a thread."""
 
-    def __init__(self, store: SnapshotStore, snapshot_id: SnapshotId, conf_state: ConfState) -> None:
+    def __init__(self, store: SnapshotStore, snapshot_id: SnapshotId, conf_state: ConfState, suffix: str = "") -> None:
         self._store = store
         self.id = snapshot_id
         self._conf_state = conf_state
-        self._path = os.path.join(store.directory, snapshot_id.file_name)
+        self._path = os.path.join(store.directory, snapshot_id.file_name + suffix)
         self._temporary_path = f"{self._path}.{next(store.temporary_numbers)}{TEMPORARY_SUFFIX}"
         self._digest = hashlib.sha256()
         self._offset = 0
@@ -319,16 +321,43 @@ class SnapshotStore:
     def newest(self, group: int) -> tuple[SnapshotInfo | None, list[LogDamaged]]:
         """Return the newest intact snapshot, and the errors found in newer ones.
 
-        Corrupt snapshots are renamed, so that they do not count towards the two that are kept.
+        Corrupt snapshots are replaced with their spare copy, if they have one. Otherwise they are renamed, so that they
+        do not count towards the two that are kept.
         """
         damaged: list[LogDamaged] = []
-        for snapshot_id in self.kept(group):
+        while snapshots := self.kept(group):
             try:
-                return self.verify(snapshot_id), damaged
+                return self.verify(snapshots[0]), damaged
             except LogDamaged as error:
                 damaged.append(error)
-                self._quarantine(snapshot_id)
+                self._quarantine(snapshots[0])
         return None, damaged
+
+    def duplicate_newest(self, group: int) -> None:
+        """Verify the newest snapshot of ``group``, and store a spare copy of it unless it has one.
+
+        Raises:
+            LogDamaged: The snapshot is corrupt.
+            SnapshotFull: The snapshot is intact, but the disk has no room for the copy.
+        """
+        snapshot_id = self.kept(group)[0]
+        info = self.verify(snapshot_id)
+        if snapshot_id.file_name + SPARE_SUFFIX in self.files.list(self.directory):
+            return
+
+        try:
+            writer = SnapshotWriter(self, snapshot_id, info.conf_state, SPARE_SUFFIX)
+        except OSError as error:
+            if error.errno in NO_SPACE_ERRNOS:
+                raise SnapshotFull(f"not enough disk space in {self.directory}: {error.strerror}") from error
+            raise
+        try:
+            with closing(self.read(snapshot_id)) as reader:
+                for chunk in reader:
+                    writer.write(chunk)
+            writer.commit()
+        finally:
+            writer.abort()
 
     def oldest_kept(self, group: int) -> int:
         """Return the index up to which the group's log may be compacted, or 0 until it has two snapshots."""
@@ -336,18 +365,27 @@ class SnapshotStore:
         return snapshots[SNAPSHOTS_KEPT - 1].position if len(snapshots) >= SNAPSHOTS_KEPT else 0
 
     def prune(self, group: int) -> None:
-        """Remove all but the newest two snapshots of ``group``."""
-        old = self.kept(group)[SNAPSHOTS_KEPT:]
+        """Remove all but the newest two snapshots of ``group``, and the spare copies of all but the newest."""
+        snapshots = self.kept(group)
+        spares = {snapshot_id.file_name + SPARE_SUFFIX for snapshot_id in snapshots[1:]}
+        # The spares go first, because they can only be found while their originals exist.
+        old = sorted(spares.intersection(self.files.list(self.directory)))
+        old += [snapshot_id.file_name for snapshot_id in snapshots[SNAPSHOTS_KEPT:]]
         with self.fatal_on_disk_error():
-            for snapshot_id in old:
-                self.files.unlink(os.path.join(self.directory, snapshot_id.file_name))
+            for name in old:
+                self.files.unlink(os.path.join(self.directory, name))
             if old:
                 self.files.sync_directory(self.directory)
 
     def _quarantine(self, snapshot_id: SnapshotId) -> None:
+        """Overwrite a corrupt snapshot with its spare copy, or rename it if it has none."""
         path = os.path.join(self.directory, snapshot_id.file_name)
+        has_spare = snapshot_id.file_name + SPARE_SUFFIX in self.files.list(self.directory)
         with self.fatal_on_disk_error():
-            self.files.rename(path, path + DAMAGED_SUFFIX)
+            if has_spare:
+                self.files.rename(path + SPARE_SUFFIX, path)
+            else:
+                self.files.rename(path, path + DAMAGED_SUFFIX)
             self.files.sync_directory(self.directory)
 
     @contextmanager

@@ -44,6 +44,9 @@ class RaftLogStore(Protocol):
     def holding_oldest(self) -> list[int]:
         """Return the groups that must be compacted before the oldest segment can be deleted."""
 
+    def compactions_needed(self) -> dict[int, int]:
+        """Return, by group, the index up to which to compact so that the oldest segments can be deleted."""
+
 
 class SnapshotInfo(Protocol):
     """The metadata of a verified snapshot file."""
@@ -97,6 +100,13 @@ class Snapshots(Protocol):
         """Return the index up to which the log may be compacted.
 
         Return 0 if the group has fewer than two snapshots.
+        """
+
+    def duplicate_newest(self, group: int) -> None:
+        """Verify the newest snapshot and store a spare copy, so that the log may be compacted up to it.
+
+        Raises Full if the snapshot is intact but the disk has no room for the copy, and the store's own error if it is
+        corrupt.
         """
 
 

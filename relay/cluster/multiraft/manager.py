@@ -171,13 +171,10 @@ class MultiRaft:
             batcher.fail(error)
 
     def _free_log_space(self) -> None:
-        """Free disk space by taking a snapshot of each group that still needs the oldest segment of the log.
-
-        The segment can be deleted once no group needs it.
-        """
-        for number in self.batcher.stores.log.holding_oldest():
+        """Compact the groups that have entries in the oldest segments of the log, so that those can be deleted."""
+        for number, index in self.batcher.stores.log.compactions_needed().items():
             if number in self.snapshots:
-                self.snapshots[number].builder.take()
+                self.snapshots[number].builder.compact_to(index)
 
     # --- IRaftReceiver ----------------------------------------------------------------------------------------------
 

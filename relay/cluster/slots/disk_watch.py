@@ -4,6 +4,8 @@ All groups share one log, which deletes its segments oldest first. A segment can
 entries in it has taken a snapshot, and a group takes snapshots only when it gets new entries. An idle group would
 therefore prevent the deletion of a segment that holds its entries, and of all later segments. ``free_log_space``
 appends a no-op entry to such a group and then takes a snapshot.
+
+That keeps the log small in normal operation. A log that is full anyway takes no such entry, and ``MultiRaft`` frees it.
 """
 
 from __future__ import annotations

@@ -46,6 +46,7 @@ from relay.store.wal.writer import Batch, GroupWrite, LogOptions, LogWriter
 
 EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
 COPY_DIVISOR = 8  # entries copied from the oldest segment fill at most 1/n of a new one
+RELEASE_DIVISOR = 4  # a full log asks for the oldest 1/n of its segments to be released
 RESERVE_DIVISOR = 4  # the last 1/n of the newest segment takes no entries
 
 T = TypeVar("T")
@@ -332,6 +333,22 @@ class WriteAheadLog:
         """Return the groups that still have entries in the oldest segment. Compact these first."""
         oldest = self.table.oldest_needed()
         return [] if oldest is None else sorted(log.group for log in self.table.logs_pinning(oldest))
+
+    def compactions_needed(self) -> dict[int, int]:
+        """Return, by group, the index up to which to compact so that the oldest segments can be deleted.
+
+        These are a quarter of the segments, and never the one that is being written. The later entries are not in the
+        way, and lagging members may still need them.
+        """
+        sequences = list(self._segments)
+        if len(sequences) == 1:
+            return {}
+        first_kept = sequences[max(1, len(sequences) // RELEASE_DIVISOR)]
+        return {
+            log.group: log.last_index_before(first_kept)
+            for log in self.table.logs()
+            if log.pinned_segment is not None and log.pinned_segment < first_kept
+        }
 
     def _retire_segments(self, bound: int) -> None:
         """Hand the segments before ``bound`` to ``maintain`` for deletion, oldest first."""

@@ -21,6 +21,7 @@ the gap, or when copy records fill it. A gap that remains at the end of replay m
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
 
@@ -330,6 +331,12 @@ class GroupLog:
         """Return the oldest segment that holds one of this group's entries, or None if it has none."""
         # Positions ascend unless a crash interrupted a copy, so check them all; min() on an array is fast.
         return min(self._positions) >> SEQUENCE_SHIFT if self._positions else None
+
+    def last_index_before(self, sequence: int) -> int:
+        """Return the index of the last entry in the segments before ``sequence``. There must be such an entry."""
+        # A copy that a crash interrupted has moved only the first entries, so positions ascend from the lowest one on.
+        lowest = self._positions.index(min(self._positions))
+        return self._base + bisect_left(self._positions, sequence << SEQUENCE_SHIFT, lowest)
 
     def positions(self) -> array[int]:
         """Return the positions of the entries, oldest first."""

@@ -6,7 +6,10 @@
 
 The state machine produces its snapshot in chunks, in the reactor thread. Each chunk is generated only after the
 previous chunk has been written, so the reactor is never blocked for long. Two snapshots are retained, and the log is
-compacted up to the older one.
+compacted up to the older one, so that the node can start even if the newer one is damaged.
+
+That rule cannot free a full log: an idle group would need a new entry for a further snapshot, and the log refuses it.
+``compact_to`` therefore goes beyond the older snapshot, after it has stored a spare copy of the newer one.
 
 Some state machines keep their state in a file. Their groups are called "file-backed". For such a group, the file is
 synced to disk, and the snapshot contains only a reference to it.
@@ -24,7 +27,7 @@ from relay.cluster.multiraft.requests import Done
 from relay.cluster.raft.errors import SnapshotUnavailable
 from relay.cluster.raft.storage import Storage
 from relay.cluster.raft.types import ConfState, HardState, Snapshot
-from relay.errors import RelayError, Unavailable
+from relay.errors import Full, RelayError, Unavailable
 
 LOG_SHARE: Final = 8
 """Determines how often a file-backed group takes a snapshot.
@@ -60,7 +63,12 @@ class ReplicaStorage:
 
     def initial_state(self) -> tuple[HardState, ConfState]:
         """Return the log's hard state and the snapshot's configuration."""
-        return self._log.initial_state()[0], self._conf_state
+        hard_state, _ = self._log.initial_state()
+        # In a full log, a compaction overtakes the writes with the commit index. What it dropped was committed.
+        compacted = self._log.first_index() - 1
+        if hard_state != HardState() and hard_state.commit < compacted:
+            hard_state = HardState(hard_state.term, hard_state.vote, compacted)
+        return hard_state, self._conf_state
 
     def entries(self, low: int, high: int, size_max: int) -> Any:
         """Return entries ``low`` to ``high - 1`` from the log."""
@@ -88,7 +96,16 @@ class ReplicaStorage:
 class SnapshotBuilder:
     """Takes the snapshots of one group. ``available`` describes the newest complete snapshot on disk."""
 
-    __slots__ = ("_file_machine", "_grown_bytes", "_host", "_replica", "_stores", "_waiters", "available")
+    __slots__ = (
+        "_file_machine",
+        "_grown_bytes",
+        "_host",
+        "_is_compacting",
+        "_replica",
+        "_stores",
+        "_waiters",
+        "available",
+    )
 
     def __init__(self, replica: Replica, host: SnapshotHost, available: Snapshot | None) -> None:
         self.available = available
@@ -97,6 +114,7 @@ class SnapshotBuilder:
         self._stores = host.stores
         self._grown_bytes = 0  # log growth since the last snapshot
         self._file_machine = replica.file_machine
+        self._is_compacting = False
         # The callbacks waiting for the snapshot in progress, or None if there is none.
         self._waiters: list[Done] | None = None
 
@@ -165,14 +183,17 @@ class SnapshotBuilder:
                 self._waiters.append(done)
             return
 
+        self._waiters = [done] if done is not None else []
+        if self._replica.applier.index == self.newest_index:
+            self._finish(self.newest_index, None)
+        else:
+            self._start()
+
+    def _start(self) -> None:
+        """Start a snapshot of everything that has been applied."""
         replica = self._replica
         raft = replica.raw.raft
         index = replica.applier.index
-        self._waiters = [done] if done is not None else []
-        if index == self.newest_index:
-            self._finish(index, None)
-            return
-
         replica.applier.bytes_since_snapshot = self._grown_bytes = 0
         term = raft.log.term(index)
         state = raft.configuration.conf_state()
@@ -188,6 +209,58 @@ class SnapshotBuilder:
                 self._create(index, term, state)
 
         file_machine.settle(lambda: self._stores.background(file_machine.sync, synced))
+
+    def compact_to(self, index: int) -> None:
+        """Compact the log up to ``index``, or as far towards it as has been applied, without appending an entry.
+
+        Nothing is done while an earlier call is in progress. Failures are logged, and the caller tries again later.
+        """
+        if self._is_compacting:
+            return
+        self._is_compacting = True
+        if self.newest_index < min(index, self._replica.applier.index):
+            # If this fails, the snapshot that exists may still release some segments.
+            self.take(lambda _, error: self._compact_to_snapshot(index))
+        else:
+            self._compact_to_snapshot(index)
+
+    def _compact_to_snapshot(self, wanted_index: int) -> None:
+        """Compact up to ``wanted_index`` or the newest snapshot, once two files cover the entries that are dropped."""
+        number = self._replica.number
+        log = self._stores.log
+        snapshots = self._stores.snapshots
+        index = min(wanted_index, self.newest_index)
+        if index < log.group(number).first_index():
+            self._is_compacting = False
+            return
+
+        def protect() -> None:
+            if snapshots.oldest_kept(number) < index:
+                snapshots.duplicate_newest(number)
+
+        def protected(_: object, error: BaseException | None) -> None:
+            self._is_compacting = False
+            if isinstance(error, Full):
+                # The snapshot has been verified, and only this compaction can make room on the disk.
+                self._host.warn(
+                    "group {group}: its snapshot has no spare copy: {error}", group=number, error=str(error)
+                )
+            elif error is not None:
+                self._host.warn("group {group}: its snapshot is unusable: {error}", group=number, error=str(error))
+                self._replace_newest()
+                return
+            try:
+                log.submit([self._stores.write(number, compact=min(index, log.group(number).last_index()))])
+            except RelayError as refused:
+                self._host.warn("group {group}: compacting failed: {error}", group=number, error=str(refused))
+
+        self._stores.background(protect, protected)
+
+    def _replace_newest(self) -> None:
+        """Take a snapshot even if nothing has been applied since the newest one, which cannot be read."""
+        if self._waiters is None:
+            self._waiters = []
+            self._start()
 
     def _create(self, index: int, term: int, state: ConfState) -> None:
         """Start writing the state machine's current contents."""

@@ -110,7 +110,11 @@ class Member:
         life = self.life
         clock = self.cluster.clock
         log = WriteAheadLog(
-            self.disk, "wal", LOG_OPTIONS, on_fatal=self.fatal.append, random_bytes=self.cluster.rng.randbytes
+            self.disk,
+            "wal",
+            self.cluster.log_options,
+            on_fatal=self.fatal.append,
+            random_bytes=self.cluster.rng.randbytes,
         )
         log.open()
         snapshots = SnapshotStore(self.disk, "snapshots", on_fatal=self.fatal.append)
@@ -192,9 +196,11 @@ class GroupCluster:
         seed: int = 1,
         machine: Callable[[], Any] | None = None,
         clock: Clock | None = None,
+        log_options: LogOptions = LOG_OPTIONS,
         **options: Any,
     ) -> None:
         self.machine = machine
+        self.log_options = log_options
         self.clock = clock or Clock()
         self.rng = Random(seed)
         self.numbers = tuple(numbers)

@@ -253,3 +253,42 @@ class DamageTests(unittest.TestCase):
                 self.assertIn(20, [identity.position for identity in store.kept(7)])
                 for identity in store.kept(7):
                     store.verify(identity)
+
+
+class SpareCopyTests(unittest.TestCase):
+    def setUp(self):
+        self.files = SimulatedFiles()
+        self.store = open_store(self.files)
+        self.info = write_snapshot(self.store, 10, [b"first", b"second"])
+        self.name = self.info.id.file_name
+
+    def damage(self, name: str) -> None:
+        self.files.damage(f"{DIRECTORY}/{name}", b"garbage")
+
+    def test_spare_replaces_a_damaged_original_after_a_crash(self):
+        self.store.duplicate_newest(7)
+        self.files.crash(Random(1))
+        self.damage(self.name)
+        info, damaged = open_store(self.files).newest(7)
+        self.assertEqual((info, len(damaged)), (self.info, 1))
+
+    def test_damaged_spare_is_not_used(self):
+        self.store.duplicate_newest(7)
+        self.damage(self.name)
+        self.damage(self.name + ".spare")
+        self.assertIsNone(self.store.newest(7)[0])
+
+    def test_damaged_original_is_not_copied(self):
+        self.damage(self.name)
+        self.assertRaises(LogDamaged, self.store.duplicate_newest, 7)
+        self.assertEqual(self.files.list(DIRECTORY), [self.name])
+
+    def test_full_disk_leaves_no_partial_copy(self):
+        self.files.capacity_bytes = 0
+        self.assertRaises(SnapshotFull, self.store.duplicate_newest, 7)
+        self.assertEqual(self.files.list(DIRECTORY), [self.name])
+
+    def test_next_snapshot_removes_the_spare(self):
+        self.store.duplicate_newest(7)
+        later = write_snapshot(self.store, 20, [b"third"])
+        self.assertEqual(sorted(self.files.list(DIRECTORY)), [self.name, later.id.file_name])
