@@ -147,7 +147,8 @@ def delete(**options: Any) -> None:
 def watch(**options: Any) -> None:
     """Print changes to keys that start with PREFIX (by default all keys).
 
-    No changes are missed if the connection is lost and restored.
+    No change is missed or repeated if the connection is lost and restored. If the node loses its majority or its Redis,
+    the command continues on the next --url.
     """
     _run("watch", options)
 

@@ -24,6 +24,7 @@ from zope.interface import classImplements
 
 from relay import errors
 from relay.cluster.coordination.key_quota import KeyQuota
+from relay.cluster.coordination.majority_check import MajorityCheck
 from relay.cluster.kv.commands import Command, Event, OpenSession, Operation, Pair, Result, encode
 from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.machine import KeyValueMachine
@@ -102,6 +103,7 @@ class KeyValueClient:
         self._quota = KeyQuota()
         self.group = group
         self.clock = clock
+        self.majority_check = MajorityCheck(group, clock)
         self._machine = machine
         self._write_timeout_s = write_timeout_s
         self._writes_max = writes_max
@@ -320,9 +322,12 @@ class KeyValueClient:
 
         return unregister
 
-    def watch(self, prefix: str, revision: int) -> Watch:
-        """Watch the keys under ``prefix``, starting at ``revision`` (0 means now). Raises ``LimitExceeded``."""
-        return Watch(self, prefix, revision or self.state.keys.revision + 1)
+    def watch(self, prefix: str, revision: int, *, require_leader: bool = False) -> Watch:
+        """Watch the keys under ``prefix``, starting at ``revision`` (0 means now). Raises ``LimitExceeded``.
+
+        With ``require_leader``, the watch ends once this node has lost its majority or its Redis.
+        """
+        return Watch(self, prefix, revision or self.state.keys.revision + 1, require_leader=require_leader)
 
     def _notify_listeners(self, events: list[Event] | None) -> None:
         for listener, prefix in list(self._listeners.items()):
@@ -374,19 +379,26 @@ class Watch:
     that its next events have been discarded, ``read`` raises ``Gone``.
     """
 
-    def __init__(self, keys: KeyValueClient, prefix: str, revision: int) -> None:
+    def __init__(self, keys: KeyValueClient, prefix: str, revision: int, *, require_leader: bool = False) -> None:
         self.revision = revision
         """The revision to resume from: the first one that has not been read completely."""
         self._events_read = 0  # the number of events of that revision already read
         self._keys = keys
         self._prefix = prefix
         self._waiting: Deferred[None] | None = None
+        self._error: errors.Unavailable | None = None
         self._stop_listening = keys.listen(prefix, self._wake)
+        if require_leader:
+            keys.majority_check.add(self._majority_lost)
 
     async def read(self, events_max: int, bytes_max: int = UNLIMITED_BYTES) -> list[Event]:
         """Wait for the next events, and return as many as fit the count and size limits, but at least one.
 
-        The events of one revision may be split over several reads. Raises ``Gone`` if they were compacted.
+        The events of one revision may be split over several reads.
+
+        Raises:
+            Gone: The next events were compacted.
+            Unavailable: The watch requires a leader, the node has lost it, and all known events have been read.
         """
         while True:
             history = self._keys.state.keys.history
@@ -396,13 +408,21 @@ class Watch:
             visible = [event for event in events if not is_internal(event.pair.key)]
             if visible:
                 return visible
-            if not events:
-                self._waiting = Deferred()
-                await self._waiting
+            if events:
+                continue
+            if self._error is not None:
+                raise self._error
+            self._waiting = Deferred()
+            await self._waiting
 
     def close(self) -> None:
         """Stop watching."""
         self._stop_listening()
+        self._keys.majority_check.remove(self._majority_lost)
+
+    def _majority_lost(self, error: errors.Unavailable) -> None:
+        self._error = error
+        self._wake(None)
 
     def _wake(self, events: list[Event] | None) -> None:
         waiting, self._waiting = self._waiting, None

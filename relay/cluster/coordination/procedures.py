@@ -8,7 +8,7 @@ object, followed by the fields of the response:
     range                prefix, start, end, limit, stale ─▶ revision, pairs, next
     delete               key or prefix, revision ─▶ revision, deleted
     txn                  compare, then, otherwise ─▶ revision, succeeded, outputs
-    watch                prefix, revision ─▶ a stream of (revision, events), until the call's deadline
+    watch                prefix, revision, require_leader ─▶ a stream of (revision, events), until the call's deadline
     lease_grant          ttl_s ─▶ lease
     lease_keep           leases ─▶ lost
     lease_revoke         lease ─▶ deleted
@@ -48,6 +48,7 @@ from twisted.internet.defer import Deferred
 
 from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.majority_check import as_unavailable
 from relay.cluster.feature_level import LEVEL_1, FeatureLevel
 from relay.cluster.kv import commands, elections
 from relay.cluster.kv.internal_keys import covers_internal, is_internal
@@ -325,15 +326,26 @@ class KeyValueProcedures:
         return {"revision": self._keys.state.keys.revision, "pairs": [*map(pair_response, pairs)], "next": next_key}
 
     @app.pull
-    async def watch(self, prefix: Text = "", revision: Number = 0) -> AsyncGenerator[dict[str, object], None]:
+    async def watch(
+        self, prefix: Text = "", revision: Number = 0, require_leader: bool = False
+    ) -> AsyncGenerator[dict[str, object], None]:
         """Stream every change, starting at ``revision`` (0 means now).
 
         The first response has no events and confirms that the watch has started. Raises ``Gone`` if the revision has
         been compacted.
+
+        Args:
+            require_leader: Raise ``Unavailable`` when this node has no majority, or has lost Redis. By default, the
+                watch stays open and silent until the node is back.
         """
-        if not revision:
+        if require_leader:
+            try:
+                await self._keys.read_barrier()
+            except errors.RelayError as error:
+                raise as_unavailable(error) from None
+        elif not revision:
             await self._keys.read_barrier()
-        with closing(self._keys.watch(prefix, revision)) as watch:
+        with closing(self._keys.watch(prefix, revision, require_leader=require_leader)) as watch:
             yield {"revision": watch.revision, "events": []}
             while True:
                 events = await watch.read(EVENTS_MAX, ANSWER_BYTES_MAX)

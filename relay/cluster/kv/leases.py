@@ -7,8 +7,8 @@ compare a deadline with their own clocks when they apply commands.
 
 Any node may propose a grant or a renewal, so these commands have no timestamp and leave the lease without a deadline.
 The leader notices such a lease and soon proposes a ``time`` command, which sets the deadline. A lease therefore lasts
-at least as long as its TTL, and it lasts longer if the leader changes. While there are no leases, the leader proposes
-no ``time`` commands, so the Raft group can remain idle.
+at least as long as its TTL. While there are no leases, the leader proposes no ``time`` commands, so the Raft group can
+remain idle.
 """
 
 from __future__ import annotations
@@ -127,10 +127,15 @@ class Leases:
         """
         if self._without_deadline:
             return True
+        lease = self.next_to_expire()
+        return lease is not None and lease.deadline_ms is not None and lease.deadline_ms <= now_ms
+
+    def next_to_expire(self) -> Lease | None:
+        """Return the lease with the earliest deadline, or None if no lease has a deadline."""
         while self._deadlines:
             deadline_ms, lease_id = self._deadlines[0]
             lease = self._leases.get(lease_id)
             if lease is not None and lease.deadline_ms == deadline_ms:
-                return deadline_ms <= now_ms
+                return lease
             heappop(self._deadlines)
-        return False
+        return None

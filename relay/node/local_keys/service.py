@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
@@ -15,7 +16,7 @@ from relay.interfaces.problems import Problem
 from relay.node.core import CoreService
 from relay.node.data_layout import has_separate_stores
 from relay.node.service import NodeService, NodeServices
-from relay.store.key_log import FILE, is_damage
+from relay.store.key_log import FILE, is_damage, keys_path_for
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
@@ -28,7 +29,7 @@ NOT_SHARED: Final = "these nodes share no key-value store; use store.kind: redis
 
 
 class LocalKeyValueService(NodeService):
-    """Opens the store at the first permitted call, so that it costs nothing on the many nodes that never use it."""
+    """Creates the store at the first permitted call, so that it costs nothing on the many nodes that never use it."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -36,6 +37,19 @@ class LocalKeyValueService(NodeService):
         self._damage = ""
         self._guard = create_guard(node[CoreService].hub, PREFIX, node.config.store.keys_api)
         node[CoreService].hub.system_procedure_guards[PREFIX] = self._check_access
+
+    def startService(self) -> None:
+        """Open the store if it exists, because its leases run out only while it is open."""
+        super().startService()
+        config = self._node.config
+        if config.store.kind == "memory" or has_separate_stores(config):
+            return
+        if Path(keys_path_for(str(Path(config.data, config.store.file)))).exists():
+            try:
+                self._open()
+            except Unavailable as error:  # The node can serve everything else, and each call tries again.
+                if not self._damage:
+                    log.warn("the key-value store is not available: {error}", error=str(error))
 
     def _check_access(self, session: Session, name: str) -> None:
         self._guard(session, name)

@@ -98,22 +98,20 @@ PLANTS = (
         # The clocks of two nodes have different origins.
         "time-of-a-new-leader-is-its-own",
         "coordination.lease_clock",
-        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n",
-        "",
+        "        self._counted_ms = self._machine.state.leases.time_ms\n",
+        "        self._counted_ms = self._clock.seconds() * 1000\n",
     ),
     (
-        "time-of-a-leader-is-never-behind",
+        "time-of-another-leader-is-ignored",
         "coordination.lease_clock",
-        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n",
-        "            self._ahead_ms = max(0.0, self._machine.state.leases.time_ms - self._clock.seconds() * 1000)\n",
+        "        if not self._is_caught_up:\n            self._restart_count()\n",
+        "",
     ),
     (
         "time-of-a-former-leadership-goes-on",
         "coordination.lease_clock",
-        "            self._ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n",
-        "            ahead_ms = self._machine.state.leases.time_ms - self._clock.seconds() * 1000\n"
-        "            self._ahead_ms = max(self._ahead_ms, ahead_ms) if self._ahead_ms else "
-        "ahead_ms\n",
+        "        self._term = term\n        self._is_caught_up = False\n",
+        "        self._term = term\n",
     ),
     (
         "restored-deadlines-are-no-heap",

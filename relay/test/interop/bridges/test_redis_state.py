@@ -4,10 +4,12 @@ from types import SimpleNamespace
 
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
-from twisted.internet.task import deferLater
+from twisted.internet.task import Clock, deferLater
 
+from relay.cluster.coordination import majority_check
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import AdvanceTime, Campaign, Compare, Grant, Put, Txn
+from relay.cluster.coordination.lease_clock import LeaseClock
+from relay.cluster.kv.commands import AdvanceTime, Campaign, Compare, Grant, Limits, Put, Txn
 from relay.cluster.kv.elections import leader_of
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import LastValues
@@ -159,6 +161,48 @@ class CommandLogTests(StateTestCase):
         leader.group.poller.start()
         self.assertIsNone(await delayed)
         self.assertEqual(terms, [command_log.TERM])
+
+    async def test_watch_that_requires_a_leader_ends_when_redis_is_lost(self):
+        self.patch(majority_check, "INTERVAL_S", 0.05)
+        keys = await self.replica(1)
+        watch = keys.watch("", 0, require_leader=True)
+        self.addCleanup(watch.close)
+        self.redis.kill()
+        with self.assertRaises(Unavailable):
+            await watch.read(1)
+
+    async def test_successor_continues_the_time_of_a_lease(self):
+        """The nodes' lease clocks are fake, and have different origins."""
+        clocks = {1: Clock(), 2: Clock()}
+        clocks[2].advance(1000)
+        replicas = {node: await self.replica(node) for node in clocks}
+        for node, keys in replicas.items():
+            LeaseClock(keys._machine, keys, clocks[node], Limits())
+
+        async def advance(seconds):
+            for clock in clocks.values():
+                clock.advance(seconds)
+            for keys in replicas.values():
+                await keys.read_barrier()
+
+        def make_leader(node):
+            for keys in replicas.values():
+                keys.group._roster.assignee = lambda tag: node
+                keys.group._set_leader(0)
+                keys.group._set_leader(node)
+
+        make_leader(1)
+        (lease,) = (await replicas[1].execute(Grant(3000))).ids
+        leases = replicas[2].state.leases
+        for _ in range(20):
+            await advance(0.1)
+        make_leader(2)
+        for _ in range(9):
+            await advance(0.1)
+        self.assertIsNotNone(leases.get(lease))
+        for _ in range(6):
+            await advance(0.1)
+        self.assertIsNone(leases.get(lease))
 
     async def test_compare_and_swap_counts_exactly_across_snapshots(self):
         self.patch(command_log, "SNAPSHOT_LOG_BYTES", 1000)

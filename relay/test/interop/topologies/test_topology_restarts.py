@@ -8,8 +8,9 @@ from functools import partial
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
+from relay.cluster.kv.machine import KeyValueMachine
 from relay.errors import Denied, Unsupported
-from relay.node.local_keys.command_log import SNAPSHOT_LOG_BYTES
+from relay.node.local_keys.command_log import SNAPSHOT_LOG_BYTES, restore_machine
 from relay.store.key_log import KeyLogFile
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import NodeProcess, running
@@ -56,6 +57,22 @@ class SingleNodeKeyTests(SynchronousTestCase):
             self.assertEqual([call("get", key=key)["value"] for key in ("leased", "late", "early")], ["3", "2", "1"])
             wait_until(lambda: call("status")["keys"] == 3, "the lease to expire", interval_s=0.2)
             self.assertGreater(call("lease_grant", ttl_s=3)["lease"], lease)
+
+    def test_lease_runs_out_after_a_restart_although_nobody_calls(self):
+        with running() as node:
+            lease = call_keys(node, "lease_grant", ttl_s=3)["lease"]
+            call_keys(node, "put", key="lock", value="held", lease=lease)
+            node.kill()
+            node.start()
+            file = KeyLogFile(str(node.folder / "data/keys.db"))
+            self.addCleanup(file.close)
+
+            def is_released():
+                machine = KeyValueMachine()
+                restore_machine(machine, *file.read())
+                return machine.state.keys.get("lock") is None
+
+            wait_until(is_released, "the lease to expire", interval_s=0.2)
 
     def test_backup_has_the_keys(self):
         with running() as node:

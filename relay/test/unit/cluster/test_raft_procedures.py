@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import sys
+from collections.abc import Callable
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -13,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.app import Application
 from relay.cluster.coordination import procedures
+from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.commands import CloseSession, Grant, KeepAlive, Limits, OpenSession, Put, Txn
@@ -261,6 +263,102 @@ class AccessTests(SynchronousTestCase):
         self.assertEqual(len(cluster.log), 1)
 
 
+class LeaseTimeTests(SynchronousTestCase):
+    """When a lease that nobody renews ends."""
+
+    def setUp(self) -> None:
+        self.clock = Clock()
+        self.cluster = FakeCluster(self.clock)
+
+    def grant(self, ttl_s: int) -> int:
+        granted = Deferred.fromCoroutine(self.cluster.keys[2].execute(Grant(ttl_s * 1000)))
+        self.cluster.run(0.02)
+        return self.successResultOf(granted).ids[0]
+
+    def lifetime_s(self, lease: int, disturb: Callable[[], object], every_s: float) -> float:
+        """Call ``disturb`` repeatedly, and return for how long from now the lease lasts, up to a minute."""
+        for step in range(1, 600):
+            self.cluster.run(0.1)
+            if self.cluster.keys[2].state.leases.get(lease) is None:
+                break
+            if step % round(every_s * 10) == 0:
+                disturb()
+        return step / 10
+
+    def change_leader(self) -> None:
+        self.cluster.lead(self.cluster.leader % 3 + 1)
+
+    def restart(self, node: int) -> None:
+        """Make ``node`` forget the time that it has counted."""
+        member = self.cluster.members[node]
+        member.machine.leader_changed(0, self.cluster.term, False)
+        self.cluster.timekeepers[node - 1] = LeaseClock(member.machine, self.cluster.keys[node], self.clock, Limits())
+
+    def crash_all(self) -> None:
+        for node in self.cluster.members:
+            self.restart(node)
+        self.change_leader()
+
+    def test_changes_of_leader_do_not_extend_it(self) -> None:
+        self.assertApproximates(self.lifetime_s(self.grant(10), self.change_leader, every_s=0.7), 10.15, 0.16)
+
+    def test_time_without_a_leader_does_not_count(self) -> None:
+        lease = self.grant(5)
+        self.cluster.run(1)
+        self.cluster.lead(0)
+        self.cluster.run(10)
+        self.cluster.lead(2)
+        self.assertApproximates(self.lifetime_s(lease, self.fail, every_s=60), 4.15, 0.16)
+
+    def test_each_crash_extends_it_by_a_tenth_at_most(self) -> None:
+        self.assertApproximates(self.lifetime_s(self.grant(20), self.crash_all, every_s=9), 22, 2)
+
+    def test_long_lease_runs_out_although_crashes_are_frequent(self) -> None:
+        self.grant(3600)
+        for _ in range(4):
+            self.cluster.run(5)
+            self.crash_all()
+        self.assertGreater(self.cluster.keys[2].state.leases.time_ms, 10_000)
+
+    def test_leader_records_the_time_when_it_stops(self) -> None:
+        self.grant(20)
+        self.cluster.run(1.5)
+        self.cluster.timekeepers[0].stop()
+        self.cluster.run(0.1)
+        self.assertApproximates(self.cluster.keys[2].state.leases.time_ms, 1520, 10)
+
+    def test_long_lease_needs_few_entries(self) -> None:
+        self.grant(3600)
+        self.cluster.run(1)
+        length = len(self.cluster.log)
+        self.clock.pump([0.1] * 6000)
+        self.assertLessEqual(len(self.cluster.log) - length, 15)
+
+    def test_count_of_a_node_is_void_after_the_time_of_a_slower_leader(self) -> None:
+        self.cluster.run(8)
+        self.restart(2)
+        self.cluster.lead(2)
+        lease = self.grant(5)
+        self.cluster.run(0.5)
+        self.cluster.lead(1)
+        self.assertApproximates(self.lifetime_s(lease, self.fail, every_s=60), 4.65, 0.16)
+
+    def test_new_leader_applies_earlier_times_before_it_proposes_one(self) -> None:
+        self.grant(60)
+        self.cluster.run(0.2)
+        self.cluster.timekeepers[0].stop()
+        self.cluster.run(8)  # Node 3 counts this time, and nobody records it.
+        self.restart(2)
+        self.cluster.cut.add(3)
+        self.cluster.lead(2)
+        lease = self.grant(5)
+        self.cluster.run(0.5)
+
+        self.cluster.cut.clear()
+        self.cluster.lead(3)
+        self.assertGreaterEqual(self.lifetime_s(lease, self.fail, every_s=60), 4.5)
+
+
 class ProcedureTests(SynchronousTestCase):
     """A client on member 2 of a cluster whose leader is member 1."""
 
@@ -424,6 +522,40 @@ class ProcedureTests(SynchronousTestCase):
         seq = self.guest.send(kinds.PULL, "$raft.watch", {"prefix": "a/", "revision": 3})
         failures = [message for message in self.guest.inbox if message.seq == seq and message.kind == kinds.ERROR]
         self.assertEqual(failures[0].get(kinds.ERROR_CODE), errors.Gone.code)
+
+    def errors_of(self, seq: int) -> list[str]:
+        """Return the labels of the errors that the call ``seq`` has received."""
+        failures = [message for message in self.guest.inbox if message.seq == seq and message.kind == kinds.ERROR]
+        return [errors.BY_CODE[failure.get(kinds.ERROR_CODE)].label for failure in failures]
+
+    def test_watch_that_requires_a_leader_ends_without_a_majority(self) -> None:
+        seq = self.guest.send(kinds.PULL, "$raft.watch", {"require_leader": True})
+        self.cluster.run(3)
+        self.assertEqual(self.errors_of(seq), [])
+        self.cluster.cut.add(2)
+        self.cluster.run(3)
+        self.assertEqual(self.errors_of(seq), ["unavailable"])
+
+    def test_watch_that_requires_a_leader_does_not_start_without_a_majority(self) -> None:
+        self.cluster.cut.add(2)
+        self.assertEqual(self.call("watch", revision=1, require_leader=True), "unavailable")
+
+    def test_watch_stays_open_without_a_majority_by_default(self) -> None:
+        seq = self.guest.send(kinds.PULL, "$raft.watch", {})
+        self.guest.send(kinds.PULL, "$raft.watch", {"require_leader": True})
+        self.cluster.cut.add(2)
+        self.cluster.run(3)
+        self.assertEqual((self.errors_of(seq), self.application.running), ([], 1))
+
+    def test_watches_share_one_check_that_ends_with_them(self) -> None:
+        seqs = [self.guest.send(kinds.PULL, "$raft.watch", {"require_leader": True}) for _ in range(3)]
+        barriers = []
+        self.cluster.members[2].read_index = lambda done: (barriers.append(done), done(None, None))
+        self.cluster.run(3)
+        for seq in seqs:
+            self.guest.send(kinds.CANCEL, seq=seq)
+        self.cluster.run(3)
+        self.assertEqual(len(barriers), 1)
 
     def test_large_revision_is_split_across_watch_replies(self) -> None:
         self.patch(procedures, "ANSWER_BYTES_MAX", 1000)
