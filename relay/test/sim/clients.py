@@ -40,7 +40,8 @@ PATIENCE: Final = 3  # Attempts per write for a client that has its own session.
 BURST_MAX: Final = 12
 BARE: Final = 0.25
 """The fraction of writes that are made without a session."""
-LEASE_MS: Final = (300, 900, 2500)
+LEASE_MS: Final = (300, 900, 2500, 7000)
+"""The longest lasts long enough for the leader to record the time while it runs out."""
 TURNS_S: Final = (0, 1, 6)
 """How long one group is used while the others stay idle, as most of a node's groups do.
 

@@ -160,7 +160,7 @@ class Node:
 
     def _start(self) -> None:
         world = self.world
-        log = WriteAheadLog(self.disk, "wal", LOG_OPTIONS, on_fatal=self._fatal, random_bytes=self.dice.randbytes)
+        log = WriteAheadLog(self.disk, "wal", world.log_options, on_fatal=self._fatal, random_bytes=self.dice.randbytes)
         snapshots = SnapshotStore(self.disk, "snapshots", on_fatal=self._fatal)
         try:
             log.open()

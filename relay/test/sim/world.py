@@ -21,7 +21,7 @@ from relay.test.sim.clients import Clients
 from relay.test.sim.faults import KINDS, Faults
 from relay.test.sim.invariants import Invariants, Violation
 from relay.test.sim.network import Network
-from relay.test.sim.node import Node
+from relay.test.sim.node import LOG_OPTIONS, Node
 from relay.test.sim.operator import Operator
 from relay.test.sim.schedule import Schedule
 
@@ -86,6 +86,11 @@ class World:
             catch_up_entries_max=64,
             quiet_ticks=dice.choice((2, 6, 20)),
         )
+        self.log_options = LOG_OPTIONS
+        if recipe.seed % 2 == 0:
+            # The log is small and no group grows enough for a snapshot, so the log must keep freeing itself.
+            self.log_options = attrs.evolve(LOG_OPTIONS, segments_max=3)
+            self.group_options = attrs.evolve(self.group_options, snapshot_log_bytes=1 << 30)
         self.invariants = Invariants(self)
         self.network = Network(self, Random(f"{recipe.seed} network"))
         self.faults = Faults(self)
