@@ -105,7 +105,7 @@ PLANTS = (
         "time-of-another-leader-is-ignored",
         "coordination.lease_clock",
         "        if not self._is_caught_up:\n            self._restart_count()\n",
-        "",
+        "        pass\n",
     ),
     (
         "time-of-a-former-leadership-goes-on",
