@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 from typing import Final
 
 import click
 
+from relay.cli import reloader
 from relay.util import platforms
 
 DEFAULT_CONFIG: Final = "relay.yaml"
@@ -35,8 +37,9 @@ TERMINATED_STATUS: Final = 128 + signal.SIGTERM
     help="Use this port for the web listener, or for the listener NAME; may be repeated.",
 )
 @click.option("--banner/--no-banner", "-b", default=True, help="Print the node's addresses once it runs (the default).")
+@click.option("--reload", is_flag=True, help="Restart when a plugin or the configuration changes; for development.")
 @click.pass_context
-def run(context: click.Context, config: str | None, ports: tuple[str, ...], banner: bool) -> None:
+def run(context: click.Context, config: str | None, ports: tuple[str, ...], banner: bool, reload: bool) -> None:
     """Run a node in the foreground.
 
     Ctrl-C or SIGTERM stops it gracefully, and SIGHUP reloads the configuration. To run it as a daemon, or to switch to
@@ -44,6 +47,12 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     """
     if not platforms.IS_POSIX:
         raise click.ClickException(platforms.NO_SERVER_ON_WINDOWS)
+
+    arguments = [*(f"--port={port}" for port in ports), "--banner" if banner else "--no-banner", *context.args]
+    if reload:
+        _supervise(config, arguments)
+        return
+    reloader.connect_to_supervisor()
 
     if os.getpid() == 1:
         # The first process of a container ignores signals that have no handler, and the node installs its own late.
@@ -58,7 +67,18 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     if config is None:
         # lexists: a broken link must be reported, not replaced by the defaults, which require no authentication.
         config = DEFAULT_CONFIG if os.path.lexists(DEFAULT_CONFIG) else ""
-    arguments = ["--config", config, *(f"--port={port}" for port in ports), "--banner" if banner else "--no-banner"]
     options = ServerOptions()
-    options.parseOptions(["--nodaemon", "--pidfile=", "relay", *arguments, *context.args])
+    options.parseOptions(["--nodaemon", "--pidfile=", "relay", "--config", config, *arguments])
     runApp(options)
+
+
+def _supervise(config: str | None, arguments: list[str]) -> None:
+    """Run this command without ``--reload`` in a child process, and restart it after each change."""
+    if config is None and os.path.lexists(DEFAULT_CONFIG):
+        # If the file is deleted, the node must not fall back on the defaults, which require no authentication.
+        config = DEFAULT_CONFIG
+    config_options = [] if config is None else ["--config", config]
+    # "python -m" would add the working directory to the path, which the relay script does not.
+    python_options = [] if {"", os.getcwd()} & set(sys.path) else ["-P"]
+    command = [sys.executable, *python_options, "-m", "relay", "run", *config_options, *arguments]
+    reloader.Supervisor(command, os.path.expanduser(DEFAULT_CONFIG if config is None else config)).run()

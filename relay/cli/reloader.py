@@ -1,0 +1,221 @@
+"""Implements ``relay run --reload``: runs the node in a child process, and restarts it when its files change.
+
+The supervisor imports no application code, so no mistake in that code can stop it. The child reports each local module
+over a socket just before it imports it, which includes a module that then fails to compile. When that socket closes,
+the child knows that the supervisor has been killed, and stops too.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import sysconfig
+import threading
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec
+from importlib.util import cache_from_source
+from pathlib import Path
+from types import FrameType, ModuleType
+from typing import Final
+
+SOCKET_VARIABLE: Final = "_RELAY_RELOADER_FD"
+POLL_S: Final = 0.2
+STOP_S_MAX: Final = 15.0
+"""How long the node may take to stop before it is killed."""
+
+FileState = list[int] | None
+"""A file's modification time, size and inode, or None if it does not exist."""
+
+
+def file_state(path: str) -> FileState:
+    """Return a value that changes whenever the file at ``path`` is written, replaced, created or deleted."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return None
+    return [status.st_mtime_ns, status.st_size, status.st_ino]
+
+
+class Supervisor:
+    """Runs ``command``, and restarts it whenever ``config_file`` or a module that it has reported changes."""
+
+    def __init__(self, command: Sequence[str], config_file: str) -> None:
+        self._command = command
+        self._config_file = config_file
+        self._directory = Path(config_file).absolute().parent if config_file else Path.cwd()
+        self._stop_requests = 0
+        self._is_restart_requested = False
+
+    def run(self) -> None:
+        """Supervise until SIGINT or SIGTERM arrives. Call this in the main thread."""
+        signal.signal(signal.SIGINT, self._request_stop)
+        signal.signal(signal.SIGTERM, self._request_stop)
+        signal.signal(signal.SIGHUP, self._request_restart)
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # The node notices by itself that its log has been rotated.
+
+        while not self._stop_requests:
+            self._is_restart_requested = False
+            # The states are taken first, so that a change during start-up is not missed.
+            watched = {self._config_file: file_state(self._config_file)}
+            nearby_modules = set(self._nearby_modules())
+            child = _Child(self._command)
+            try:
+                self._wait_for_change(child, watched, nearby_modules)
+            finally:
+                self._stop(child)
+            _remove_bytecode(_changed_files(watched))
+
+    def _wait_for_change(self, child: _Child, watched: dict[str, FileState], nearby_modules: set[str]) -> None:
+        """Return when the child must be restarted or stopped. The modules that it reports are added to ``watched``."""
+        has_exited = False
+        while not (self._stop_requests or self._is_restart_requested):
+            for path, state in child.read_reports(POLL_S):
+                watched.setdefault(path, state)
+            if not has_exited and child.process.poll() is not None:
+                has_exited = True
+                child.kill()  # It may have left processes behind.
+                _say(f"the node exited with status {child.process.returncode}; waiting for a change")
+
+            changed = _changed_files(watched)
+            if has_exited:
+                # The node cannot have reported a module that it failed to find.
+                changed += sorted(set(self._nearby_modules()) - nearby_modules)
+            if changed:
+                _say(f"{os.path.relpath(changed[0])} changed; restarting")
+                time.sleep(POLL_S)  # An editor may save in several steps, or save several files.
+                return
+
+    def _stop(self, child: _Child) -> None:
+        """Let the child stop gracefully, unless it takes too long or the user insists."""
+        child.process.terminate()
+        deadline = time.monotonic() + STOP_S_MAX
+        while child.process.poll() is None and self._stop_requests < 2:
+            if time.monotonic() >= deadline:
+                _say(f"the node did not stop within {STOP_S_MAX:g} s; killing it")
+                break
+            child.read_reports(POLL_S)  # Otherwise, an import during shutdown could block.
+        child.kill()
+        child.close()
+
+    def _nearby_modules(self) -> Iterable[str]:
+        for pattern in ("*.py", "*/*.py"):
+            # A directory may disappear while it is listed, as the node's temporary ones do.
+            with suppress(FileNotFoundError):
+                yield from map(str, self._directory.glob(pattern))
+
+    def _request_stop(self, number: int, frame: FrameType | None) -> None:
+        self._stop_requests += 1
+
+    def _request_restart(self, number: int, frame: FrameType | None) -> None:
+        self._is_restart_requested = True
+
+
+class _Child:
+    """One run of the command, with the processes that it starts."""
+
+    def __init__(self, command: Sequence[str]) -> None:
+        self._socket, child_end = socket.socketpair()
+        self._unread = b""
+        self._is_reporting = True
+        self._is_killed = False
+        with child_end:
+            # In a session of its own, the child gets only the signals that the supervisor sends, and not Ctrl-C too.
+            self.process = subprocess.Popen(
+                command,
+                env={**os.environ, SOCKET_VARIABLE: str(child_end.fileno())},
+                pass_fds=[child_end.fileno()],
+                start_new_session=True,
+            )
+
+    def read_reports(self, timeout_s: float) -> list[tuple[str, FileState]]:
+        """Wait up to ``timeout_s`` for reports, and return each module's file and its state at the import."""
+        readable, _, _ = select.select([self._socket] if self._is_reporting else [], [], [], timeout_s)
+        if not readable:
+            return []
+        data = self._socket.recv(65_536)
+        self._is_reporting = bool(data)
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        return [(path, state) for path, state in map(json.loads, lines)]
+
+    def kill(self) -> None:
+        """Kill the child and every process in its group."""
+        if self._is_killed:
+            return  # By now, the number may belong to another group.
+        self._is_killed = True
+        # macOS reports a group that has only zombies with PermissionError.
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
+    def close(self) -> None:
+        self._socket.close()
+
+
+def _changed_files(watched: dict[str, FileState]) -> list[str]:
+    return [path for path, state in watched.items() if file_state(path) != state]
+
+
+def _remove_bytecode(paths: Iterable[str]) -> None:
+    """Remove cached bytecode, which Python would reuse if a file was saved twice in one second with the same size."""
+    for path in paths:
+        if path.endswith(".py"):
+            with suppress(FileNotFoundError, PermissionError):
+                os.unlink(cache_from_source(path))
+
+
+def _say(text: str) -> None:
+    print(f"relay: {text}", file=sys.stderr, flush=True)
+
+
+# --- in the child -----------------------------------------------------------------------------------------------------
+
+
+def connect_to_supervisor() -> None:
+    """If a supervisor has started this process, report imports to it, and stop when it dies."""
+    if SOCKET_VARIABLE not in os.environ:
+        return
+    supervisor = socket.socket(fileno=int(os.environ.pop(SOCKET_VARIABLE)))
+    supervisor.set_inheritable(False)
+    sys.meta_path.insert(0, _ImportReporter(supervisor))
+    threading.Thread(target=_stop_when_closed, args=[supervisor], name="reloader", daemon=True).start()
+
+
+def _stop_when_closed(supervisor: socket.socket) -> None:
+    with suppress(ConnectionError):  # The supervisor has left reports unread.
+        supervisor.recv(1)
+    os.kill(os.getpid(), signal.SIGTERM)
+    time.sleep(STOP_S_MAX)
+    os.killpg(0, signal.SIGKILL)
+
+
+class _ImportReporter:
+    """A module finder that leaves the search to the others, and reports what they find outside installed packages."""
+
+    def __init__(self, supervisor: socket.socket) -> None:
+        self._supervisor = supervisor
+        self._ignored_directories = (Path(sysconfig.get_path("stdlib")), Path(__file__).parent.parent)
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        for finder in sys.meta_path:
+            if finder is self or not hasattr(finder, "find_spec"):
+                continue
+            spec = finder.find_spec(name, path, target)
+            if spec is not None:
+                if spec.has_location and spec.origin is not None:
+                    self._report(Path(spec.origin).absolute())
+                return spec
+        return None
+
+    def _report(self, file: Path) -> None:
+        is_installed = "site-packages" in file.parts or "dist-packages" in file.parts
+        if is_installed or any(map(file.is_relative_to, self._ignored_directories)):
+            return
+        with suppress(ConnectionError):  # The supervisor has died, which ``_stop_when_closed`` deals with.
+            self._supervisor.sendall(json.dumps([str(file), file_state(str(file))]).encode() + b"\n")
