@@ -5,6 +5,7 @@
     none                  ignored
     one, ``bytes``        passed unchanged, whatever its codec
     one, ``str``          raw and text bodies as UTF-8; JSON and MessagePack bodies must contain a string
+    one, a Protobuf class a protobuf or raw body in the binary form; JSON and MessagePack in the JSON mapping
     one, any other type   the whole JSON or MessagePack body as that type; if empty, the default value or ``{}``
     several               a JSON or MessagePack object with the parameters as keys; other keys are ignored. For a
                           WAMP client, its args by position and its kwargs by name
@@ -18,14 +19,15 @@ import inspect
 import typing
 from collections.abc import Callable
 from functools import partial
+from types import UnionType
 from typing import Any, Final
 
 import msgspec
 
 from relay.errors import BadBody, ConfigError, RelayError
-from relay.wire import kinds
+from relay.wire import kinds, protobuf_bodies
 from relay.wire._handler_errors import keep_outcome
-from relay.wire.bodies import decode_body
+from relay.wire.bodies import decode_body, encode_json, encode_msgpack
 
 CONTEXT_NAMES: Final = ("ctx", "context")
 """An unannotated parameter with one of these names receives the context."""
@@ -59,6 +61,7 @@ class ArgumentDecoder:
         "_decode_msgpack",
         "_default",
         "_has_several_parameters",
+        "_message_class",
         "_positional_only",
         "_type",
         "bare",
@@ -85,6 +88,8 @@ class ArgumentDecoder:
             self._has_several_parameters = True
             self._type = _define_body_struct(body_parameters)
 
+        self._message_class = _find_message_class(self._type)
+
         # These select the fast paths in ``call``: a single positional parameter, and one that also needs no decoding.
         self._positional_only = bool(self._body_parameter) and not self.context and _is_first_positional(function)
         self.bare = self._positional_only and self._type is bytes and self._default is inspect.Parameter.empty
@@ -94,8 +99,8 @@ class ArgumentDecoder:
         if built_in:
             return
         try:
-            self._decode_json = msgspec.json.Decoder(self._type).decode
-            self._decode_msgpack = msgspec.msgpack.Decoder(self._type).decode
+            self._decode_json = msgspec.json.Decoder(self._type, dec_hook=protobuf_bodies.from_builtins).decode
+            self._decode_msgpack = msgspec.msgpack.Decoder(self._type, dec_hook=protobuf_bodies.from_builtins).decode
         except TypeError as error:
             raise ConfigError(f"{where}: {error}") from None
 
@@ -129,7 +134,9 @@ class ArgumentDecoder:
 
     def _decode_single_argument(self, body: bytes, codec: int) -> Any:
         if not body and self._default is not inspect.Parameter.empty:
-            return self._default
+            # A Protobuf message in which no field is set has no bytes.
+            if codec != kinds.PROTOBUF or self._message_class is None:
+                return self._default
         if self._type is bytes:
             return body
         if self._type is str and codec in (kinds.RAW, kinds.TEXT):
@@ -158,7 +165,11 @@ class ArgumentDecoder:
     def _decode(self, body: bytes, codec: int) -> Any:
         try:
             if not body:
-                return self._decode_json(b"{}")
+                return (
+                    self._decode_json(b"{}")
+                    if self._message_class is None
+                    else decode_body(body, kinds.PROTOBUF, self._message_class)
+                )
             if codec == kinds.JSON:
                 return self._decode_json(body)
             if codec == kinds.MSGPACK:
@@ -169,26 +180,40 @@ class ArgumentDecoder:
             raise BadBody(f"the body does not fit the handler: {error}") from None
         if self._has_several_parameters:
             raise BadBody("the body must be a json or msgpack object")
-        return decode_body(body, codec, self._type)
+        return decode_body(body, codec, self._message_class or self._type)
 
 
 def encode(value: Any, codec: int) -> tuple[bytes, int]:
     """Encode a handler's result, and return the body and its codec.
 
     Bytes are sent raw. Other values are encoded with the caller's codec if that is JSON or MessagePack. With any other
-    codec, strings are sent as text and all other values as JSON. If the value cannot be encoded, the exception from
-    msgspec propagates.
+    codec, strings are sent as text, Protobuf messages as protobuf and all other values as JSON. If the value cannot be
+    encoded, the encoder's exception propagates.
     """
     # Fast path: bytes are sent as they are, whatever the caller's codec.
     if type(value) is bytes:
         return value, kinds.RAW
     if codec == kinds.MSGPACK and not isinstance(value, (bytes, bytearray, memoryview)):
-        return msgspec.msgpack.encode(value), kinds.MSGPACK
+        return encode_msgpack(value), kinds.MSGPACK
     if isinstance(value, str) and codec != kinds.JSON:
         return value.encode(), kinds.TEXT
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), kinds.RAW
-    return msgspec.json.encode(value), kinds.JSON
+    # Looking for a Protobuf message only after a failure saves other results 0.1 us.
+    try:
+        return msgspec.json.encode(value), kinds.JSON
+    except TypeError:
+        pass
+    if codec not in (kinds.JSON, kinds.WAMP) and protobuf_bodies.is_message(value):
+        return value.SerializeToString(), kinds.PROTOBUF
+    return encode_json(value), kinds.JSON
+
+
+def _find_message_class(annotation: Any) -> type | None:
+    """Return the Protobuf class of a parameter annotated as ``Class`` or ``Class | None``, if it has one."""
+    is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
+    members = typing.get_args(annotation) if is_union else (annotation,)
+    return next(filter(protobuf_bodies.is_message_class, members), None)
 
 
 def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> list[tuple[str, Any, Any]]:

@@ -16,6 +16,7 @@ from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.events import fields_of
 from relay.wire.message import Message
+from relay.wire.protobuf_bodies import is_message
 from relay.wire.trace_context import with_trace_context_of
 
 if TYPE_CHECKING:
@@ -143,7 +144,8 @@ class Context:
     def _build_message(
         self, kind: int, name: str, value: Any, metadata: dict[str, str] | None, extras: dict[str, Any] | None = None
     ) -> Message:
-        body, codec = encode(value, self.message.codec)
+        # Only a reply follows the caller's codec for a Protobuf message. Other receivers expect the binary form.
+        body, codec = encode(value, kinds.PROTOBUF if is_message(value) else self.message.codec)
         fields = fields_of({**(extras or {}), "metadata": metadata}) if extras or metadata else None
         return Message(kind, name, body, codec, fields=with_trace_context_of(fields, self.message.fields))
 

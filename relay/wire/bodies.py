@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from relay.errors import BadBody
-from relay.wire import kinds
+from relay.wire import kinds, protobuf_bodies
 
 T = TypeVar("T")
 
@@ -23,36 +23,44 @@ error would then affect the recipient instead of the sender.
 """
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 
+encode_json: Final = msgspec.json.Encoder(enc_hook=protobuf_bodies.to_builtins).encode
+encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=protobuf_bodies.to_builtins).encode
+
 
 def encode_body(value: Any, codec: int) -> bytes:
     """Encode ``value`` with ``codec``. Raises ``BadBody`` if the value or the codec is not supported."""
     try:
         if codec in (kinds.JSON, kinds.WAMP):
-            return msgspec.json.encode(value)
+            return encode_json(value)
         if codec == kinds.MSGPACK:
-            return msgspec.msgpack.encode(value)
+            return encode_msgpack(value)
         if codec == kinds.TEXT and isinstance(value, str):
             return value.encode()
         if codec == kinds.RAW and isinstance(value, (bytes, bytearray, memoryview)):
             return bytes(value)
+        if codec in (kinds.PROTOBUF, kinds.RAW) and protobuf_bodies.is_message(value):
+            return protobuf_bodies.serialize(value)
     except _ERRORS as error:
         raise BadBody(f"the body cannot be written as {kinds.CODECS[codec]}: {error}") from None
     raise BadBody(f"a {type(value).__name__} cannot be written as {kinds.CODECS.get(codec, f'codec {codec}')}")
 
 
 def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
-    """Decode ``body`` as ``type``, which may be any type that msgspec supports.
+    """Decode ``body`` as ``type``, which may be any type that msgspec supports, or a generated Protobuf class.
 
     The ``raw`` codec yields bytes, and ``text`` yields a string. ``json`` and ``msgpack`` yield the value that was
-    encoded. ``wamp`` yields a dictionary of args and kwargs.
+    encoded. ``wamp`` yields a dictionary of args and kwargs. A Protobuf class is read from its binary form if the
+    codec is ``protobuf`` or ``raw``, and otherwise from its JSON mapping.
 
     Raises ``BadBody`` if the body is malformed, does not match ``type``, or has an unsupported codec.
     """
     try:
         if codec in (kinds.JSON, kinds.WAMP):
-            return msgspec.json.decode(body, type=type)
+            return msgspec.json.decode(body, type=type, dec_hook=protobuf_bodies.from_builtins)
         if codec == kinds.MSGPACK:
-            return msgspec.msgpack.decode(body, type=type)
+            return msgspec.msgpack.decode(body, type=type, dec_hook=protobuf_bodies.from_builtins)
+        if codec in (kinds.PROTOBUF, kinds.RAW) and protobuf_bodies.is_message_class(type):
+            return protobuf_bodies.parse(body, type)
         if codec == kinds.TEXT:
             return msgspec.convert(body.decode(), type)
         if codec == kinds.RAW:
@@ -65,12 +73,15 @@ def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
 def body_of(value: Any) -> tuple[bytes, int]:
     """Encode ``value``, choosing the codec from its type. Return the body and the codec.
 
-    Bytes use the ``raw`` codec, strings use ``text``, and anything else uses ``json``.
+    Bytes use the ``raw`` codec, strings use ``text``, Protobuf messages use ``protobuf``, and anything else uses
+    ``json``.
     """
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), kinds.RAW
     if isinstance(value, str):
         return encode_body(value, kinds.TEXT), kinds.TEXT
+    if protobuf_bodies.is_message(value):
+        return protobuf_bodies.serialize(value), kinds.PROTOBUF
     return encode_body(value, kinds.JSON), kinds.JSON
 
 

@@ -7,7 +7,7 @@ Both the clients and in-process applications use it.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypedDict
+from typing import Any, TypedDict, TypeVar
 
 import msgspec
 
@@ -15,6 +15,8 @@ from relay.errors import BadBody
 from relay.wire import handshake, kinds
 from relay.wire.bodies import body_of, decode_body, encode_body
 from relay.wire.message import Fields, Message
+
+T = TypeVar("T")
 
 INFLATE_RATIO_MAX = 100
 INFLATE_BYTES_MAX = 16_777_216
@@ -80,6 +82,14 @@ class Event:
             codec = self.message.codec
             self._value = decode_body(self.body, codec) if codec in _SUPPORTED_CODECS else self.body
         return self._value
+
+    def decode(self, type: type[T]) -> T:
+        """Return the body as ``type``: a generated Protobuf class, or any type that msgspec supports.
+
+        Raises ``BadBody`` if the body does not fit, or ``FilterError`` if it is corrupt.
+        """
+        value: T = decode_body(self.body, self.message.codec, type)
+        return value
 
     @property
     def sender_user(self) -> str:
@@ -154,8 +164,8 @@ class History(msgspec.Struct, frozen=True):
 def encode(value: Any, codec: str | int | None) -> tuple[bytes, int]:
     """Encode ``value`` and return the body and the codec number. Raises ``BadBody``.
 
-    Without ``codec``, bytes are sent as raw, strings as text and anything else as JSON. For a codec that relay cannot
-    encode, bytes are passed through unchanged.
+    Without ``codec``, bytes are sent as raw, strings as text, Protobuf messages as protobuf and anything else as JSON.
+    For a codec that relay cannot encode, bytes are passed through unchanged.
     """
     if codec is None:
         return body_of(value)
