@@ -63,6 +63,9 @@ GIVE_WAY_S: Final = 0.001
 QUEUED_BYTES_MAX: Final = 65_536
 BEHIND_CHECK_S: Final = 0.02
 
+FORWARDED_CALLER_ID: Final = "worker"
+"""The ID of the session that stands in for a caller on another worker. No client's session can have it."""
+
 F = TypeVar("F", bound=Callable[..., Any])
 Decorated = TypeVar("Decorated", bound=Any)
 
@@ -548,5 +551,5 @@ def _is_congested(session: Session) -> bool:
     peer = session.peer
     if peer is None:
         # The caller of a forwarded call is connected to another worker, which limits what waits for it.
-        return session.identity.method != "worker"
+        return session.id != FORWARDED_CALLER_ID
     return peer.queued_bytes() > QUEUED_BYTES_MAX

@@ -12,6 +12,7 @@ from typing import Any
 from zope.interface import implementer
 
 from relay import errors
+from relay.app import FORWARDED_CALLER_ID
 from relay.app.routing import routes_of
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
@@ -154,7 +155,7 @@ class ProcedureServer:
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
         caller = Session(
             self._hub,
-            "worker",
+            FORWARDED_CALLER_ID,
             identity,
             Realm(realm, LocalDirectory()),
             device="",

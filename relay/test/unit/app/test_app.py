@@ -7,9 +7,10 @@ import json
 from collections.abc import AsyncIterator
 from typing import Any
 
+import attrs
 from twisted.internet.defer import CancelledError, Deferred
 
-from relay.app import GIVE_WAY_S, QUEUED_BYTES_MAX, REPLIES_PER_TURN_MAX, Context
+from relay.app import FORWARDED_CALLER_ID, GIVE_WAY_S, QUEUED_BYTES_MAX, REPLIES_PER_TURN_MAX, Context
 from relay.errors import (
     ApplicationError,
     BadBody,
@@ -385,6 +386,16 @@ class StreamTests(AppTestCase):
         self.clock.advance(0.1)
         self.assertEqual(len(answer.replies), REPLIES_PER_TURN_MAX)
         answer.cancel()
+
+    def test_disconnected_caller_pauses_generator_whatever_its_authenticator_is_called(self):
+        self.session.peer = None
+        self.session.identity = attrs.evolve(self.session.identity, method="worker")
+        self.assertEqual(len(self.call("streams.endless").replies), 1)
+
+    def test_caller_on_another_worker_does_not_pause_generator(self):
+        self.session.peer = None
+        self.session.id = FORWARDED_CALLER_ID
+        self.assertEqual(len(self.call("streams.endless").replies), REPLIES_PER_TURN_MAX)
 
     def test_error_ends_reply_stream(self):
         answer = self.call("streams.breaks")
