@@ -232,6 +232,7 @@ class Application:
         calls: Number of invocations by route, for the metrics.
         seconds: Time spent, by route.
         errors: Number of unexpected exceptions, by route.
+        plugin_by_procedure: The name of the plugin that answers calls to each name.
     """
 
     def __init__(self, node: INode, config: Handlers, clock: IReactorTime, metrics: Metrics) -> None:
@@ -244,6 +245,7 @@ class Application:
         self._unknown_routes: dict[str, Route] = {}
         self._running: set[Deferred[Any]] = set()
         self._stopping = False
+        self.plugin_by_procedure: dict[str, str] = {}
         self.calls = metrics.handler_calls
         self.seconds = metrics.handler_seconds
         self.errors = self._timer.errors
@@ -258,9 +260,12 @@ class Application:
         for plugin in plugins:
             if hasattr(plugin, "routes"):
                 runner = runner_for(plugin, self.clock)
+                plugin_name = getattr(plugin, "name", type(plugin).__name__)
                 for instance in plugin.routes():
                     for spec in routes_of(instance, getattr(instance, "prefix", "")):
                         self._add_route(spec, runner=runner)
+                        if spec.pull and not spec.unknown:
+                            self.plugin_by_procedure |= dict.fromkeys(spec.names, plugin_name)
 
     def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
         """Register the public methods of ``instance`` as routes.

@@ -113,7 +113,7 @@ class AdminService(NodeService):
         problems = node[HealthService].current_problems
         RevocationOperations(dispatcher, hub, core.sessions, auth.revocation_sync, auth.token_lifetime_s, problems)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
-        ProcedureOperations(dispatcher, hub)
+        ProcedureOperations(dispatcher, hub, core.application.plugin_by_procedure)
         RoomOperations(dispatcher, hub, _room_manager(node))
         WebhookOperations(dispatcher, node[WebhookService])
         BridgeOperations(dispatcher, hub.clock, _bridge_describer(node))

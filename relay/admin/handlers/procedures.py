@@ -21,7 +21,7 @@ from relay.core.authorization import is_allowed
 from relay.core.rpc.pending_calls import RoutedCall
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Mapping
 
     from relay.core.hub import Hub
     from relay.core.realm import Procedure, Registration
@@ -31,10 +31,17 @@ SHOWN_MAX: Final = 100
 
 
 class ProcedureOperations:
-    """Handles the ``procedure.*`` operations."""
+    """Handles the ``procedure.*`` operations.
 
-    def __init__(self, dispatcher: AdminDispatcher, hub: Hub) -> None:
+    Args:
+        plugin_by_procedure: The procedures of plugins, which exist in every realm, and the names of those plugins.
+    """
+
+    def __init__(
+        self, dispatcher: AdminDispatcher, hub: Hub, plugin_by_procedure: Mapping[str, str] | None = None
+    ) -> None:
         self._hub = hub
+        self._plugin_by_procedure = plugin_by_procedure or {}
         dispatcher.register(schema.LIST_PROCEDURES, self._list)
         dispatcher.register(schema.SHOW_PROCEDURE, self._show)
 
@@ -44,6 +51,8 @@ class ProcedureOperations:
 
     async def _list(self, request: ListProcedures, caller: Caller) -> ProcedurePage:
         procedures = self._realm_procedures(caller)
+        plugins = self._plugin_by_procedure if request.plugins else {}
+        known_names = procedures.keys() | plugins.keys() if plugins else procedures
         matches = name_filter(request.pattern, request.search)
 
         def rank(name: str) -> int:
@@ -54,14 +63,21 @@ class ProcedureOperations:
 
         names, next_cursor = await select_page(
             self._hub.clock,
-            keys_to_scan(procedures, request.pattern, caller.only_rows),
+            keys_to_scan(known_names, request.pattern, caller.only_rows),
             lambda name: matches(name) and is_allowed(caller.name_permissions, "call", "procedure", name),
             request.after,
             request.limit,
             None if request.order == "name" else rank,
         )
-        rows = tuple(_describe_procedure(procedures[name]) for name in names if name in procedures)
-        return ProcedurePage(procedures=rows, next=next_cursor)
+        rows = []
+        for name in names:
+            if name in procedures:
+                rows.append(_describe_procedure(procedures[name], plugins.get(name, "")))
+            elif name in plugins:
+                rows.append(
+                    ProcedureShown(procedure=name, policy="", providers=(), pending=0, provided=0, plugin=plugins[name])
+                )
+        return ProcedurePage(procedures=tuple(rows), next=next_cursor)
 
     def _show(self, request: AskProcedure, caller: Caller) -> ProcedureSeen:
         procedure = self._realm_procedures(caller).get(request.procedure)
@@ -77,13 +93,14 @@ class ProcedureOperations:
         )
 
 
-def _describe_procedure(procedure: Procedure) -> ProcedureShown:
+def _describe_procedure(procedure: Procedure, plugin: str) -> ProcedureShown:
     return ProcedureShown(
         procedure=procedure.name,
         policy=procedure.policy,
         pending=_count_pending(procedure),
         provided=len(procedure.providers),
         providers=tuple(provider.session.id for provider in procedure.providers[:SHOWN_MAX]),
+        plugin=plugin,
     )
 
 

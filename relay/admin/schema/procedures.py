@@ -30,6 +30,7 @@ class ListProcedures(Request, frozen=True, kw_only=True):
     order: Annotated[
         Literal["name", "pending", "providers"], field(5, "sort by name, most pending calls or most providers")
     ] = "name"
+    plugins: Annotated[bool, field(6, "also list the procedures of plugins")] = False
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
@@ -41,6 +42,7 @@ class ProcedureShown(Reply, frozen=True, kw_only=True):
     providers: Annotated[tuple[str, ...], field(3, "the sessions that provide it, up to 100 per node", "all")]
     pending: Annotated[int, field(4, "number of pending calls", "sum")]
     provided: Annotated[int, field(5, "number of sessions that provide it", "sum")]
+    plugin: Annotated[str, field(6, "the plugin that handles it; set only if the request has `plugins`")] = ""
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
@@ -89,7 +91,7 @@ class ProcedureSeen(FromNodes, frozen=True, kw_only=True):
 
 LIST_PROCEDURES: Final = Operation(
     name="procedure.list",
-    about="List the procedures that clients provide.",
+    about="List the procedures that clients provide, and optionally those of plugins.",
     request=ListProcedures,
     reply=ProcedurePage,
     permission="read",

@@ -51,7 +51,7 @@ class ListTests(ApiCase):
         self.addCleanup(shutil.rmtree, folder)
         SessionOperations(self.dispatcher, core.hub, core.sessions)
         UserOperations(self.dispatcher, core.hub, core.router, core.sessions.memberships)
-        ProcedureOperations(self.dispatcher, core.hub)
+        ProcedureOperations(self.dispatcher, core.hub, {"orders.status": "shop", "stock.count": "shop"})
         self.use(ApiConfig(this_machine="read"))
 
     def test_users_are_sorted_and_searched(self):
@@ -136,6 +136,20 @@ class ListTests(ApiCase):
         self.assertEqual([(row["user"], row["pending"]) for row in result["providers"]], [("ann", 1)])
         self.assertEqual([row["user"] for row in result["calls"]], ["bob"])
         self.assertEqual(self.json("procedure.show?procedure=nobody", method="GET")["providers"], [])
+
+    def test_procedures_of_plugins_are_not_listed_by_default(self):
+        self.assertEqual(self.json("procedure.list", method="GET")["procedures"], [])
+
+    def test_procedures_of_plugins_are_paged_with_those_of_clients(self):
+        self.core.connect("ann").send(kinds.REGISTER, "price.a")
+        first = self.json("procedure.list?plugins=true&limit=2", method="GET")
+        second = self.json(f"procedure.list?plugins=true&after={first['next']}", method="GET")
+        rows = [(row["procedure"], row["plugin"]) for row in first["procedures"] + second["procedures"]]
+        self.assertEqual(rows, [("orders.status", "shop"), ("price.a", ""), ("stock.count", "shop")])
+
+    def test_procedures_of_plugins_are_filtered(self):
+        result = self.json("procedure.list?plugins=true&pattern=stock.*&order=pending", method="GET")
+        self.assertEqual([row["procedure"] for row in result["procedures"]], ["stock.count"])
 
     def test_large_lists_are_scanned_in_short_steps(self):
         names = {f"room.{number * 7919 % MANY}": number for number in range(MANY)}

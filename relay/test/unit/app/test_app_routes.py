@@ -241,3 +241,26 @@ class UnknownTests(AppTestCase):
         assert provider is not None
         provider.pull(self.session, Message(kinds.PULL, "seen", fields={kinds.PROCEDURE: "unknowns.x"}), answer)
         self.assertEqual(answer.replies[0][0], b"unknown seen")
+
+
+class ListingTests(AppTestCase):
+    def test_only_names_that_answer_calls_are_listed(self):
+        class Stock:
+            @alias("old.count")
+            def count(self): ...
+
+            @push
+            def sold(self): ...
+
+            @unknown
+            def other(self): ...
+
+        class Shop:
+            name = "shop"
+
+            def routes(self):
+                return [Stock()]
+
+        self.app.use([Shop()])
+        self.app.add(Home())
+        self.assertEqual(self.app.plugin_by_procedure, {"stock.count": "shop", "old.count": "shop"})
