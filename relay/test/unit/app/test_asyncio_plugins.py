@@ -11,13 +11,16 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.internet.task import Clock
 
 from relay.app import Application, Context, route, use_asyncio
-from relay.config import Handlers
-from relay.errors import ApplicationError, Cancelled, ConfigError, Denied, InternalError, Unavailable
+from relay.config import Auth, Handlers
+from relay.core.auth.chain import AuthenticatorChain
+from relay.errors import ApplicationError, Cancelled, ConfigError, Denied, InternalError, Unauthenticated, Unavailable
 from relay.hooks import Hooks
 from relay.test.support.asyncio_clock import LoopClock
+from relay.test.support.fakes_app import FakePeer, identity
 from relay.test.support.fixtures.app import AppTestCase
 from relay.util.plugin_runner import CLEANUP_S_MAX, EAGER, current_runner, runner_for, uses_asyncio
 from relay.wire import kinds
+from relay.wire.handshake import Hello
 from relay.wire.message import Message
 
 
@@ -368,6 +371,31 @@ class HookTests(AsyncioTestCase):
         self.clock.advance(CLEANUP_S_MAX)
         self.successResultOf(stopped)
         self.assertEqual(len(self.log_lines("shop.tick is still running")), 1)
+
+
+class AuthenticatorTests(AsyncioTestCase):
+    def log_in(self, authenticate):
+        plugins = [OnAsyncio(authenticate=authenticate)]
+        chain = AuthenticatorChain(Auth(), self.clock, None, None, plugins, self.clock.seconds)
+        result = Deferred.fromCoroutine(chain.identify(Hello(token="t"), FakePeer()))
+        self.clock.advance(1)
+        return result
+
+    def test_accepts(self):
+        async def authenticate(hello, peer):
+            await asyncio.sleep(1)
+            return identity()
+
+        self.assertEqual(self.successResultOf(self.log_in(authenticate)).user, identity().user)
+
+    def test_rejects(self):
+        async def authenticate(hello, peer):
+            await asyncio.sleep(1)
+            raise Unauthenticated("unknown token")
+
+        self.assertIn(
+            "unknown token", self.failureResultOf(self.log_in(authenticate), Unauthenticated).getErrorMessage()
+        )
 
 
 class ChoiceTests(AsyncioTestCase):
