@@ -83,6 +83,7 @@ PLUGIN_SECTIONS: Final = {
         "relay.app:Context",
         "relay.app:Reply",
     ),
+    "Settings and asyncio": ("relay.app:PluginSettings", "relay.app:Secret", "relay.app:use_asyncio"),
     "Authentication": (
         "relay.interfaces:IAuthenticator",
         "relay.core.identity:Identity",
