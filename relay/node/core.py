@@ -161,6 +161,8 @@ class CoreService(NodeService):
 
     def drain(self) -> Deferred[None] | None:
         """Tell the other processes not to wait for this one."""
+        if self.router.queues.proxy is not None:
+            self.router.queues.proxy.holders.announce_departure()
         reachability = self.hub.reachability
         return None if reachability is None else reachability.announce_departure()
 

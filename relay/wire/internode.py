@@ -311,6 +311,8 @@ _ROLL_CALL: Final = 7
 """A leader that took over ``key_s`` seconds ago asks whether all consumers have registered with it."""
 _LONGEST_LEASE: Final = 8
 """A node announces in ``key_s`` the longest lease that its consumers have requested. Earlier versions ignore it."""
+_DEPARTING: Final = 9
+"""A node that is shutting down announces that it has no connected consumers left. Earlier versions ignore it."""
 
 
 class QueueRequest(msgspec.Struct, array_like=True, frozen=True):

@@ -10,7 +10,7 @@ The leader's own records can be wrong in two ways:
 Silence never counts as "no". While a node that matters cannot be asked, the request fails with ``Unavailable``, until
 the leases of that node's consumers must have expired. Each node announces the longest lease that its consumers have
 requested, and all nodes remember which others they have lost. A leader that has only just started thus learns of a
-missing node from the others.
+missing node from the others. A node that shuts down in order says so, and is not waited for.
 
 The roll call is unnecessary for a job that no former leader can have delivered; see ``Takeover.covers``.
 """
@@ -75,6 +75,7 @@ class Takeover:
 class _NodeRecord:
     longest_lease_s: float = 0.0
     lost_at_s: float | None = None
+    has_departed: bool = False
 
 
 class JobHolders:
@@ -169,18 +170,18 @@ class JobHolders:
         """Raise ``Unavailable`` if an unreachable node may have a lease from before a takeover ``elapsed_s`` ago."""
         members = self._nodes.members(realm, queue)
         for node in {*members, *self._records}.difference(self._nodes.reachable_nodes()):
+            record = self._records.get(node, _NodeRecord())
+            if record.has_departed:
+                continue
+            lost_for_s = 0.0 if record.lost_at_s is None else self._hub.clock.seconds() - record.lost_at_s
             # A member may have been in touch with the former leader, however long ago this node lost it.
-            silent_s = elapsed_s if node in members else max(elapsed_s, self._seconds_since_loss(node))
+            silent_s = elapsed_s if node in members else max(elapsed_s, lost_for_s)
             remaining_s = self._lease_horizon_s(node, queue) - silent_s
             if remaining_s > 0:
                 raise errors.Unavailable(
                     f"a worker on node {node_of(node)} may have the job, and that node cannot be reached; try again "
                     f"when it is back, or in {math.ceil(remaining_s)} s, when its leases have expired"
                 )
-
-    def _seconds_since_loss(self, node: NodeId) -> float:
-        lost_at_s = self._records[node].lost_at_s
-        return 0.0 if lost_at_s is None else self._hub.clock.seconds() - lost_at_s
 
     def _lease_horizon_s(self, node: NodeId, queue: str) -> float:
         """Return how long after a takeover a consumer on ``node`` may still have a lease from the former leader."""
@@ -204,12 +205,24 @@ class JobHolders:
         """Record the longest lease that a consumer on ``node`` has asked for."""
         self._record_of(node).longest_lease_s = lease_s
 
+    def announce_departure(self) -> None:
+        """Tell the other nodes not to wait for this one's leases. Call this after disconnecting the clients."""
+        if all(session.peer is None for session in self._sessions):
+            for node in self._nodes.reachable_nodes():
+                self._nodes.ask(node, "-", QueueRequest(internode._DEPARTING), Message(0))
+
+    def departure_announced(self, node: NodeId) -> None:
+        """Record that ``node`` is shutting down, which ends its sessions and their leases."""
+        self._record_of(node).has_departed = True
+
     def consumers_exported(self) -> None:
         """Note that consumers with jobs are on their way to another node, where a roll call may miss them."""
         self._migrating_until_s = self._hub.clock.seconds() + MIGRATION_S
 
     def node_ready(self, node: NodeId) -> None:
         """Handle a node that has appeared or returned."""
+        if node in self._records:
+            self._records[node].has_departed = False
         if self._longest_lease_s:
             self._announce_lease([node])
 

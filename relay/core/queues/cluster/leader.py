@@ -166,6 +166,8 @@ class QueueLeader:
             holders.answer(node, realm, request, message.seq)
         elif request.what == internode._LONGEST_LEASE:
             holders.lease_announced(node, request.key_s)
+        elif request.what == internode._DEPARTING:
+            holders.departure_announced(node)
         else:
             self._handle_state_change(node, session, request.what, message.name)
 

@@ -285,6 +285,28 @@ class MissingNodeTests(FaultCase):
         self.cluster.elect(2)
         self.assertEqual(self.cancel(offset), "refused")
 
+    def cancel_after_departure(self, has_returned=False):
+        offset = self.enqueue()
+        self.cluster.cores[3].queues.proxy.holders.announce_departure()
+        self.cluster.settle()
+        self.cluster.partition(3)
+        if has_returned:
+            self.cluster.join(3)
+            self.cluster.settle(1)
+            self.cluster.partition(3)
+        self.cluster.elect(2)
+        return self.cancel(offset)
+
+    def test_node_that_has_shut_down_in_order_does_not_count(self):
+        self.assertEqual(self.cancel_after_departure(), "cancelled")
+
+    def test_node_that_has_shut_down_counts_again_after_its_return(self):
+        self.assertEqual(self.cancel_after_departure(has_returned=True), "refused")
+
+    def test_node_with_a_connected_worker_announces_no_departure(self):
+        self.start_worker(3, credits=0)
+        self.assertEqual(self.cancel_after_departure(), "refused")
+
     def test_node_that_left_long_before_the_takeover_does_not_count(self):
         offset = self.enqueue()
         self.cluster.partition(3)
