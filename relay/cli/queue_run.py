@@ -225,6 +225,8 @@ def _show_stored(stored: dict[str, Any], as_json: bool) -> None:
         notes.append(stored["reason"])
     elif due_in_s:
         notes.append(f"due in {due_in_s} s")
+    if "last_error" in stored:
+        notes.append(f"last error: {stored['last_error']}")
     suffix = f"  [{'; '.join(notes)}]" if notes else ""
 
     line = f"{stored['offset']}  {stored.get('name', '')}  <{sender}>  {line}{suffix}"

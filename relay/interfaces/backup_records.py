@@ -44,6 +44,7 @@ class MessageRow(msgspec.Struct, array_like=True, gc=False):
     ordering_key: str
     frame: bytes
     reason: str | None
+    last_error: str = ""
 
 
 class HistoryRecord(msgspec.Struct, array_like=True, tag="history"):

@@ -305,13 +305,19 @@ class QueueSettlement(msgspec.Struct):
     deliveries: int = 0
     due_ms: int = 0
     reason: str = ""
+    """Why the delivery failed. A retry without a reason leaves the message's last error as it is."""
     context: Any = None
     error: RelayError | None = None
     """``NotFound`` if the message does not exist."""
 
 
 class QueueItem(msgspec.Struct, frozen=True, gc=False):
-    """A stored queue message. ``reason`` is "" unless it is a dead letter."""
+    """A stored queue message.
+
+    Attributes:
+        reason: Why it became a dead letter, or "" if it is not one.
+        last_error: Why its latest delivery failed, or "" if none has failed or it is a dead letter.
+    """
 
     number: int
     at_ms: int
@@ -322,6 +328,7 @@ class QueueItem(msgspec.Struct, frozen=True, gc=False):
     ordering_key: str
     frame: bytes
     reason: str = ""
+    last_error: str = ""
 
 
 class QueueState(msgspec.Struct, frozen=True, gc=False):

@@ -193,6 +193,7 @@ def describe_queued(item: dict[str, Any]) -> QueuedShown:
         ordering_key=get("ordering_key", ""),
         deliveries=get("deliveries", 0),
         reason=get("reason", ""),
+        last_error=get("last_error", ""),
         state=get("state", ""),
         worker=get("worker", ""),
         **describe_body(b64decode(item["data"]), get("codec", kinds.RAW)),

@@ -25,7 +25,7 @@ class FindJobs(OneQueue, frozen=True, kw_only=True):
         str,
         field(
             3,
-            "only jobs whose body, name, sender, ordering key or reason contains this; case does not matter",
+            "only jobs whose body, name, sender, ordering key, reason or last error contains this, in any case",
             max_length=TEXT_LETTERS_MAX,
         ),
     ] = ""

@@ -118,13 +118,13 @@ async def find_jobs(queue: Queue, *, state: str, search: str, after: int, limit:
 
 
 def _contains(item: QueueItem, search: str) -> bool:
-    """Return whether a job's body, name, sender, ordering key or reason contains the case-folded ``search``."""
+    """Return whether a job's body, name, sender, ordering key or error contains the case-folded ``search``."""
     try:
         stored = decode_frame(item.frame)
     except errors.RemoteProtocolError:
         return False  # A damaged job has no text. It is still listed without a search.
     body = stored.body.decode(errors="replace")
-    texts = body, stored.name, stored.get(kinds.FROM_USER, ""), item.ordering_key, item.reason
+    texts = body, stored.name, stored.get(kinds.FROM_USER, ""), item.ordering_key, item.reason, item.last_error
     return any(search in text.casefold() for text in texts)
 
 
@@ -134,7 +134,9 @@ def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
     holder = holder_of(queue, item.number) if state == "running" else None
     if holder is not None:
         description["worker"] = _worker_id(holder)
-        description["deliveries"] = item.deliveries + 1  # The store counts a delivery only once it has failed.
+        # The store counts a delivery only once it has failed, as it has if the holder's lease has expired.
+        entry = None if queue.window is None else queue.window.entries.get(item.number)
+        description["deliveries"] = item.deliveries + 1 if entry is None else entry.deliveries
     return description
 
 
@@ -151,6 +153,7 @@ def describe_item(item: QueueItem) -> dict[str, Any]:
         "expires_at": item.expires_ms,
         "ordering_key": item.ordering_key,
         "reason": item.reason,
+        "last_error": item.last_error,
     }
     description.update({key: value for key, value in optional.items() if value})
 

@@ -79,7 +79,7 @@ class SettlementHandler:
         entry = self._take_held_entry(consumer, number)
         if entry.state == LEASED:
             entry.deliveries -= 1
-            self.retry(entry, delay_s, "released", done)
+            self.retry(entry, delay_s, "", done)
         elif done is not None:
             done(None)
 
@@ -167,11 +167,14 @@ class SettlementHandler:
         queue.run()
 
     def retry(self, entry: WindowEntry, delay_s: float | None, reason: str, done: Done | None = None) -> None:
-        """Schedule a retry after a failed delivery, or dead-letter the message after ``deliveries_max`` attempts."""
+        """Schedule a retry after a failed delivery, or dead-letter the message after ``deliveries_max`` attempts.
+
+        ``reason`` becomes the message's last error. It is "" if the delivery has not failed, but was released.
+        """
         queue = entry.queue
         rule = queue.rule
         if entry.deliveries >= rule.deliveries_max:
-            self.dead_letter(entry, f"{reason}, delivery {entry.deliveries}", done)
+            self.dead_letter(entry, f"{reason or 'released'}, delivery {entry.deliveries}", done)
             return
 
         if delay_s is None:
@@ -190,9 +193,11 @@ class SettlementHandler:
         else:
             queue.window.make_ready(entry, first=True)
 
-        self._submit(
-            QueueSettlement(queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms), entry, done
+        last_error = reason[:REASON_CHARS_MAX]
+        settlement = QueueSettlement(
+            queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms, last_error
         )
+        self._submit(settlement, entry, done)
 
     def dead_letter(self, entry: WindowEntry, reason: str, done: Done | None = None) -> None:
         """Move a message to the dead letters."""

@@ -214,7 +214,9 @@ class DataMove:
             if row.reason is not None:
                 settlements.append(QueueSettlement(*name, put.number, DEAD, row.deliveries, reason=row.reason))
             elif row.deliveries:
-                settlements.append(QueueSettlement(*name, put.number, RETRY, row.deliveries, row.due_ms))
+                settlements.append(
+                    QueueSettlement(*name, put.number, RETRY, row.deliveries, row.due_ms, row.last_error)
+                )
         if settlements:
             _raise_first_error(await _call(self._queues.settle, settlements))
 

@@ -229,7 +229,7 @@ class RedisQueues:
                 after = number
                 if body is None or status is None:
                     continue  # ``trim`` removes and reports it.
-                item = decode_or_skip(f"message {number} of queue {queue}", _decode_item, number, body, status)
+                item = decode_or_skip(f"message {number} of queue {queue}", _decode_item, number, body, status, dead)
                 if item is None:
                     continue
                 if dead or not 0 < item.expires_ms <= now_ms:
@@ -277,7 +277,8 @@ def _put_error(put: QueuePut, status: int) -> RelayError:
     return Full(OUT_OF_MEMORY if status == scripts.REDIS_FULL else TOO_MANY_QUEUES)
 
 
-def _decode_item(number: int, body: bytes, status: bytes) -> QueueItem:
+def _decode_item(number: int, body: bytes, status: bytes, is_dead: bool) -> QueueItem:
     at_ms, priority, ordering_key, frame = msgpack.decode(body)
     _, due_ms, expires_ms, deliveries, reason = msgpack.decode(status)
-    return QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, reason)
+    reason, last_error = (reason, "") if is_dead else ("", reason)
+    return QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, ordering_key, frame, reason, last_error)

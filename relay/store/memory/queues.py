@@ -329,12 +329,16 @@ class MemoryQueues:
             self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
         elif action == RETRY:
             item = queue.waiting.get(number)
-            queue.waiting.replace(
-                number, msgspec.structs.replace(item, deliveries=settlement.deliveries, due_ms=settlement.due_ms)
+            last_error = settlement.reason or item.last_error
+            item = msgspec.structs.replace(
+                item, deliveries=settlement.deliveries, due_ms=settlement.due_ms, last_error=last_error
             )
+            queue.waiting.replace(number, item)
         elif action == DEAD:
             item = queue.waiting.pop(number)
-            queue.dead.add(msgspec.structs.replace(item, deliveries=settlement.deliveries, reason=settlement.reason))
+            queue.dead.add(
+                msgspec.structs.replace(item, deliveries=settlement.deliveries, reason=settlement.reason, last_error="")
+            )
         elif action == REVIVED:
             item = queue.dead.pop(number)
             # Clear the expiry time, or the message would expire again at once.

@@ -5,7 +5,7 @@ Modules:
     writer, reader                 batched write transactions; concurrent queries
     history_writer, queue_writer   writes for channels and queues
     idempotency, last_values,
-    sessions                       the other kinds of stored data
+    sessions, last_errors          the other kinds of stored data
     row_cache, bulk_statements     cached metadata rows; multi-row SQL statements
     retention, free_space          incremental deletion; the file size limit
     file, schema, connection       opening and migrating the file

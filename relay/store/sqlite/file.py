@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 from relay.errors import ConfigError
 from relay.store.filesystem import File, OsFileSystem
 from relay.store.rollback_markers import FileGeneration, RollbackMarkers
-from relay.store.sqlite import metadata
+from relay.store.sqlite import last_errors, metadata
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_busy, is_corrupt, is_full
 from relay.store.sqlite.rollback_markers import advance_counter, check_wal_matches, generation_of
@@ -248,6 +248,7 @@ def prepare_schema(connection: sqlite3.Connection, path: str) -> None:
     if missing:
         raise ConfigError(describe_damage(path, f"table {missing[0]} is missing"))
 
+    last_errors.create_table(connection)
     create_metadata_indexes(connection, path, *metadata.INDEXES)
     mode = connection.execute("PRAGMA journal_mode = WAL").fetchone()[0]
     if mode != "wal":

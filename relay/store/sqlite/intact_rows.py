@@ -12,6 +12,7 @@ from typing import Final
 
 from relay.interfaces.records import HistoryQuery, Publication, QueueItem
 from relay.store.quota import READ_BYTES_MAX
+from relay.store.sqlite import last_errors
 from relay.store.sqlite.checksums import is_row_intact
 from relay.store.sqlite.packing import unpack
 
@@ -22,11 +23,12 @@ _PUBLICATIONS: Final = (
 )
 _MESSAGES: Final = (
     "SELECT number, at_ms, due_ms, expires_ms, priority, deliveries, CAST(ordering_key AS BLOB), CAST(frame AS BLOB),"
-    " CAST({reason} AS BLOB), checksum FROM {table} WHERE realm = ? AND queue = ? AND generation = ? AND number > ?"
-    " AND (expires_ms = 0 OR expires_ms > ?) ORDER BY number"
+    " CAST({reason} AS BLOB), CAST({last_error} AS BLOB), checksum FROM {table} m"
+    " WHERE realm = ? AND queue = ? AND generation = ? AND number > ? AND (expires_ms = 0 OR expires_ms > ?)"
+    " ORDER BY number"
 )
-_WAITING: Final = _MESSAGES.format(table="messages", reason="''")
-_DEAD: Final = _MESSAGES.format(table="dead", reason="reason")
+_WAITING: Final = _MESSAGES.format(table="messages", reason="''", last_error=last_errors.OF_MESSAGE)
+_DEAD: Final = _MESSAGES.format(table="dead", reason="reason", last_error="''")
 
 
 def read_publications(
@@ -70,12 +72,12 @@ def read_messages(
     items = []
     bytes_left = READ_BYTES_MAX
     with closing(connection.execute(_DEAD if dead else _WAITING, parameters)) as rows:
-        for *numbers, encoded_key, frame, reason, stored_checksum in rows:
+        for *numbers, encoded_key, frame, reason, last_error, stored_checksum in rows:
             key = _decode_text(encoded_key)
             if not is_row_intact(stored_checksum, frame, (queue, *numbers), key):
                 continue
 
-            columns = [*numbers, key, frame, _decode_text(reason)]
+            columns = [*numbers, key, frame, _decode_text(reason), _decode_text(last_error)]
             items.append(QueueItem(*columns))
             bytes_left -= len(frame)
             if len(items) >= limit or bytes_left <= 0:

@@ -28,6 +28,7 @@ INDEXES: Final = (
     MetadataIndex("queues_copy", "queues", "realm,queue,last,generation,dead_generation,paused"),
     MetadataIndex("queue_names_copy", "queue_names", "realm,name,queue"),
     MetadataIndex("dead_copy", "dead", "id,reason"),
+    MetadataIndex("last_errors_copy", "last_errors", "message,reason"),
     MetadataIndex("last_values_copy", "last_values", "realm,channel"),
     MetadataIndex("sessions_copy", "sessions", "id,dialect,realm,user,device,ends_ms"),
     MetadataIndex("session_messages_copy", "session_messages", "session,place,frame"),
@@ -57,8 +58,8 @@ def find_metadata_damage(connection: sqlite3.Connection) -> str:
     """Describe the first difference between the two copies of the metadata, or return ""."""
     tables = {name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
     for index in (*INDEXES, *NAME_INDEXES, POSITION_INDEX):
-        # A damaged dead letter affects nothing else, so it must not prevent the start.
-        if index.table in tables and index.table != "dead":
+        # A damaged dead letter or error text affects nothing else, so it must not prevent the start.
+        if index.table in tables and index.table not in ("dead", "last_errors"):
             problem: str = connection.execute(f"PRAGMA integrity_check({index.table})").fetchall()[0][0]
             if problem != "ok":
                 return " ".join(problem.split())

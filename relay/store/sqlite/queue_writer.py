@@ -11,6 +11,7 @@ from relay.errors import Full, NotFound, RelayError
 from relay.interfaces.records import ACKED, DEAD, REMOVED, RETRY, REVIVED, QueuePut, QueueSettlement
 from relay.store.idempotency import resolve_duplicate
 from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite import last_errors
 from relay.store.sqlite.bulk_statements import INSERT, BulkStatement
 from relay.store.sqlite.checksums import adjusted_checksum_sql, checksum
 from relay.store.sqlite.free_space import FreeSpace
@@ -47,6 +48,7 @@ _POSTPONE: Final = BulkStatement(
     + " FROM w WHERE messages.id = w.id",
     3,
 )
+_RECORD_ERROR: Final = BulkStatement(f"REPLACE INTO {last_errors.TABLE} VALUES {{rows}}", 2)
 _DEAD_LETTER: Final = BulkStatement(
     f"WITH w (id, deliveries, generation, reason) AS (VALUES {{rows}}) INSERT INTO dead ({_COLUMNS}, reason)"
     " SELECT m.realm, m.queue, w.generation, m.number, m.at_ms, m.due_ms, m.expires_ms, m.priority,"
@@ -324,6 +326,8 @@ class QueueWriter:
             _POSTPONE.run(
                 connection, [(row_id, settlement.deliveries, settlement.due_ms) for row_id, _, settlement in matches]
             )
+            reasons = [(row_id, settlement.reason) for row_id, _, settlement in matches if settlement.reason]
+            _RECORD_ERROR.run(connection, reasons)
             return
         if self._buffered_action == DEAD:
             rows = [

@@ -17,7 +17,7 @@ from relay.errors import NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication, QueueItem, QueueState
 from relay.store.purge_counters import counter_index
 from relay.store.quota import READ_BYTES_MAX
-from relay.store.sqlite import intact_rows
+from relay.store.sqlite import intact_rows, last_errors
 from relay.store.sqlite.bulk_statements import parse_integer_rows
 from relay.store.sqlite.checksums import ChecksumMismatch, OnDamage, is_intact, is_row_intact, raise_damage
 from relay.store.sqlite.errors import is_busy, is_damaged_row
@@ -62,7 +62,7 @@ _ITEMS: Final = (
     " AND number > ? AND (expires_ms = 0 OR expires_ms > ?) ORDER BY number LIMIT ?)) w CROSS JOIN {table} m USING (id)"
     " WHERE before < ? ORDER BY w.number)"
 )
-_WAITING: Final = _ITEMS.format(table="messages", reason=", '' AS reason")
+_WAITING: Final = _ITEMS.format(table="messages", reason=f", {last_errors.OF_MESSAGE} AS reason")
 _DEAD: Final = _ITEMS.format(table="dead", reason="")
 _STATES: Final = (
     "SELECT r.name, n.name, q.waiting, q.dead, q.waiting_bytes + q.dead_bytes, ifnull((SELECT number FROM messages m"
@@ -212,7 +212,7 @@ class SqliteReader:
 
             try:
                 text, frames = execute(sql, (*parameters, limit, READ_BYTES_MAX)).fetchone()
-                return _decode_queue_items(queue_number, text, frames)
+                return _decode_queue_items(queue_number, text, frames, dead=dead)
             except sqlite3.Error as error:
                 if not is_damaged_row(error):
                     raise
@@ -351,7 +351,7 @@ def _select_page(
     return tuple(page)
 
 
-def _decode_queue_items(queue: int, text: str, frames: bytes | None) -> list[QueueItem]:
+def _decode_queue_items(queue: int, text: str, frames: bytes | None, *, dead: bool) -> list[QueueItem]:
     items = []
     start = 0
     try:
@@ -362,7 +362,10 @@ def _decode_queue_items(queue: int, text: str, frames: bytes | None) -> list[Que
                 stored_checksum, frame, queue + number + at_ms + due_ms + expires_ms + priority + deliveries, key
             ):
                 raise ChecksumMismatch(f"message {number} of queue {queue}")
-            items.append(QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, key, frame, reason))
+            reason, last_error = (reason, "") if dead else ("", reason)
+            items.append(
+                QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, key, frame, reason, last_error)
+            )
             start += size
     except (TypeError, ValueError, AttributeError):  # a column has changed its type
         raise ChecksumMismatch(f"a message of queue {queue}") from None

@@ -16,6 +16,7 @@
     queue_names       realm, name                           a number for each queue, never reused
     queues            realm, queue                          highest number, totals, generations, paused flag
     messages          realm, queue, generation, number; id  waiting messages
+    last_errors       message                               why they last failed (see ``last_errors``)
     dead              realm, queue, generation, number; id  dead letters, with the reason
     keys              realm, owner, key                     idempotency keys: position, expiry, digest
     users             realm, user                           last-seen times

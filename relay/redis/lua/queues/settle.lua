@@ -5,6 +5,7 @@ local function settle(name, number, action, deliveries, due, reason)
   if not status then return 0 end
   if action == RETRY then
     status[DELIVERIES], status[DUE] = deliveries, due
+    if reason ~= '' then status[REASON] = reason end
     redis.call('HSET', messages_key(list, name), number .. 's', cmsgpack.pack(status))
     return 1
   end

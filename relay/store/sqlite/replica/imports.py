@@ -143,7 +143,9 @@ def _import_queue(
             changes += [structs.replace(put, due_ms=NEVER_MS), settlements[-1]]
             continue
         if row.deliveries:
-            settlements.append(QueueSettlement(realm, name, put.number, RETRY, row.deliveries, row.due_ms))
+            settlements.append(
+                QueueSettlement(realm, name, put.number, RETRY, row.deliveries, row.due_ms, row.last_error)
+            )
         changes.append(put)
 
     if settlements:

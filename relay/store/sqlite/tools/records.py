@@ -19,6 +19,7 @@ from relay.interfaces.backup_records import (
     SessionRecord,
     SlotRecord,
 )
+from relay.store.sqlite import last_errors
 from relay.store.sqlite.checksums import TABLES, ChecksumMismatch, is_intact
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.packing import unpack
@@ -121,15 +122,17 @@ class StoreRecords:
 
     def _read_queues(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute
+        last_error = last_errors.OF_MESSAGE if last_errors.has_table(self._connection) else "''"
+        waiting_columns = f"{_MESSAGE}, NULL, {last_error}"
         for realm, name, realm_id, queue, last, paused, generation, dead_generation in execute(_QUEUES):
             if name.startswith(LOCAL_QUEUES) and not self._with_webhooks:
                 continue
 
-            waiting = self._read_verified("messages", f"{_MESSAGE}, NULL", _OF_QUEUE, realm_id, queue, generation)
+            waiting = self._read_verified("messages", waiting_columns, f"m {_OF_QUEUE}", realm_id, queue, generation)
             dead = self._read_verified("dead", f"{_MESSAGE}, reason", _OF_QUEUE, realm_id, queue, dead_generation)
             rows = heapq.merge(starmap(MessageRow, waiting), starmap(MessageRow, dead), key=attrgetter("number"))
             for part in _split_by_size(
-                rows, lambda row: len(row.frame) + len(row.ordering_key) + len(row.reason or "")
+                rows, lambda row: len(row.frame) + len(row.ordering_key) + len(row.reason or row.last_error)
             ):
                 yield QueueRecord(realm, name, bool(paused), part)
             yield QueueRecord(realm, name, bool(paused), [], last)

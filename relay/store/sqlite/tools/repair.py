@@ -21,7 +21,7 @@ import attrs
 
 from relay.errors import ConfigError
 from relay.store.quota import OVERHEAD_BYTES
-from relay.store.sqlite import metadata
+from relay.store.sqlite import last_errors, metadata
 from relay.store.sqlite.checksums import find_mismatches
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
@@ -51,6 +51,7 @@ _PRIMARY_KEYS: Final = {
     "publications": "id",
     "messages": "id",
     "dead": "id",
+    "last_errors": "message",
 }
 _ADDED_IN_VERSION: Final = dict.fromkeys(
     ("last_values", "sessions", "session_parts", "session_messages", "session_frames"), 4
@@ -66,7 +67,7 @@ _LARGE_TABLES: Final = {
 The second pass uses a different index, which may reach rows that corruption hides from the first.
 """
 _COLUMN_TYPES: Final = {"INTEGER": int, "TEXT": str, "BLOB": bytes}
-_DISPENSABLE_TABLES: Final = ("sessions", "session_messages", "last_values", "keys", "garbage")
+_DISPENSABLE_TABLES: Final = ("sessions", "session_messages", "last_values", "keys", "garbage", "last_errors")
 """The tables in which a doubtful row can be deleted without losing a whole realm, channel or queue."""
 
 RECOUNT: Final = f"""
@@ -223,6 +224,8 @@ def _repair_by_copying(path: str, problem: str) -> RepairReport:
         prepare_schema(new, new_path)
         version = old.execute("PRAGMA user_version").fetchone()[0]
         tables = [table for table in _PRIMARY_KEYS if version >= _ADDED_IN_VERSION.get(table, 0)]
+        if not last_errors.has_table(old):
+            tables.remove(last_errors.TABLE)
         unread = [table for table in tables if not _copy_table(old, new, table)]
         conflicts = _resolve_conflicts(old, new)
         _drop_damaged(new)
@@ -284,6 +287,7 @@ def _drop_damaged(connection: sqlite3.Connection) -> None:
                 "DELETE FROM sessions WHERE id IN (SELECT session FROM session_messages WHERE frame = ?)", key
             )
     connection.execute("DELETE FROM session_parts WHERE session NOT IN (SELECT id FROM sessions)")
+    connection.execute("DELETE FROM last_errors WHERE message NOT IN (SELECT id FROM messages)")
     connection.execute("COMMIT")
 
 

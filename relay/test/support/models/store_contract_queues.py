@@ -110,6 +110,42 @@ class QueueContract(Contract):
         self.assertEqual((item.deliveries, item.due_ms, item.frame), (3, self.now_ms + 500, b"m"))
         self.assertEqual((other.deliveries, other.due_ms), (0, 0))
 
+    async def fail_once(self) -> Any:
+        """Return a store whose only message is waiting for a retry."""
+        store = self.store()
+        await self.put(store, self.message())
+        await self.settle(store, 1, RETRY, deliveries=1, reason="first")
+        return store
+
+    async def test_retry_replaces_the_last_error(self) -> None:
+        store = await self.fail_once()
+        await self.settle(store, 1, RETRY, deliveries=2, reason="zweiter Fehler \N{SNOWMAN}")
+        (item,) = await self.load(store)
+        self.assertEqual((item.deliveries, item.last_error, item.reason), (2, "zweiter Fehler \N{SNOWMAN}", ""))
+
+    async def test_retry_without_a_reason_keeps_the_last_error(self) -> None:
+        store = await self.fail_once()
+        await self.settle(store, 1, RETRY, deliveries=1)
+        self.assertEqual([item.last_error for item in await self.load(store)], ["first"])
+
+    async def test_dead_letter_has_no_last_error(self) -> None:
+        store = await self.fail_once()
+        await self.settle(store, 1, DEAD, deliveries=2, reason="last")
+        (item,) = await self.load(store, dead=True)
+        self.assertEqual((item.reason, item.last_error), ("last", ""))
+
+    async def test_requeued_dead_letter_has_no_last_error(self) -> None:
+        store = await self.fail_once()
+        await self.settle(store, 1, DEAD, deliveries=2, reason="last")
+        await self.settle(store, 1, REVIVED)
+        self.assertEqual([item.last_error for item in await self.load(store)], [""])
+
+    async def test_new_message_does_not_inherit_a_last_error(self) -> None:
+        store = await self.fail_once()
+        await self.settle(store, 1, ACKED)
+        await self.put(store, self.message())
+        self.assertEqual([item.last_error for item in await self.load(store)], [""])
+
     async def test_dead_letter_is_stored_and_revived(self) -> None:
         store = self.store()
         await self.put(store, self.message(b"m", ordering_key="o", priority=2), self.message())

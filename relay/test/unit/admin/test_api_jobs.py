@@ -24,6 +24,7 @@ from relay.core.permissions import Permissions
 from relay.core.queues import _job_changes, _job_listing
 from relay.core.queues.cluster.claims import claim
 from relay.core.queues.cluster.failover import _give_up
+from relay.core.queues.settlement import REASON_CHARS_MAX
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
@@ -355,6 +356,52 @@ class RunNowTests(JobCase):
 
     def test_missing_job_is_gone(self):
         self.assertEqual(self.run_now(self.enqueue() + 1), "gone")
+
+
+class LastErrorTests(JobCase):
+    def setUp(self):
+        super().setUp()
+        self.worker = self.core.worker()
+        self.offset = self.enqueue()
+
+    def nack(self, **body):
+        self.worker.send(kinds.NACK, "jobs", body, offset=self.offset)
+        self.finish_work()
+
+    def shown(self):
+        job = self.execute("queue.job", offset=self.offset).job
+        return job.state, job.deliveries, job.last_error
+
+    def test_retrying_job_shows_its_attempts_and_its_last_error(self):
+        self.nack(reason="first", delay_ms=0)
+        self.nack(reason="second")
+        self.assertEqual(self.shown(), ("retrying", 2, "second"))
+
+    def test_expired_lease_is_an_error(self):
+        self.core.worker("slow", lease_ms=1000)
+        offset = self.enqueue(queue="slow")
+        self.core.pass_time(2)
+        job = self.execute("queue.job", queue="slow", offset=offset).job
+        self.assertEqual((job.deliveries, job.last_error), (1, "its lease expired"))
+
+    def test_running_a_job_keeps_its_last_error(self):
+        self.nack(reason="first")
+        self.execute("queue.run", offset=self.offset)
+        self.assertEqual(self.shown(), ("running", 2, "first"))
+
+    def test_releasing_a_job_keeps_its_last_error(self):
+        self.nack(reason="first", delay_ms=0)
+        self.nack(released=True, delay_ms=10_000)
+        self.assertEqual(self.shown(), ("retrying", 1, "first"))
+
+    def test_long_error_is_truncated(self):
+        self.nack(reason="x" * 10_000)
+        self.assertEqual(self.shown(), ("retrying", 1, "x" * REASON_CHARS_MAX))
+
+    def test_search_finds_the_last_error(self):
+        self.nack(reason="No such Mailbox")
+        self.enqueue()
+        self.assertEqual(self.found(search="mailbox"), [self.offset])
 
 
 class PriorityTests(JobCase):

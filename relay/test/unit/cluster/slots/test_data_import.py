@@ -126,7 +126,7 @@ class GrowthTests(ImportCase):
                 QueueSettlement("r", "jobs", 1, 0),
                 QueueSettlement("r", "cron", 1, 0),
                 QueueSettlement("r", "jobs", 2, DEAD, 7, reason="broken"),
-                QueueSettlement("r", "jobs", 3, RETRY, 2, 5),
+                QueueSettlement("r", "jobs", 3, RETRY, 2, 5, "timed out"),
             ],
             None,
         )
@@ -148,6 +148,7 @@ class GrowthTests(ImportCase):
             for message in self.messages(node, "jobs")
         ]
         self.assertEqual(waiting, [(3, b"2", 2, 5), (4, b"3", 0, 0)])
+        self.assertEqual([message.last_error for message in self.messages(node, "jobs")], ["timed out", ""])
         dead = [
             (message.number, message.deliveries, message.reason) for message in self.messages(node, "jobs", dead=True)
         ]
