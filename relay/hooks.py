@@ -18,6 +18,8 @@ A plugin can set ``message_names`` to a list of patterns. Its ``before_message``
 ``after_message`` hooks then run only for publications, pushes and calls whose names match one of the patterns. The
 remaining messages need no call to this plugin, so relay's C code (the fast path) can still route them.
 
+The application's hooks do not run for in-process sessions, so that a plugin's own client does not trigger them.
+
 Plugins run in order, and each receives the message returned by the previous one. No Deferred is created unless a hook
 actually suspends. If a hook raises a ``RelayError``, the client receives that error; any other exception becomes
 ``Refused``. In both cases, the error is counted in the metrics under the label ``PLUGIN.HOOK``.
@@ -73,7 +75,7 @@ Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 class PluginHook:
     """Wraps one hook of one plugin to time it, count its errors and convert them to ``RelayError``."""
 
-    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "label")
+    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "label", "sees_in_process")
 
     def __init__(
         self,
@@ -85,6 +87,8 @@ class PluginHook:
     ) -> None:
         self._start = runner.start
         self.label = label
+        self.sees_in_process = False
+        """Whether the hook also runs for in-process sessions."""
         self._is_awaited = awaited
         self._function = runner.adapt(function)
         self._timer = operations
@@ -95,6 +99,9 @@ class PluginHook:
 
     def __call__(self, *args: Any) -> Result | Deferred[Result]:
         """Call the hook and return its result, or a Deferred if the hook suspends."""
+        # The first argument is the session, except in ``accept`` and ``tick``.
+        if args and getattr(args[0], "is_in_process", False) and not self.sees_in_process:
+            return None
         timer = self._timer
         started_at = timer.now()
         try:
@@ -210,6 +217,7 @@ class Hooks:
         self._clock = clock
         self._timer = CallTimer(clock, slow_operation_ms)
         self._tick_loops: list[LoopingCall] = []
+        self._built_in_ids: set[int] = set()
         self._background: set[Deferred[Any]] = set()
         self._ticking: set[PluginHook] = set()
         self.seconds = self._timer.seconds
@@ -263,7 +271,8 @@ class Hooks:
         self._timer.on_hook = told
 
     def add(self, plugin: Any) -> None:
-        """Add a plugin whose hooks run after the existing ones."""
+        """Add a built-in plugin, whose hooks run after the existing ones, and also for in-process sessions."""
+        self._built_in_ids.add(id(plugin))
         self.use((*self._plugins, plugin))
 
     async def start(self, node: INode) -> None:
@@ -329,6 +338,7 @@ class Hooks:
                 steps.append(PluginHook(label, function, self._timer, is_awaited, runner))
             else:
                 steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns, runner))
+            steps[-1].sees_in_process = id(plugin) in self._built_in_ids
         return steps
 
     @staticmethod

@@ -19,7 +19,7 @@ import attrs
 from relay.wire.rooms import Properties
 
 if TYPE_CHECKING:
-    from relay.interfaces import INode
+    from relay.interfaces import IConnectableNode
 
 Key = TypeVar("Key")
 Thing = TypeVar("Thing")
@@ -99,7 +99,7 @@ class Room:
     """The players by ID, including disconnected ones."""
     watchers: dict[str, Member]
     """The spectators by ID."""
-    node: INode
+    node: IConnectableNode
     runner: Runner
 
     # --- to override ------------------------------------------------------------------------------------------------

@@ -660,6 +660,22 @@ class Client(QueueCalls):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    # --- for the node that hosts an in-process client ---------------------------------------------------------------
+
+    def _suspend_consumers(self, is_suspended: bool) -> None:
+        """Stop or resume the deliveries from all queues. The messages that have arrived are still handled."""
+        self._driver.run(lambda now: self._core.consumers._set_suspended(is_suspended, now))
+
+    def _withdraw_procedures(self) -> None:
+        """Have the node send no further calls to this client's procedures."""
+        self._driver.run(self._core.registrations.release_all)
+
+    def _is_working(self) -> bool:
+        """Return whether any incoming call or queue message is unfinished."""
+        consumers = self._core.consumers
+        holds_messages = any(consumption.holdings._deliveries for consumption in consumers._listeners())
+        return bool(holds_messages or consumers.busy or len(self._core.calls))
+
     # --- direct connections -----------------------------------------------------------------------------------------
 
     async def direct(
@@ -759,7 +775,7 @@ class Settings(TypedDict, total=False):
 async def open_client(
     runtime: Runtime,
     draw: Callable[[], float],
-    urls: tuple[str, ...],
+    urls: tuple[str | Address, ...],
     *,
     prefer: bool = False,
     keep_trying: bool = False,
@@ -821,7 +837,7 @@ async def open_client(
         token=token if isinstance(token, str) else "",
         token_wanted=token_source is not None,
     )
-    addresses = [parse(url) for url in urls]
+    addresses = [url if isinstance(url, Address) else parse(url) for url in urls]
     options = options or ClientOptions()
     if keep_trying:
         options = msgspec.structs.replace(options, connect_rounds_max=0)

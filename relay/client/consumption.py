@@ -193,7 +193,8 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
         delivery = Delivery(event.message, self)
         self.holdings.add(delivery)
-        if self._ended or self.entry._is_paused or self._driver.core.closing:
+        core = self._driver.core
+        if self._ended or self.entry._is_paused or core.closing or core.consumers._is_suspended:
             self._release(delivery)  # It was in flight when the application stopped consuming.
         elif self._worker is None:
             self._items.append(delivery)

@@ -20,13 +20,11 @@ from typing import Any, Unpack
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.error import CannotListenError, DNSLookupError
 from twisted.internet.interfaces import (
-    IConsumer,
     IDelayedCall,
     IPushProducer,
     IReactorFDSet,
     IReadDescriptor,
     IResolutionReceiver,
-    ITransport,
 )
 from twisted.internet.protocol import DatagramProtocol, Factory, Protocol, connectionDone
 from twisted.logger import Logger
@@ -95,9 +93,9 @@ class _StreamProtocol(Protocol):
     # --- IProtocol ------------------------------------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        assert self.transport is not None
-        IConsumer(self.transport).registerProducer(self, True)
-        self._adapter.opened(_StreamTransport(self.transport))
+        transport: Any = self.transport
+        transport.registerProducer(self, True)
+        self._adapter.opened(_StreamTransport(transport))
 
     def dataReceived(self, data: bytes) -> None:
         self._adapter.received(data)
@@ -120,7 +118,7 @@ class _StreamProtocol(Protocol):
 class _StreamTransport:
     """Adapts a Twisted transport to ``relay.client.runtime.Transport``."""
 
-    def __init__(self, transport: ITransport) -> None:
+    def __init__(self, transport: Any) -> None:
         self._transport = transport
         self.write = transport.write
 
@@ -129,7 +127,7 @@ class _StreamTransport:
 
         The producer is unregistered first, because Twisted keeps a TLS connection open while it has a producer.
         """
-        IConsumer(self._transport).unregisterProducer()
+        self._transport.unregisterProducer()
         self._transport.loseConnection()
 
     def abort(self) -> None:
@@ -195,8 +193,9 @@ class _AddressReceiver:
 class TwistedRuntime:
     """Implements ``relay.client.runtime.Runtime`` on a Twisted reactor."""
 
-    def __init__(self, reactor: IReactor, options: ClientOptions) -> None:
-        make_steady(reactor)
+    def __init__(self, reactor: IReactor, options: ClientOptions, *, _keeps_clock: bool = False) -> None:
+        if not _keeps_clock:
+            make_steady(reactor)
         self._reactor = reactor
         self._options = options
         self._tls = options.tls

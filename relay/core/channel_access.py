@@ -173,7 +173,7 @@ def may_recover(session: Session, channel: str) -> bool:
 def subscribe_hook_for(session: Session, name: str) -> HttpHook | None:
     """Return the first subscribe hook that covers any channel of a subscription to ``name``."""
     hooks = session.hub.config.http_hooks
-    if not hooks:
+    if not hooks or session.is_in_process:
         return None
     _, kind, channel = subscription_request(name)
     if kind != "channel" or channel.startswith("$"):

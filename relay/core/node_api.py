@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import deferLater
 from zope.interface import implementer
 
@@ -16,7 +16,7 @@ from relay.core.channels.history_requests import next_cursor
 from relay.core.rpc.pending_calls import NodeCall
 from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
-from relay.interfaces import INode
+from relay.interfaces import IConnectableNode
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import internode, kinds
 from relay.wire.events import Event, History, compose
@@ -41,24 +41,41 @@ async def no_operations(name: str, request: Mapping[str, Any], realm: str) -> An
     raise errors.NotFound(f"there is no operation {name!r}")
 
 
+def no_clients(**settings: Any) -> Deferred[Any]:
+    """Refuse to open a client. Used when the core runs without a node's services."""
+    return fail(errors.Unsupported("connect needs a whole node"))
+
+
 DEFAULT_REALM: Final = "default"
 """The realm of listeners that do not set one."""
 STALENESS_FIELDS: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
 """Fields that allow a push to be dropped once it is stale."""
 
 
-@implementer(INode)
+@implementer(IConnectableNode)
 class NodeApi:
     """Lets code in the node publish, push, call clients and manage subscriptions. There is one per node.
 
     Messages sent through this API have no sender. Receivers see ``from_…`` fields only if the caller sets them.
     """
 
-    def __init__(self, hub: Hub, router: Router, sessions: SessionManager, operate: Operate = no_operations) -> None:
+    def __init__(
+        self,
+        hub: Hub,
+        router: Router,
+        sessions: SessionManager,
+        operate: Operate = no_operations,
+        connect: Callable[..., Deferred[Any]] = no_clients,
+    ) -> None:
         self._hub = hub
+        self._connect = connect
         self._operate = operate
         self._router = router
         self._sessions = sessions
+
+    def connect(self, **settings: Any) -> Deferred[Any]:
+        """Open a client that is connected in process."""
+        return self._connect(**settings)
 
     def push_session(self, session: Session, message: Message) -> None:
         """Send a push to one session. Raises ``NoReceiver`` when it has ended."""

@@ -10,6 +10,7 @@ from relay.util.token_bucket import TokenBucket
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.realm import Realm
+    from relay.core.sessions.session import Session
 
 
 def check_session_count(hub: Hub, realm: Realm) -> None:
@@ -21,16 +22,17 @@ def check_session_count(hub: Hub, realm: Realm) -> None:
         )
 
 
-def charge_deliveries(hub: Hub, realm: Realm, count: int) -> None:
+def charge_deliveries(hub: Hub, session: Session, count: int) -> None:
     """Charge a client's message to ``count`` receivers, or raise ``LimitExceeded`` if the realm is over its rate.
 
     The message that exceeds the rate is still accepted, so that no channel is too large to publish to.
     """
     limits = hub.config.limits
     rate = limits.realm_deliveries_per_s_max
-    if not rate:
+    if not rate or session.is_in_process:
         return
 
+    realm = session.realm
     now_s = hub.clock.seconds()
     depth = rate * limits.rate_burst_s
     bucket = realm.delivery_bucket

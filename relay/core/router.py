@@ -376,7 +376,7 @@ class Router:
         elif fields is not None and kinds.ALL in fields:
             authorize(session, "broadcast", "message", message.name)
             everyone = session.realm.sessions
-            charge_deliveries(hub, session.realm, len(everyone))
+            charge_deliveries(hub, session, len(everyone))
             reached = hub.deliver(outgoing, everyone, skip)
             self._forward_and_reply(session, message, outgoing, Target(internode.ALL), len(everyone), reached)
         else:

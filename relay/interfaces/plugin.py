@@ -128,6 +128,29 @@ class INode(Interface):
         """Undo ``subscribe_user``. Return False if the user was not subscribed."""
 
 
+class IConnectableNode(INode):
+    """The node that relay passes to plugins, handlers and rooms: an ``INode`` that can also open clients.
+
+    It is a separate interface, so that a test's own ``INode`` does not have to provide ``connect``.
+    """
+
+    def connect(**settings: Any) -> Deferred[Any]:
+        """Open the ordinary client, connected in process: ``client = await node.connect()``.
+
+        The client works until you close it or the node has stopped its plugins. Hooks do not run for it.
+
+        Args:
+            settings: ``realm`` is the realm to join, by default ``default``. ``user`` is the user that others see and
+                can address. ``permissions`` is a ``Permit``, or a dictionary as in the configuration; without it, the
+                client may do everything in its realm. ``options``, ``on_state``, ``on_gap``, ``on_notice``,
+                ``on_unclaimed`` and ``on_recovered`` are as for any client.
+
+        Returns:
+            A Deferred that fires with the ``Client``. It fails with ``ConfigError`` or ``BadName`` if a setting is
+            invalid, and with ``Unavailable`` if the node is not running.
+        """
+
+
 class IRelayPlugin(Interface):
     """Application code that runs inside the node. Only ``name`` is required; define the hooks that you need.
 

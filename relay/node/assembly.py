@@ -13,6 +13,7 @@ from relay.node.bridges.webhooks import WebhookService
 from relay.node.deployment import Deployment, choose_deployment
 from relay.node.handlers import HandlerService
 from relay.node.health import HealthService
+from relay.node.in_process.service import InProcessService
 from relay.node.listeners import ListenersService
 from relay.node.nat.direct import DirectPathService
 from relay.node.nat.files import FileService
@@ -52,6 +53,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
         from relay.node.http_hooks import HttpHookService
 
         yield HttpHookService
+    yield InProcessService
     yield HandlerService
     yield DirectPathService
     yield ProxyService

@@ -12,6 +12,7 @@ import math
 import os
 import random
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -102,7 +103,8 @@ class CoreService(NodeService):
         self.sessions = SessionManager(hub, self.router, self.node_id, prefix, os.urandom)
         self.dispatcher = AdminDispatcher(reactor)
 
-        self.node_api = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name)
+        connect = partial(_connect_in_process, node)
+        self.node_api = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name, connect)
         self.application = Application(self.node_api, config.handlers, reactor, hub.metrics)
         self.application.use(self.plugins)
         hub.add_local_providers(self.application.providers(), self.application.unknown())
@@ -222,6 +224,12 @@ class CoreService(NodeService):
         previous_runnable_s = self._runnable_s
         self._runnable_s = runnable_seconds()
         self.hub.overload.record_input_delay(self._input_delay_s(), period_s, self._runnable_s - previous_runnable_s)
+
+
+def _connect_in_process(node: NodeServices, **settings: Any) -> Deferred[Any]:
+    from relay.node.in_process.service import InProcessService  # That module imports this one.
+
+    return node[InProcessService].connect(**settings)
 
 
 def _memory_bytes() -> int:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.application.service import IService, MultiService
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import Deferred, fail, maybeDeferred
 from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 
@@ -46,6 +46,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from twisted.logger import LogEvent
 
+    from relay.client.api import Client
     from relay.http.message import Request
     from relay.node.workers.identity import WorkerIdentity
     from relay.protocols.listener import ListenerService
@@ -199,6 +200,18 @@ class RelayService(MultiService):
         result = RouterRequester(core.hub).request(caller, core.router.procedures.route_call, request)
         reply = result if isinstance(result, Message) else await result
         return Event(core.hub.prepare_for_handler(reply))
+
+    def connect(self, **settings: Any) -> Deferred[Client]:
+        """Open a client that is connected in process. ``settings`` are those of ``IConnectableNode.connect``.
+
+        Returns:
+            A Deferred that fires with the client, or fails with ``Unavailable`` if the service is not running.
+        """
+        try:
+            core = self._running_core()
+        except Unavailable as error:
+            return fail(error)
+        return core.node_api.connect(**settings)
 
     def _running_core(self) -> CoreService:
         if self.parts is None or not self.parts.running or self._failed:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
     from relay.admin.handlers.config import ConfigFile
-    from relay.interfaces import INode
+    from relay.interfaces import IConnectableNode
     from relay.interfaces.storage import IHistoryCatalog
     from relay.node.deployment import Deployment
     from relay.protocols.open_connections import OpenConnections
@@ -174,7 +174,7 @@ class NodeServices(MultiService):
         return service
 
     @property
-    def api(self) -> INode:
+    def api(self) -> IConnectableNode:
         """The node API, with which the services and routes of a protocol plugin can publish."""
         from relay.node.core import CoreService  # That module imports this one.
 

@@ -126,7 +126,9 @@ class SessionOperations:
     async def _select_sessions(self, request: EndSessions | RefreshSessions, caller: Caller) -> Iterable[Session]:
         if not request.everybody and not any(getattr(request, name) for name in schema.Sessions.__struct_fields__):
             raise errors.BadBody("select sessions with a filter, or set everybody")
-        return [session async for batch in self._find_sessions(request, caller) for session in batch]
+        sessions = [session async for batch in self._find_sessions(request, caller) for session in batch]
+        # An in-process client is part of the application. It has no credential, and would not reconnect.
+        return [session for session in sessions if not session.is_in_process]
 
     async def _find_sessions(
         self, request: schema.Sessions, caller: Caller, newest: NewestSessionsPage | None = None

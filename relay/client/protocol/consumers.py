@@ -57,6 +57,7 @@ class Consumers:
         self._timeout_s = options.request_timeout_s
         self._effects = effects
         self._entries: dict[str, ConsumerState] = {}
+        self._is_suspended = False
         self.busy = 0
         self.renews = False
         """Whether the server supports lease renewal."""
@@ -153,8 +154,8 @@ class Consumers:
 
     def release_all(self, now: float) -> None:
         """Stop deliveries because the client is closing. Running handlers continue."""
-        for queue in self._entries:
-            self._requests.ask(Message(kinds.UNCONSUME, queue), None, now, fate="done", forced=True, answer=_ignore)
+        for entry in self._entries.values():
+            self._send_unconsume(entry, now)
 
     def close(self, error: RelayError | None) -> None:
         """End all consumers because the client has closed."""
@@ -176,8 +177,22 @@ class Consumers:
         """Stop the deliveries to a consumer that is not being read."""
         if self._entries.get(entry.queue) is entry and not entry._is_paused:
             entry._is_paused = True
-            message = Message(kinds.UNCONSUME, entry.queue)
-            self._requests.ask(message, None, now, fate="done", forced=True, answer=_ignore)
+            self._send_unconsume(entry, now)
+
+    def _set_suspended(self, is_suspended: bool, now: float) -> None:
+        """Stop or resume the deliveries to all consumers, including those that are added meanwhile."""
+        if is_suspended == self._is_suspended or self._requests.closed is not None:
+            return
+        self._is_suspended = is_suspended
+        for entry in list(self._entries.values()):
+            if is_suspended:
+                self._send_unconsume(entry, now)
+            else:
+                self._send_consume(entry, now)
+
+    def _send_unconsume(self, entry: ConsumerState, now: float) -> None:
+        message = Message(kinds.UNCONSUME, entry.queue)
+        self._requests.ask(message, None, now, fate="done", forced=True, answer=_ignore)
 
     def _resume(self, entry: ConsumerState, now: float) -> None:
         if self._entries.get(entry.queue) is entry and self._requests.closed is None:
@@ -197,6 +212,8 @@ class Consumers:
             forced=True,
             answer=lambda result, now: self._handle_response(entry, result, now),
         )
+        if self._is_suspended:
+            self._send_unconsume(entry, now)  # The request above still confirms or rejects a new consumer.
 
     def _handle_response(self, entry: ConsumerState, result: Message | RelayError, now: float) -> None:
         entry.request = None

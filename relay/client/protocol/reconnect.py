@@ -138,6 +138,8 @@ class Address(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         if self.scheme == "unix":
             return f"unix:{self.path}"
+        if self.scheme == "in-process":
+            return self.scheme
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{self.scheme}://{host}:{self.port}{self.path}"
 

@@ -361,7 +361,7 @@ class ProcedureAuthorizer:
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
         """Authorize ``message`` if the session's role has an authorizer or rules. This is a plugin hook."""
-        settings = authorizer_for(self._hub.config.auth, session.identity.known_as, session.identity.realm)
+        settings = self._authorizer_of(session)
         if settings is None:
             return None
         queries = [_build_query(request, message) for request in access_requests_of(session, message)]
@@ -384,10 +384,16 @@ class ProcedureAuthorizer:
 
         The request passes unchecked if no authorizer is responsible for the session.
         """
-        settings = authorizer_for(self._hub.config.auth, session.identity.known_as, session.identity.realm)
+        settings = self._authorizer_of(session)
         if settings is not None:
             query = _build_query(request, None)
             _check_result(await self._call_authorizer(settings, session, query), query)
+
+    def _authorizer_of(self, session: Session) -> Procedures | Role | None:
+        identity = session.identity
+        if session.is_in_process and identity.own_permissions:
+            return None  # Its role is only a label.
+        return authorizer_for(self._hub.config.auth, identity.known_as, identity.realm)
 
     def _cached_results(self, session: Session) -> dict[AuthorizerQuery, AuthorizerResult]:
         """Return the session's cached results. They are discarded when its identity changes."""

@@ -114,7 +114,7 @@ class Channels:
         event, skip = self._build_event(rule, message, session)
         # A will has no client that could try again.
         if self._hub.config.limits.realm_deliveries_per_s_max and not is_will and not message.get(FROM_BROKER):
-            charge_deliveries(self._hub, session.realm, len(subscribers_of(session.realm, message.name)))
+            charge_deliveries(self._hub, session, len(subscribers_of(session.realm, message.name)))
         counter = self._hub.metrics.publications
         if counter is not None:
             counter.end_batch(1)

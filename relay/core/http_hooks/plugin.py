@@ -49,6 +49,8 @@ class HttpHooksPlugin:
 
     def before_message(self, session: Session, message: Message) -> Awaitable[Message | None] | None:
         """Ask the hook that is responsible for ``message``, if there is one."""
+        if session.is_in_process and message.kind != kinds.REGISTER:
+            return None
         if message.kind == kinds.PUBLISH:
             hook = find_hook(self._hooks, "publish", message.name)
             return None if hook is None else self._check_publication(hook, session, message)

@@ -21,7 +21,7 @@ from relay.core.rooms.matchmaking import Matchmaker
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment
 from relay.core.rooms.transport import RoomTransport
-from relay.interfaces import INode, IRooms
+from relay.interfaces import IConnectableNode, IRooms
 from relay.util.call_timing import CallTimer
 from relay.util.coroutines import shield
 from relay.util.node_ids import NodeMask
@@ -59,7 +59,7 @@ class RoomManager:
     def __init__(
         self,
         hub: Hub,
-        node: INode,
+        node: IConnectableNode,
         channels: Channels,
         connections: Mapping[Session, Connection],
         classes: RoomTypes,

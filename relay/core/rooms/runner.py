@@ -36,7 +36,7 @@ from relay.wire.rooms import RoomEvent, Seat
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
-    from relay.interfaces import INode
+    from relay.interfaces import IConnectableNode
 
 REPEAT_S: Final = 0.01
 """The delay before a snapshot is sent a second time.
@@ -60,7 +60,7 @@ class RoomEnvironment:
     """The dependencies that all of a node's rooms share. ``random_id(size)`` returns ``size`` random bytes as text."""
 
     hub: Hub
-    node: INode
+    node: IConnectableNode
     nodes: RoomTransport
     operations: CallTimer
     random_id: Callable[[int], str]

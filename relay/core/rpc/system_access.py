@@ -80,7 +80,7 @@ def check_provider(settings: Procedures | None, session: Session, pattern: str, 
     Args:
         prefix: Restricts ``pattern`` to the names that start with this prefix.
     """
-    if settings is None or session.identity.method in CONFIGURED_USER_METHODS:
+    if settings is None or session.is_in_process or session.identity.method in CONFIGURED_USER_METHODS:
         return
     for uri in _auth_procedures_in(settings, session.realm.name):
         name = to_name(uri)

@@ -7,6 +7,7 @@ rate_limit, outbox          inbound rate limits and the outbound send buffer
 session, stale_messages     one session and its resume buffer
 manager, tokens             the session lifecycle and credential expiry
 internal_session            a session for requests made from inside the node
+in_process                  the connection of a client that runs inside the node
 wills                       messages published when a client is lost
 persistence, replication    sessions that survive a restart or a node failure
 stored_subscriptions        which publications must wait until such sessions are on the node's disk

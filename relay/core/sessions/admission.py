@@ -217,6 +217,7 @@ class ConnectionAdmission:
 
         The request identifies the new user with a token or, if the session has permission, by name.
         """
+        _check_identity_may_change(session)
         options = read(message, BindOptions)
         if options.token:
             self._authenticate_token(session, message, options.token)
@@ -231,6 +232,7 @@ class ConnectionAdmission:
 
     def _refresh(self, session: Session, message: Message) -> None:
         """Handle a refresh request, which carries a new token for the same user."""
+        _check_identity_may_change(session)
         options = read(message, RefreshOptions)
         if not options.token:
             raise errors.BadBody("refresh needs a token")
@@ -350,3 +352,9 @@ class ConnectionAdmission:
             return duration_s
         disconnects.pause_while(migrations.congestion_check(), longest_s - duration_s)
         return longest_s
+
+
+def _check_identity_may_change(session: Session) -> None:
+    """Refuse a credential for an in-process session, in which a revocation would not take effect."""
+    if session.is_in_process:
+        raise errors.Unsupported("an in-process client keeps its identity; open another with node.connect(user=…)")

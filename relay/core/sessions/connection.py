@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import sys
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
@@ -101,6 +101,9 @@ class Connection(TimerEntry):
         "session",
         "state",
     )
+
+    is_in_process: ClassVar[bool] = False
+    """Whether the client runs inside the node. See ``relay.core.sessions.in_process``."""
 
     def __init__(self, admission: ConnectionAdmission, peer: IPeer) -> None:
         super().__init__()
@@ -334,6 +337,9 @@ class Connection(TimerEntry):
         if hello.version.partition(".")[0] != kinds.VERSION.partition(".")[0]:
             self.close(kinds.VERSION_MISMATCH, f"this server speaks protocol version {kinds.VERSION}")
             return
+        self._log_in(hello)
+
+    def _log_in(self, hello: Hello) -> None:
         try:
             self._admission.draining.check_hello(self, hello)
         except errors.Unavailable as error:

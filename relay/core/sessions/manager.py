@@ -90,7 +90,8 @@ class SessionManager:
         """Start a session, or continue the device's existing one, and send the welcome. Raises ``RelayError``."""
         hub = self._hub
         # A reload, revocation or logout may have arrived during any of the login's waits. Nothing waits after this.
-        identity = self.rights.revalidate(identity)
+        if not connection.is_in_process:
+            identity = self.rights.revalidate(identity)
         device = identity.device or hello.device
         if device:
             check_user(device, "device")
@@ -108,9 +109,10 @@ class SessionManager:
             return existing
 
         try:
-            if (identity.user, device) not in realm.devices:  # Otherwise it replaces a session.
-                check_session_count(hub, realm)
-            self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login), remote_sessions)
+            if not connection.is_in_process:
+                if (identity.user, device) not in realm.devices:  # Otherwise it replaces a session.
+                    check_session_count(hub, realm)
+                self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login), remote_sessions)
         except errors.RelayError:
             _drop_realm_if_empty(hub, realm)
             raise
@@ -118,6 +120,7 @@ class SessionManager:
         # If the replaced session was the realm's only one, the realm was removed with it.
         realm = hub.realms.setdefault(identity.realm, realm)
         session = self._create_session(identity, realm, device)
+        session.is_in_process = connection.is_in_process
         timing = hub.config.timing
         secret = ""
         if "resume" in hello.features and timing.resume_window_s > 0:
@@ -422,6 +425,8 @@ class SessionManager:
 
     def close(self, session: Session, reason: int, text: str = "") -> None:
         """Close a session permanently, for example because it was kicked, replaced, expired or revoked."""
+        if session.is_in_process and reason == kinds.KICKED:
+            return  # Its client would not reconnect, and the application would stay broken until a restart.
         if session.migration is not None and session.migration.intercept_close(reason, text):
             return
         connection = self.connections.get(session)

@@ -90,6 +90,9 @@ class SessionRights:
 
     def review(self, session: Session) -> bool:
         """Check the session's credentials again and update its permissions. Return False if the session was closed."""
+        if session.is_in_process:  # It has no credential.
+            self._recheck_subscriptions(session)
+            return True
         try:
             identity = self.revalidate(session.identity)
         except errors.Unauthenticated as error:

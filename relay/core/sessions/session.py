@@ -151,6 +151,7 @@ class Session:
         "id",
         "identity",
         "incoming_calls",
+        "is_in_process",
         "is_offline",
         "is_reconnect_expected",
         "migration",
@@ -255,6 +256,8 @@ class Session:
         """Protocol adapter state that survives reconnects, such as the client's acknowledgements."""
         self.persistent: PersistentSession | None = None
         """The session's persistence state, or None if the session does not survive a restart."""
+        self.is_in_process = False
+        """Whether the client runs inside the node, like one from ``node.connect()``."""
         self.is_offline = False
         """Whether the session has been disconnected for longer than the normal resume window.
 

@@ -40,10 +40,14 @@ class TokenIndex:
         return list(self._by_token.get((realm, token_id), ()))
 
     def of_user(self, realm: str, user: str) -> list[Session]:
-        """Return the sessions that are bound to a user or that authenticated as that user."""
+        """Return the sessions that are bound to a user or that authenticated as that user.
+
+        In-process sessions are left out, because they have no credential to revoke.
+        """
         local_realm = self._hub.realms.get(realm)
         bound = () if local_realm is None else local_realm.users.get(user, ())
-        return [*bound, *self._by_original_user.get((realm, user), ())]
+        sessions = [*bound, *self._by_original_user.get((realm, user), ())]
+        return [session for session in sessions if not session.is_in_process]
 
     def watch(self, session: Session) -> None:
         """Start tracking a session. Call this whenever it gets a new identity."""

@@ -29,6 +29,7 @@ def build_welcome(
     config = hub.config
     limits = config.limits
     expires_at = session.identity.expires_at
+    heartbeat_s = 0 if session.is_in_process else config.timing.heartbeat_for(hello.heartbeat_ms)
     return Welcome(
         session=session.id,
         node=node,
@@ -39,11 +40,11 @@ def build_welcome(
         received=session.received,
         resume_window_ms=int(config.timing.resume_window_s * 1000) if session.unacked is not None else 0,
         resume_ack_bytes=config.timing.resume_ack_bytes if session.unacked is not None else 0,
-        heartbeat_ms=int(config.timing.heartbeat_for(hello.heartbeat_ms) * 1000),
+        heartbeat_ms=int(heartbeat_s * 1000),
         expires_in_ms=None if expires_at is None else max(0, int((expires_at - hub.unix_time()) * 1000)),
         features=(*_features(session, hello), *hub.features),
         filters=tuple(filters.known()),
-        addresses=config.addresses,
+        addresses=() if session.is_in_process else config.addresses,
         subscriptions=subscriptions,
         limits=Limits(
             _frame_bytes_max(config, session.peer),

@@ -233,7 +233,7 @@ class MetaDirectory:
 
     def _kill_locally(self, request: Kill) -> int:
         others = [session for session in self._sessions_in(request.realm) if session.id != request.caller]
-        selected = [session for session in others if _is_selected(session, request)]
+        selected = [session for session in others if _is_selected(session, request) and not session.is_in_process]
         for session in selected:
             session.close(kinds.KICKED, request.text)
         return len(selected)

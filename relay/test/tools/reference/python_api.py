@@ -73,7 +73,12 @@ The interfaces for Python code that runs inside a node. The guides to [plugins](
 [`ApplicationError`](python-client.md#relayclientapplicationerror) as clients do.
 """
 PLUGIN_SECTIONS: Final = {
-    "Plugins and hooks": ("relay.interfaces:IRelayPlugin", "relay.interfaces:INode", "relay.interfaces:IPeer"),
+    "Plugins and hooks": (
+        "relay.interfaces:IRelayPlugin",
+        "relay.interfaces:INode",
+        "relay.interfaces:IConnectableNode",
+        "relay.interfaces:IPeer",
+    ),
     "Handlers": (
         "relay.app:call",
         "relay.app:push",

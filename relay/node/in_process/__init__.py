@@ -1,0 +1,5 @@
+"""Clients that run inside the node. ``relay.core.sessions.in_process`` says what their sessions may do.
+
+service     opens the clients of ``node.connect()``, and winds them down with the node
+runtime     the event loop adapter of those clients
+"""

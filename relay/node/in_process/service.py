@@ -1,0 +1,157 @@
+"""The service that opens the clients of ``node.connect()``, and winds them down with the node.
+
+the node begins to drain     they take no more jobs from queues
+its other clients have left  their procedures are left to other processes; running jobs and calls may finish
+the plugins have stopped     they are closed
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay.config.auth import Permit
+from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
+from relay.errors import ConfigError, LimitExceeded, Unavailable
+from relay.node.admission import AdmissionService
+from relay.node.core import CoreService
+from relay.node.service import NodeService, NodeServices
+from relay.util.plugin_runner import current_runner
+
+if TYPE_CHECKING:
+    from relay.client.api import Client
+    from relay.client.options import ClientOptions
+    from relay.node.in_process.runtime import InProcessRuntime
+
+log = Logger(namespace="relay.parts")
+
+CLIENTS_MAX: Final = 10_000
+CALLBACKS: Final = ("on_state", "on_gap", "on_notice", "on_unclaimed", "on_recovered")
+POLL_S: Final = 0.02
+CLOSE_S: Final = 1.0
+"""How long a client has for its last requests once the plugins have stopped. Its handlers have had their time."""
+
+
+class InProcessService(NodeService):
+    """Owns the clients that run inside this process."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._clients: dict[Client, InProcessRuntime] = {}
+        self._connecting: set[Deferred[Client]] = set()
+
+    def connect(
+        self,
+        *,
+        realm: str = "default",
+        user: str = "",
+        permissions: Permit | Mapping[str, Any] | None = None,
+        options: ClientOptions | None = None,
+        **callbacks: Any,
+    ) -> Deferred[Client]:
+        """Open a client. See ``IConnectableNode.connect``."""
+        for name in callbacks.keys() - CALLBACKS:
+            expected = ", ".join(("realm", "user", "permissions", "options", *CALLBACKS))
+            raise TypeError(f"connect() has no argument {name!r}; an in-process client takes {expected}")
+
+        connecting = Deferred.fromCoroutine(self._connect(realm, user, permissions, options, callbacks))
+
+        def untrack(result: Any) -> Any:
+            self._connecting.discard(connecting)
+            return result
+
+        self._connecting.add(connecting)
+        return connecting.addBoth(untrack)
+
+    async def _connect(
+        self,
+        realm: str,
+        user: str,
+        permissions: Permit | Mapping[str, Any] | None,
+        options: ClientOptions | None,
+        callbacks: dict[str, Any],
+    ) -> Client:
+        # Imported lazily: the client adds to start-up time, and many nodes have no use for it.
+        from relay.node.in_process.runtime import InProcessRuntime
+
+        if not self.running:
+            raise Unavailable("the node is not running; connect in a plugin's start, or later", outcome="not_done")
+        if len(self._clients) + len(self._connecting) >= CLIENTS_MAX:
+            raise LimitExceeded(
+                f"this process has {CLIENTS_MAX} in-process clients; close those that you are done with"
+            )
+
+        identity = in_process_identity(realm, user, _permit_of(permissions))
+        admission = self._node[AdmissionService].admission
+        # Nothing has been awaited yet, so the current runner is still that of the caller.
+        runtime = InProcessRuntime(self._node.reactor, admission, identity, options, current_runner())
+        client = await runtime.connect(**callbacks)
+
+        self._clients[client] = runtime
+        Deferred.fromCoroutine(client.wait_closed()).addCallback(lambda _: self._clients.pop(client))
+        client._suspend_consumers(self._is_draining())
+        return client
+
+    def _is_draining(self) -> bool:
+        return self._node.is_draining or self._node[AdmissionService].admission.draining.is_active
+
+    def tick(self, now_s: float) -> None:
+        """Take no jobs while the node drains, and take them again if an operator cancels that."""
+        self._update_consumers()
+
+    def _update_consumers(self) -> None:
+        for client in list(self._clients):
+            client._suspend_consumers(self._is_draining())
+
+    def drain(self) -> Deferred[None]:
+        """Wait for each client's jobs and incoming calls, for at most its ``close_timeout_s``."""
+        self._update_consumers()
+        finished = [Deferred.fromCoroutine(self._finish_work(client)) for client in list(self._clients)]
+        return gatherResults(finished).addCallback(lambda _: None)
+
+    async def _finish_work(self, client: Client) -> None:
+        reactor = self._node.reactor
+        # On a node that is alone, no calls arrive from outside any more, and a plugin's stop may need the procedures.
+        if self._node[CoreService].hub.remote_nodes is not None:
+            client._withdraw_procedures()
+
+        timeout_s = client.options.close_timeout_s
+        deadline_s = reactor.seconds() + timeout_s
+        while client._is_working():
+            if reactor.seconds() >= deadline_s:
+                log.warn(
+                    "an in-process client has not finished its jobs and calls within {timeout_s:g} s (close_timeout_s)",
+                    timeout_s=timeout_s,
+                )
+                return
+            await deferLater(reactor, POLL_S)
+
+    def stopService(self) -> Deferred[None]:
+        """Close the clients, and cancel their handlers. Unfinished jobs return to their queues."""
+        super().stopService()
+        for connecting in list(self._connecting):
+            connecting.cancel()
+        closed = [Deferred.fromCoroutine(self._close(*entry)) for entry in list(self._clients.items())]
+        return gatherResults(closed).addCallback(lambda _: None)
+
+    async def _close(self, client: Client, runtime: InProcessRuntime) -> None:
+        # Closing a client for the second time ends its wait.
+        timer = self._node.reactor.callLater(CLOSE_S, lambda: Deferred.fromCoroutine(client.close()))
+        await client.close()
+        if timer.active():
+            timer.cancel()
+        await runtime.cancel_tasks()
+
+
+def _permit_of(permissions: Permit | Mapping[str, Any] | None) -> Permit:
+    if permissions is None:
+        return ALL_PERMISSIONS
+    try:
+        return msgspec.convert(msgspec.to_builtins(permissions), Permit)
+    except (msgspec.ValidationError, TypeError) as error:
+        raise ConfigError(f"permissions: {error}; write them as in relay.yaml: {{'publish': ['news.**']}}") from None
