@@ -26,6 +26,8 @@ NODE = """
 import os, signal, subprocess, sys, time
 from relay.cli.reloader import connect_to_supervisor
 
+sys.dont_write_bytecode = False
+
 def stop(*_):
     print("draining", flush=True)
     if "stubborn" not in config:
