@@ -56,14 +56,13 @@ class LeaseClock:
         self._proposed: Operation | None = None
         self._next_poll: IDelayedCall | None = None
         machine.on_leadership = self._leadership_changed
-        machine.on_time = self._time_applied
+        machine.time_observers.append(self._time_applied)
 
     def stop(self) -> None:
         """Record the time that the leases have used up, if this node leads, and stop proposing."""
         if self._is_caught_up and self._proposed is None and len(self._machine.state.leases):
             self._propose(AdvanceTime(self.now_ms(), self._term))
         self._machine.on_leadership = None
-        self._machine.on_time = None
         self._leadership_changed(0)
 
     def now_ms(self) -> int:

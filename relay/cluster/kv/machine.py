@@ -59,14 +59,14 @@ class KeyValueMachine:
             snapshot replaces the state.
         on_leadership: Called when the leader or term changes. The argument is the term if this node leads, and
             otherwise 0.
-        on_time: Called after each time command that takes effect.
+        time_observers: Called after each time command that takes effect.
     """
 
     def __init__(self) -> None:
         self.state = KeyValueState()
         self.on_change: Callable[[list[Event] | None], None] | None = None
         self.on_leadership: Callable[[int], None] | None = None
-        self.on_time: Callable[[], None] | None = None
+        self.time_observers: list[Callable[[], None]] = []
         self._operations: dict[type, Callable[[int, int, Any], Result]] = {
             Txn: self._txn,
             Grant: self._grant,
@@ -203,8 +203,8 @@ class KeyValueMachine:
             return Result(0)
         for lease in self.state.leases.advance(time.now_ms):
             self.state.delete(self.state.leases.end(lease))
-        if self.on_time is not None:
-            self.on_time()
+        for observer in self.time_observers:
+            observer()
         return Result(0)
 
     # --- elections ------------------------------------------------------------------------------------------------

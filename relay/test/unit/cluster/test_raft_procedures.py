@@ -343,6 +343,27 @@ class LeaseTimeTests(SynchronousTestCase):
         self.cluster.lead(1)
         self.assertApproximates(self.lifetime_s(lease, self.fail, every_s=60), 4.65, 0.16)
 
+    def test_count_of_a_node_is_void_after_a_snapshot(self) -> None:
+        self.cluster.run(8)
+        self.restart(2)
+        self.cluster.cut.add(3)
+        self.cluster.lead(2)
+        lease = self.grant(5)
+        self.cluster.run(0.5)
+
+        lagging = self.cluster.members[3]
+        lagging.machine.restore(self.cluster.members[2].machine.snapshot())
+        lagging.applied = len(self.cluster.log)
+        self.cluster.cut.clear()
+        self.cluster.lead(3)
+        self.assertGreaterEqual(self.lifetime_s(lease, self.fail, every_s=60), 4.5)
+
+    def test_leader_counts_afresh_when_its_term_is_announced_again(self) -> None:
+        """The log in Redis does this after a time command of another process."""
+        self.cluster.run(1)
+        self.cluster.members[1].machine.leader_changed(1, self.cluster.term, True)
+        self.assertEqual(self.cluster.timekeepers[0].now_ms(), 0)
+
     def test_new_leader_applies_earlier_times_before_it_proposes_one(self) -> None:
         self.grant(60)
         self.cluster.run(0.2)
