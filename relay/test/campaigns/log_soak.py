@@ -1,10 +1,11 @@
 """Writes many times ``cluster.log_bytes_max`` to one Raft group, while the other groups are idle.
 
-    python -m relay.test.campaigns.log_soak [--seconds 1800] [--times 20] [--json]
+    python -m relay.test.campaigns.log_soak [--seconds 1800] [--times 20] [--data 4.5] [--json]
 
-The groups never grow enough to take a snapshot of their own accord, as if their data dwarfed the log. Each node's log
-therefore reaches its limit again and again, and has to free itself. Writes must never stop for more than 10 s, disk and
-memory must level off, and every node must have everything that was acknowledged, also after all of them are killed.
+The idle groups first receive more than four times the limit. With that much data, a node does not compact them until
+its log is full, so the log reaches its limit again and again, and has to free itself. Writes must never stop for more
+than 10 s, disk and memory must level off, and every node must have everything that was acknowledged and is meant to be
+kept, after all of them have been killed.
 """
 
 from __future__ import annotations
@@ -27,8 +28,6 @@ from relay.test.support.servers.node_process import NodeProcess, report
 LOG_BYTES_MAX: Final = 256 << 20
 MESSAGE_BYTES: Final = 900_000
 MESSAGES_KEPT: Final = 4
-IDLE_MESSAGES: Final = 2
-"""The messages in each idle channel. They are too large for the log to move them out of its oldest segment."""
 BUSY: Final = "busy"
 STALL_S_MAX: Final = 10.0
 GIVE_UP_S: Final = 60.0
@@ -39,15 +38,17 @@ SETTINGS: Final[dict[str, Any]] = {
         {"pattern": BUSY, "history": {"kind": "durable", "messages_max": MESSAGES_KEPT, "bytes_max": 0}},
         {"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 0, "bytes_max": 0}},
     ],
+    # The busy group takes no snapshots of its own accord either.
     "cluster": {"log_bytes_max": LOG_BYTES_MAX, "snapshot_log_bytes": 1 << 40},
 }
 FILLING: Final = Random(1).randbytes(MESSAGE_BYTES)
 
 
 class Sample(NamedTuple):
-    """The largest use of disk and memory among the nodes at one moment, in bytes."""
+    """The largest use of disk and memory among the nodes at one moment, in bytes. ``log`` is a part of ``disk``."""
 
     disk: int
+    log: int
     memory: int
 
 
@@ -56,10 +57,10 @@ def message(number: int) -> bytes:
     return number.to_bytes(8, "big") + FILLING
 
 
-def disk_bytes(node: NodeProcess) -> int:
-    """Return the size of a node's data directory."""
+def disk_bytes(node: NodeProcess, pattern: str) -> int:
+    """Return the size of the matching files in a node's data directory."""
     total = 0
-    for path in (node.folder / "data").rglob("*"):
+    for path in (node.folder / "data").rglob(pattern):
         with contextlib.suppress(FileNotFoundError):
             total += path.stat().st_size
     return total
@@ -67,7 +68,11 @@ def disk_bytes(node: NodeProcess) -> int:
 
 def measure(nodes: list[NodeProcess]) -> Sample:
     """Measure the nodes' use of disk and memory."""
-    return Sample(max(map(disk_bytes, nodes)), max(node.rss() for node in nodes))
+    return Sample(
+        disk=max(disk_bytes(node, "*") for node in nodes),
+        log=max(disk_bytes(node, "*.wal") for node in nodes),
+        memory=max(node.rss() for node in nodes),
+    )
 
 
 async def publish(client: Client, channel: str, number: int) -> float:
@@ -84,15 +89,22 @@ async def publish(client: Client, channel: str, number: int) -> float:
             return time.monotonic() - began
 
 
+async def fill_idle_channels(processes: ClusterProcesses, count: int) -> float:
+    """Publish ``count`` messages to each channel that is idle afterwards. Return the longest wait."""
+    await processes.founded(BUSY, *CHANNELS)
+    stall_s = 0.0
+    async with await connect(processes.url(1)) as client:
+        for channel, number in itertools.product(CHANNELS, range(1, count + 1)):
+            stall_s = max(stall_s, await publish(client, channel, number))
+    return stall_s
+
+
 async def write(processes: ClusterProcesses, count: int, seconds: float) -> tuple[float, list[Sample]]:
-    """Fill the idle groups, and spread ``count`` messages over ``seconds``. Return the longest wait, and samples."""
+    """Spread ``count`` messages to the busy channel over ``seconds``. Return the longest wait, and samples."""
     nodes = list(processes.nodes.values())
     samples = []
     stall_s = 0.0
     async with await connect(processes.url(1)) as client:
-        for channel, number in itertools.product(CHANNELS, range(1, IDLE_MESSAGES + 1)):
-            await publish(client, channel, number)
-
         began = time.monotonic()
         for number in range(1, count + 1):
             await asyncio.sleep(began + seconds * number / count - time.monotonic())
@@ -102,9 +114,9 @@ async def write(processes: ClusterProcesses, count: int, seconds: float) -> tupl
     return stall_s, samples
 
 
-async def find_losses(processes: ClusterProcesses, count: int) -> list[str]:
+async def find_losses(processes: ClusterProcesses, idle_count: int, count: int) -> list[str]:
     """Return the acknowledged messages that a node lacks, among those that the channels are meant to keep."""
-    expected = {channel: range(1, IDLE_MESSAGES + 1) for channel in CHANNELS}
+    expected = {channel: range(1, idle_count + 1) for channel in CHANNELS}
     expected[BUSY] = range(count - MESSAGES_KEPT + 1, count + 1)
     await processes.founded(*expected)
 
@@ -125,31 +137,36 @@ def peaks(values: list[int]) -> tuple[int, int]:
     return max(values[:split]) >> 20, max(values[split:]) >> 20
 
 
-def campaign(seconds: float, times: float) -> dict[str, Any]:
-    """Write ``times`` the limit of the log in no less than ``seconds``, and return the figures."""
+def campaign(seconds: float, times: float, data: float) -> dict[str, Any]:
+    """Store ``data`` times the log's limit, and then write ``times`` that limit in no less than ``seconds``."""
+    idle_count = math.ceil(data * LOG_BYTES_MAX / MESSAGE_BYTES / len(CHANNELS))
     count = math.ceil(times * LOG_BYTES_MAX / MESSAGE_BYTES)
     with cluster(**SETTINGS) as processes:
-        asyncio.run(processes.founded(BUSY, *CHANNELS))
+        fill_stall_s = asyncio.run(fill_idle_channels(processes, idle_count))
         began = time.monotonic()
         stall_s, samples = asyncio.run(write(processes, count, seconds))
         took_s = time.monotonic() - began
+        stall_s = max(stall_s, fill_stall_s)
 
         for node in processes.nodes.values():
             node.kill()
         for node in processes.nodes.values():
             node.start()
-        losses = asyncio.run(find_losses(processes, count))
+        losses = asyncio.run(find_losses(processes, idle_count, count))
 
         disk = peaks([sample.disk for sample in samples])
         memory = peaks([sample.memory for sample in samples])
         is_level = all(late <= early * GROWTH_MAX for early, late in (disk, memory))
-        ok = stall_s <= STALL_S_MAX and is_level and not losses
+        log_bytes = max(sample.log for sample in samples)
+        ok = stall_s <= STALL_S_MAX and is_level and log_bytes <= LOG_BYTES_MAX and not losses
         if not ok:
             keep_logs("log-soak", {number: node.log for number, node in processes.nodes.items()})
     return {
         "seconds": round(took_s),
+        "idle data MiB": idle_count * len(CHANNELS) * MESSAGE_BYTES >> 20,
         "written MiB": count * MESSAGE_BYTES >> 20,
         "longest wait for a write s": round(stall_s, 2),
+        "peak log MiB": log_bytes >> 20,
         "peak disk MiB, early and late": disk,
         "peak memory MiB, early and late": memory,
         "lost": losses,
@@ -162,11 +179,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--seconds", type=float, default=1800, help="the time over which the writes are spread")
     parser.add_argument("--times", type=float, default=20, help="how many times the log's limit to write")
+    parser.add_argument("--data", type=float, default=4.5, help="how many times that limit the idle groups hold")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     if options.times < 1.5:
         parser.error("--times must be at least 1.5, or the log is not full before the last third of the run")
-    return report(campaign(options.seconds, options.times), options.json)
+    return report(campaign(options.seconds, options.times, options.data), options.json)
 
 
 if __name__ == "__main__":
