@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 import sys
 from datetime import UTC, datetime
@@ -204,11 +205,19 @@ def _print_reply(reply: Row) -> None:
             _print_reply(value)
         elif name == "next":
             if value:
-                print(f"relay: more with --after {value}", file=sys.stderr)
+                print(f"relay: more with --after {_quote_for_shell(str(value))}", file=sys.stderr)
         else:
             text = _format_cell(name, value)
             if text:
                 print(f"{_heading(name)}  {text}")
+
+
+def _quote_for_shell(text: str) -> str:
+    """Quote a name that a client has chosen, so that it is safe both to display and to paste into a command."""
+    if text.isprintable():
+        return shlex.quote(text)
+    escaped = text.encode("unicode_escape").decode("ascii").replace("'", r"\'")
+    return f"$'{escaped}'"
 
 
 def _print_list(name: str, items: list[Any]) -> None:

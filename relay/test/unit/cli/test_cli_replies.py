@@ -59,6 +59,21 @@ class ReplyCase(SynchronousTestCase):
         return result
 
 
+class CursorTests(ReplyCase):
+    def hint_for(self, cursor):
+        self.replies["retained.list"] = {"next": cursor}
+        return self.invoke("admin retained list").stderr
+
+    def test_ordinary_name(self):
+        self.assertEqual(self.hint_for("room.1"), "relay: more with --after room.1\n")
+
+    def test_command_in_a_name_is_quoted(self):
+        self.assertEqual(self.hint_for("a;echo $(b)"), "relay: more with --after 'a;echo $(b)'\n")
+
+    def test_control_character_is_escaped(self):
+        self.assertEqual(self.hint_for("a\u202e'b"), "relay: more with --after $'a\\u202e\\'b'\n")
+
+
 class FormatTests(ReplyCase):
     def test_presence_shows_json_and_a_readable_time(self):
         member = MemberShown(session="s1", user="zoë", info={"name": "Zoë", "typing": True}, since=1000)
