@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from relay.config._local_access import LocalAccess
-from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.chain import credential_settings, external_credential_setting
+from relay.core.auth.wamp_logins import ANONYMOUS
 from relay.core.rpc.system_access import SystemProcedureGuard
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class AnonymousLocalGuard(SystemProcedureGuard):
     """Extends local access only to anonymous clients. A user who has logged in needs an explicit permission."""
 
     def _is_local(self, identity: Identity, peer: IPeer | None) -> bool:
-        return identity.method == ANONYMOUS and super()._is_local(identity, peer)
+        return identity.source_kind == ANONYMOUS and super()._is_local(identity, peer)
 
 
 class _AutomaticGuard(AnonymousLocalGuard):

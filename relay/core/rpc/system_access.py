@@ -67,8 +67,8 @@ class SystemProcedureGuard:
         return identity.realm == REALM and allows_everything(identity.permissions, "call")
 
 
-CONFIGURED_USER_METHODS: Final = ("key", "static", "wamp")
-"""The authenticators whose users are listed in the configuration."""
+CONFIGURED_USER_KINDS: Final = ("key", "static", "wamp")
+"""The types of authenticator whose users are listed in the configuration."""
 
 
 def check_provider(settings: Procedures | None, session: Session, pattern: str, prefix: str = "") -> None:
@@ -80,13 +80,18 @@ def check_provider(settings: Procedures | None, session: Session, pattern: str, 
     Args:
         prefix: Restricts ``pattern`` to the names that start with this prefix.
     """
-    if settings is None or session.is_in_process or session.identity.method in CONFIGURED_USER_METHODS:
+    if settings is None or session.is_in_process or _is_configured_user(session.identity):
         return
     for uri in _auth_procedures_in(settings, session.realm.name):
         name = to_name(uri)
         is_explicit = name in explicit_patterns(session.identity.permissions, "register", name)
         if matches(pattern, name) and name.startswith(prefix) and not is_explicit:
             raise Denied(f"no permission `register` for {name}, an auth procedure: the permission must name it exactly")
+
+
+def _is_configured_user(identity: Identity) -> bool:
+    """Return whether a user in the configuration has just proved its own credential."""
+    return identity.source_kind in CONFIGURED_USER_KINDS and not identity.is_from_cookie
 
 
 def _auth_procedures_in(settings: Procedures, realm: str) -> list[str]:

@@ -160,7 +160,7 @@ class SessionRights:
     def recheck(self, session: Session, before: Identity) -> None:
         """End the subscriptions, registrations, consumers and calls that the session's new identity does not allow."""
         self._recheck_subscriptions(session)
-        if session.identity.permissions is before.permissions and session.identity.method == before.method:
+        if session.identity.permissions is before.permissions and session.identity.source == before.source:
             return
 
         self._update_deny_filters(session)

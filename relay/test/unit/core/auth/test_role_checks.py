@@ -1,7 +1,9 @@
 """Tests for the authorizers and rules of roles: what they are told, and how long their answers apply."""
 
+from relay.test.support.fixtures.credentials import token
+from relay.test.support.fixtures.logins import JWT
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
-from relay.test.support.samples.wamp_codes import SUBSCRIBE
+from relay.test.support.samples.wamp_codes import REGISTER, SUBSCRIBE
 
 ANN = {"name": "ann", "ticket": "right", "authrole": "staff"}
 
@@ -43,3 +45,21 @@ class AuthorizerArgumentTests(WampLoginCase):
     def test_crossbar_listener_gives_the_address(self):
         self.start_with("crossbar")
         self.assertEqual(self.details_of(self.log_in("anonymous"))["transport"]["peer"], "tcp4:192.0.2.7:0")
+
+
+class ProviderTests(WampLoginCase):
+    """Only the users in the configuration may provide an authenticator without a permission that names it."""
+
+    def setUp(self):
+        issuer = JWT | {"name": "wamp"}
+        self.start({"cookie": {}}, wamp_users=[ANN], jwt=[issuer], procedures={"authenticator": "app.decide"})
+
+    def test_configured_user(self):
+        self.assertTrue(self.ask(self.log_in("ticket", "ann", "right"), REGISTER, "app.decide"))
+
+    def test_user_of_an_issuer_with_the_same_name(self):
+        self.assertFalse(self.ask(self.log_in("ticket", proof=token("eve")), REGISTER, "app.decide"))
+
+    def test_cookie_of_a_configured_user(self):
+        client = self.come_back(self.log_in("ticket", "ann", "right"))
+        self.assertFalse(self.ask(client, REGISTER, "app.decide"))
