@@ -358,6 +358,7 @@ class ProcedureAuthorizer:
         self._caller = caller
         self._cache: WeakKeyDictionary[Session, tuple[Identity, dict[AuthorizerQuery, AuthorizerResult]]]
         self._cache = WeakKeyDictionary()
+        self._cached_under = hub.config.auth.procedures
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
         """Authorize ``message`` if the session's role has an authorizer or rules. This is a plugin hook."""
@@ -396,7 +397,13 @@ class ProcedureAuthorizer:
         return authorizer_for(self._hub.config.auth, identity.known_as, identity.realm)
 
     def _cached_results(self, session: Session) -> dict[AuthorizerQuery, AuthorizerResult]:
-        """Return the session's cached results. They are discarded when its identity changes."""
+        """Return the session's cached results. They are discarded when its identity or the authorizers change."""
+        settings = self._hub.config.auth.procedures
+        if settings is not self._cached_under:
+            if settings != self._cached_under:
+                self._cache.clear()
+            self._cached_under = settings
+
         if session in self._cache:
             identity, results = self._cache[session]
             if identity is session.identity:

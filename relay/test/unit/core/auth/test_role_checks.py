@@ -3,7 +3,7 @@
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
-from relay.test.support.samples.wamp_codes import REGISTER, SUBSCRIBE
+from relay.test.support.samples.wamp_codes import PUBLISH, REGISTER, SUBSCRIBE
 
 ANN = {"name": "ann", "ticket": "right", "authrole": "staff"}
 
@@ -63,3 +63,24 @@ class ProviderTests(WampLoginCase):
     def test_cookie_of_a_configured_user(self):
         client = self.come_back(self.log_in("ticket", "ann", "right"))
         self.assertFalse(self.ask(client, REGISTER, "app.decide"))
+
+
+class CachedAnswerTests(WampLoginCase):
+    def setUp(self):
+        self.start(wamp_users=[ANN, *service_in("default")], procedures=self.procedures_with("app.lenient"))
+        self.provide("app.lenient", lambda *_: {"allow": True, "cache": True})
+        self.provide("app.strict", lambda *_: False)
+        self.ann = self.log_in("ticket", "ann", "right")
+        self.ask(self.ann, PUBLISH, "news")
+
+    def procedures_with(self, authorizer):
+        return {"roles": [{"name": "staff", "authorizer": authorizer}]}
+
+    def test_another_authorizer_is_asked(self):
+        self.node.reconfigure(procedures=self.procedures_with("app.strict"))
+        self.assertFalse(self.ask(self.ann, PUBLISH, "news"))
+
+    def test_reload_without_a_change_keeps_the_answers(self):
+        self.node.reconfigure(procedures=self.procedures_with("app.lenient"))
+        self.assertTrue(self.ask(self.ann, PUBLISH, "news"))
+        self.assertEqual(len(self.calls), 1)
