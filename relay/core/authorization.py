@@ -34,6 +34,7 @@ from relay.wire import kinds, names
 from relay.wire.handshake import BindOptions, read
 
 if TYPE_CHECKING:
+    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
@@ -59,8 +60,15 @@ class AccessRequest(NamedTuple):
 class ExternalAuthorizer(Protocol):
     """A service outside the node that has to approve requests, in addition to the permissions."""
 
-    async def approve(self, session: Session, request: AccessRequest) -> None:
-        """Raise ``RelayError`` unless the request is approved."""
+    async def approve(
+        self, session: Session, request: AccessRequest, prefix: str = "", identity: Identity | None = None
+    ) -> None:
+        """Raise ``RelayError`` unless the request is approved.
+
+        Args:
+            prefix: Restricts a pattern to the names that start with it.
+            identity: The identity to decide about, if the session does not have it yet.
+        """
 
 
 # --- decisions --------------------------------------------------------------------------------------------------------

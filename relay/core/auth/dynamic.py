@@ -362,7 +362,7 @@ class ProcedureAuthorizer:
 
     def before_message(self, session: Session, message: Message) -> Message | Awaitable[Message] | None:
         """Authorize ``message`` if the session's role has an authorizer or rules. This is a plugin hook."""
-        settings = self._authorizer_of(session)
+        settings = self._authorizer_of(session, session.identity)
         if settings is None:
             return None
         queries = [_build_query(request, message) for request in access_requests_of(session, message)]
@@ -380,18 +380,20 @@ class ProcedureAuthorizer:
             _apply_result(cached[query], query, session, message)
         return message
 
-    async def approve(self, session: Session, request: AccessRequest) -> None:
+    async def approve(
+        self, session: Session, request: AccessRequest, prefix: str = "", identity: Identity | None = None
+    ) -> None:
         """Ask the authorizer to approve a request, and raise ``RelayError`` if it does not.
 
         The request passes unchecked if no authorizer is responsible for the session.
         """
-        settings = self._authorizer_of(session)
+        identity = identity or session.identity
+        settings = self._authorizer_of(session, identity)
         if settings is not None:
-            query = _build_query(request, None)
-            _check_result(await self._call_authorizer(settings, session, query), query)
+            query = _build_query(request, None, prefix)
+            _check_result(await self._call_authorizer(settings, session, identity, query), query)
 
-    def _authorizer_of(self, session: Session) -> Procedures | Role | None:
-        identity = session.identity
+    def _authorizer_of(self, session: Session, identity: Identity) -> Procedures | Role | None:
         if session.is_in_process and identity.own_permissions:
             return None  # Its role is only a label.
         return authorizer_for(self._hub.config.auth, identity.known_as, identity.realm)
@@ -417,24 +419,24 @@ class ProcedureAuthorizer:
         self, settings: Procedures | Role, session: Session, message: Message, queries: list[AuthorizerQuery]
     ) -> Message:
         for query in queries:
-            result = await self._call_authorizer(settings, session, query)
+            result = await self._call_authorizer(settings, session, session.identity, query)
             _apply_result(result, query, session, message)
         return message
 
     async def _call_authorizer(
-        self, settings: Procedures | Role, session: Session, query: AuthorizerQuery
+        self, settings: Procedures | Role, session: Session, identity: Identity, query: AuthorizerQuery
     ) -> AuthorizerResult:
         if isinstance(settings, Role):
             if settings.rules:
                 return _evaluate_rules(settings, query)
             common = self._hub.config.auth.procedures or Procedures()  # A reload may have removed the section.
-            settings = msgspec.structs.replace(common, authorizer=settings.authorizer, realm=session.identity.realm)
+            settings = msgspec.structs.replace(common, authorizer=settings.authorizer, realm=identity.realm)
 
-        cached = self._cached_results(session)
+        cached = self._cached_results(session) if identity is session.identity else {}
         if query in cached:
             return cached[query]
 
-        args = [self._describe_session(session), query.uri, query.action, dict(query.options)]
+        args = [self._describe_session(session, identity), query.uri, query.action, dict(query.options)]
         try:
             response = await self._caller.call(settings, settings.authorizer, args, bool | AuthorizerResult)
         except errors.ApplicationError as error:
@@ -447,11 +449,10 @@ class ProcedureAuthorizer:
             cached[query] = result
         return result
 
-    def _describe_session(self, session: Session) -> dict[str, Any]:
+    def _describe_session(self, session: Session, identity: Identity) -> dict[str, Any]:
         """Build the ``session`` argument of an authorizer."""
-        identity = session.identity
         authid = authid_of(identity.acting_user, session.id)
-        details = session_details(session) | {"realm": session.realm.name, "authid": authid}
+        details = session_details(session, identity=identity) | {"realm": session.realm.name, "authid": authid}
 
         listener = wamp_listener_of(self._hub.config, identity)
         if listener is not None and listener.wamp.conventions == "crossbar":
@@ -470,7 +471,7 @@ def _crossbar_peer(address: str) -> str:
     return f"{family}:{address}:0"
 
 
-def _build_query(request: AccessRequest, message: Message | None) -> AuthorizerQuery:
+def _build_query(request: AccessRequest, message: Message | None, prefix: str = "") -> AuthorizerQuery:
     """Convert a request to the arguments that a WAMP authorizer expects.
 
     WAMP only has channels and procedures. Any other target is also passed as an option, such as ``queue: NAME``.
@@ -483,7 +484,7 @@ def _build_query(request: AccessRequest, message: Message | None) -> AuthorizerQ
             return AuthorizerQuery(name, wamp_action, options)
         name = message.name  # the receiver chooses its handler by this name
     # Only subscriptions and registrations are narrowed by a prefix. The field is True for a Centrifuge token.
-    pattern_info = None
+    pattern_info: object = prefix
     if message is not None and message.kind in (kinds.SUBSCRIBE, kinds.REGISTER):
         pattern_info = message.get(kinds.BEYOND)
     match, uri = uri_and_match(name.removeprefix("$"), pattern_info if isinstance(pattern_info, str) else "")

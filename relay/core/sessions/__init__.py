@@ -6,6 +6,7 @@ login                       the steps from a hello to an open session
 rate_limit, outbox          inbound rate limits and the outbound send buffer
 session, stale_messages     one session and its resume buffer
 manager, tokens             the session lifecycle and credential expiry
+rights, role_change         what a session may keep when its credential, permissions or role change
 internal_session            a session for requests made from inside the node
 in_process                  the connection of a client that runs inside the node
 wills                       messages published when a client is lost

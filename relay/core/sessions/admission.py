@@ -276,7 +276,7 @@ class ConnectionAdmission:
 
     def _finish_identity_change(self, session: Session, before: Identity, message: Message) -> None:
         async def finish() -> None:
-            await self.sessions.rights.reauthorize(session, before)
+            await self.sessions.role_changes.approve_after(session, before)
             if not session.ended:
                 self._reply_with_identity(session, message)
 

@@ -3,7 +3,7 @@
     1. resume         a session that the hello names, from this node or another; if that succeeds, the login is done
     2. authenticate
     3. fetch          the device's earlier session from another node
-    4. approve        that session's stored subscriptions, by asking the HTTP hooks and catching up on memberships
+    4. approve        that session's stored subscriptions, by asking hooks and authorizers, and catching up on memberships
     5. announce       the user to the other nodes, claim the device, and count the user's sessions
     6. start          the session, after a last check for revocations
 
@@ -55,6 +55,7 @@ class PendingLogin:
         self._hello = hello
         self._wants_to_continue = isinstance(hello, Login) and hello.go_on
         self._has_current_memberships = False
+        self._approved_for_role: Session | None = None
 
     # --- 1. resume ------------------------------------------------------------------------------------------------
 
@@ -181,6 +182,10 @@ class PendingLogin:
         has_unique_device = isinstance(self._hello, Login) and self._hello.device  # It is unique even without a user.
         if continued is not None and pending_approvals(continued, self._identity):
             self._ask_hooks(continued, self._identity, approved)
+        elif continued is not None and self._lacks_role_approval(continued):
+            self._approved_for_role = continued
+            approval = self._sessions.role_changes.approve_before(continued, self._identity)
+            self._wait("approval", approval, lambda _: approved())
         elif continued is not None and self._may_lack_memberships(continued):
             assert self._hub.shared_tables is not None
             self._has_current_memberships = True
@@ -189,6 +194,12 @@ class PendingLogin:
             self._announce(self._hub.remote_nodes)
         else:
             self._start_session(remote_sessions=0)
+
+    def _lacks_role_approval(self, session: Session) -> bool:
+        """Return whether the login has another role than ``session``, whose rights have not been judged for it yet."""
+        if session is self._approved_for_role:
+            return False
+        return self._sessions.role_changes.needs_approval(session.identity, self._identity)
 
     def _may_lack_memberships(self, session: Session) -> bool:
         """Return whether a membership may look removed only because this node lags behind the others."""
@@ -239,6 +250,10 @@ class PendingLogin:
     def _start_session(self, remote_sessions: int) -> None:
         """Open the session. ``remote_sessions`` counts the user's sessions elsewhere, and earlier pending logins."""
         try:
+            if self._wants_to_continue:
+                continued = self._sessions.find_continued(self._identity, self._peer, self._hello)
+                if continued is not None and self._lacks_role_approval(continued):
+                    raise errors.Unavailable("the device's session changed during the login; reconnect")
             self._sessions.begin(self._identity, self._connection, self._hello, remote_sessions)
         except errors.RelayError as error:
             self._connection.refuse(error)

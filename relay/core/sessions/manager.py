@@ -35,6 +35,7 @@ from relay.core.realm_limits import check_session_count
 from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.core.sessions.rights import SessionRights
+from relay.core.sessions.role_change import RoleChanges
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session, buffered_bytes, skip_frame
 from relay.core.sessions.tokens import TokenIndex
 from relay.core.sessions.welcome import build_welcome, filters_of
@@ -77,6 +78,7 @@ class SessionManager:
         self._count = 0
         self.tokens = TokenIndex(hub)
         self.rights = SessionRights(hub, router, self)
+        self.role_changes = RoleChanges(hub, router, self)
         self.memberships = Memberships(hub, router.channels)
         self.detached_count = 0
         self.connections: dict[Session, Connection] = {}

@@ -170,25 +170,28 @@ class SessionRights:
         for recheck in self._hub.on_identity_changed:
             recheck(session, before)
 
-    async def reauthorize(self, session: Session, before: Identity) -> None:
-        """If the session has another user or role, end the subscriptions that the authorizer does not approve again."""
-        authorizer = self._hub.authorizer
-        principal = _principal_of(session.identity)
-        if authorizer is None or principal == _principal_of(before):
-            return
+    def end_subscription(self, session: Session, name: str, prefix: str, error: errors.Denied) -> None:
+        """End one prefix of a subscription, and drop the events that a persistent session has buffered for it."""
+        is_ended = self._router.channels.revoke(session, name, error, prefix)
+        if is_ended and isinstance(session.protocol_state, PersistentSessionState):
+            self._discard_events_of(session, [subscription_request(name).name])
+            if session.persistent is not None:
+                session.persistent.rewrite()  # Otherwise a restart would bring the events back.
 
-        channels = self._router.channels
-        configured = self._sessions.server_subscriptions(session)
-        for name in channels.names_of(session):
-            if session.ended or _principal_of(session.identity) != principal:
-                return  # A later change has started its own check.
-            grant = grant_of(session, name)
-            if name in configured or (grant is not None and grant.reason is Reason.SERVER):
-                continue
-            try:
-                await authorizer.approve(session, subscription_request(name))
-            except errors.RelayError as error:
-                channels.revoke(session, name, errors.Denied(str(error)))
+    def end_registration(self, session: Session, key: str, error: errors.Denied) -> None:
+        """End a registration, if the session still has it, and notify the client."""
+        registration = session.registrations.get(key)
+        if registration is not None:
+            procedure = registration.procedure
+            self._router.procedures.remove_provider(session, key)
+            notify_revoked(session, kinds.UNREGISTER, procedure.name, error, procedure.prefix)
+
+    def end_consumer(self, session: Session, name: str, error: errors.Denied) -> None:
+        """End a session's consumer of a queue, if it still has one, and notify the client."""
+        consumers = self._router.queues.sessions
+        if name in consumers.sessions.get(session, ()):
+            consumers.remove_consumer(session, name, "its consumer lost the permission")
+            notify_revoked(session, kinds.UNCONSUME, name, error)
 
     def removed_memberships(self, session: Session) -> list[str]:
         """Return the subscriptions of a restored session whose memberships no longer exist.
@@ -215,11 +218,14 @@ class SessionRights:
             return
         if (session.realm.name, session.user) in self._sessions.memberships.unread_users:
             raise errors.Unavailable("the session's channels cannot be read from the user directory; try again")
-        channels = self._router.channels
         for name in removed:
-            channels.leave(session, name)
-        remaining = [subscription_request(name).name for name in channels.names_of(session)]
-        discard_events(session, lambda channel: _matches_any(removed, channel) and not _matches_any(remaining, channel))
+            self._router.channels.leave(session, name)
+        self._discard_events_of(session, removed)
+
+    def _discard_events_of(self, session: Session, ended: list[str]) -> None:
+        """Drop the buffered events that only the ``ended`` subscriptions have matched."""
+        remaining = [subscription_request(name).name for name in self._router.channels.names_of(session)]
+        discard_events(session, lambda channel: _matches_any(ended, channel) and not _matches_any(remaining, channel))
 
     def discard_undelivered(self, session: Session) -> None:
         """Drop the buffered events of a persistent session that the client's new login is not allowed to read."""
@@ -284,15 +290,12 @@ class SessionRights:
                     raise _permission_lost_error("register", name)
                 check_provider(self._hub.config.auth.procedures, session, name, prefix)
             except errors.Denied as error:
-                self._router.procedures.remove_provider(session, key)
-                notify_revoked(session, kinds.UNREGISTER, name, error, prefix)
+                self.end_registration(session, key, error)
 
     def _recheck_consumers(self, session: Session) -> None:
-        consumers = self._router.queues.sessions
-        for name in list(consumers.sessions.get(session, ())):
+        for name in list(self._router.queues.sessions.sessions.get(session, ())):
             if name != INBOX and not session_may(session, "consume", "queue", name):
-                consumers.remove_consumer(session, name, "its consumer lost the permission")
-                notify_revoked(session, kinds.UNCONSUME, name, _permission_lost_error("consume", name))
+                self.end_consumer(session, name, _permission_lost_error("consume", name))
 
     def _recheck_calls(self, session: Session) -> None:
         """Recheck the session's open calls to the node's own procedures.
@@ -319,10 +322,6 @@ def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayE
     if prefix:
         message.fields = {**(message.fields or {}), kinds.BEYOND: prefix}
     session.send(message)
-
-
-def _principal_of(identity: Identity) -> tuple[str, str]:
-    return identity.acting_user, identity.known_as
 
 
 def _matches_any(patterns: list[str], channel: str) -> bool:

@@ -15,6 +15,7 @@ from relay.wire import names
 from relay.wire.audience import authid_of
 
 if TYPE_CHECKING:
+    from relay.core.identity import Identity
     from relay.core.realm import Realm
     from relay.core.sessions.session import Session
 
@@ -160,16 +161,20 @@ def object_details(summary: ObjectSummary) -> Answer:
     return details
 
 
-def session_details(session: Session, *, is_own: bool = False) -> Answer:
-    """Return the details of a session, as ``wamp.session.get`` reports them to itself or to others."""
+def session_details(session: Session, *, is_own: bool = False, identity: Identity | None = None) -> Answer:
+    """Return the details of a session, as ``wamp.session.get`` reports them to itself or to others.
+
+    ``identity`` describes the session as it will be after a login that is still in progress.
+    """
+    identity = identity or session.identity
     # An auth webhook's data is meant for that client alone, unlike the ``extra`` of a WAMP authenticator.
-    is_private = session.identity.source.startswith("http:") and not is_own
-    extra = None if is_private else session.identity.extra
+    is_private = identity.source.startswith("http:") and not is_own
+    extra = None if is_private else identity.extra
     return {
         "session": wamp_id_of(session.id),
         "authid": authid_of(session.user, session.id),
-        "authrole": session.identity.known_as,
-        "authmethod": session.identity.method,
+        "authrole": identity.known_as,
+        "authmethod": identity.method,
         "authprovider": "relay",
         "authextra": extra or {},
         "transport": {"type": session.peer.transport if session.peer is not None else "detached"},
