@@ -513,6 +513,10 @@ def _apply_result(result: AuthorizerResult, query: AuthorizerQuery, session: Ses
     """
     _check_result(result, query)
     if result.disclose and message.kind in (kinds.PUBLISH, kinds.PULL):
+        if session.identity.acting_user != session.user:
+            raise errors.Denied(
+                f"the {query.action} of {query.uri} must name its sender; bind the session's user again"
+            )
         fields = message.fields or {}
         metadata = fields.get(kinds.METADATA, {}) | {DISCLOSE: session.identity.known_as}
         message.fields = fields | {kinds.METADATA: metadata}

@@ -103,3 +103,16 @@ class ContinuedSessionTests(RoleCase):
         phone.receive()
         self.assertTrue(phone.ended)
         self.assertEqual(self.topics_for(self.connect("staff")), ["staff/board", "open/news"] * 2)
+
+
+class DisclosureTests(RoleCase):
+    def setUp(self):
+        super().setUp()
+        self.ann = self.core.connect(token=token_as("former"))
+        self.succeeds(self.ann, kinds.BIND, body={})
+
+    def test_dropped_user_cannot_call_where_callers_are_disclosed(self):
+        self.assertIn("must name its sender", self.denied(self.ann, kinds.PULL, "open.time"))
+
+    def test_dropped_user_keeps_what_needs_no_disclosure(self):
+        self.succeeds(self.ann, kinds.SUBSCRIBE, "open.news")
