@@ -25,6 +25,7 @@ from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 
 from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.wamp import NAME as CONFIGURED_USER
 from relay.core.auth.wamp import TICKET, wamp_hello_of
 from relay.core.auth.wamp_logins import ANONYMOUS, record_wamp_login
 from relay.core.identity import Identity
@@ -132,7 +133,7 @@ class CookieLogins:
                 identity = record_wamp_login(identity, hello, peer)
         finally:
             self._pending -= 1
-        return self._remember(identity, wamp, peer, settings)
+        return self._remember(identity, hello, peer, settings)
 
     async def _recall(self, hello: Hello, wamp: WampHello, peer: IPeer, settings: LoginCookie) -> Identity | None:
         """Return the identity of the client's cookie, or None if it has none that is valid for this login."""
@@ -186,7 +187,7 @@ class CookieLogins:
         found = self._find_here(key)
         return IdentityRecord.of(found) if isinstance(found, Identity) else found
 
-    def _remember(self, identity: Identity, wamp: WampHello, peer: IPeer, settings: LoginCookie) -> Identity:
+    def _remember(self, identity: Identity, hello: Hello, peer: IPeer, settings: LoginCookie) -> Identity:
         """Tie the connection's new cookie to ``identity``. Return the identity with the login's token ID."""
         cookie = _issued_cookie(peer)
         if not cookie:
@@ -195,9 +196,7 @@ class CookieLogins:
         if identity.user:  # Whoever has logged in now, the previous user must not come back.
             self._previous_keys.pop(key, None)
         if not identity.is_from_cookie:
-            # A token has an ID and a lifetime of its own, which a cookie must not escape.
-            is_token_login = identity.token_id or identity.issued_at is not None
-            if is_token_login or identity.wamp_method == ANONYMOUS or not identity.user:
+            if not _may_remember(identity, hello):
                 return identity
             valid_until = min(self._hub.unix_time() + settings.lifetime_s, identity.expires_at or math.inf)
             identity = attrs.evolve(identity, token_id=TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until)
@@ -250,6 +249,23 @@ class CookieLogins:
             return
         if failures:
             log.warn("the logout of {user} has not reached every node yet", user=identity.user)
+
+
+def _may_remember(identity: Identity, hello: Hello) -> bool:
+    """Return whether a user has logged in with a credential that does not end by itself.
+
+    A token or an application's session has a lifetime of its own, which a cookie must not escape.
+    """
+    if identity.wamp_method == ANONYMOUS or not identity.user:
+        return False
+    if identity.token_id or identity.issued_at is not None:
+        return False
+    if identity.source_kind == CONFIGURED_USER:
+        return True  # Its ticket is a password, whatever it looks like.
+    if identity.source_kind in ("http", ""):
+        # Without a password, a webhook or plugin has recognized the client by a token, cookie or header.
+        return identity.wamp_method == TICKET and bool(hello.password)
+    return not hello.token
 
 
 async def _with_credentials(hello: Hello, wamp: WampHello, peer: IPeer) -> Hello:
