@@ -109,7 +109,7 @@ class AdminService(NodeService):
         RetainedOperations(dispatcher, hub, core.router, requester)
         self._samplers = channels.activity, queues.activity, OverdueScanner(core.router.queues.registry)
         auth = node[AuthService]
-        SessionOperations(dispatcher, hub, core.sessions)
+        SessionOperations(dispatcher, hub, core.sessions, auth.cookies)
         problems = node[HealthService].current_problems
         RevocationOperations(dispatcher, hub, core.sessions, auth.revocation_sync, auth.token_lifetime_s, problems)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)

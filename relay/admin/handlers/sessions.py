@@ -30,6 +30,7 @@ from relay.admin.schema.sessions import (
 from relay.wire import kinds
 
 if TYPE_CHECKING:
+    from relay.core.auth.cookies import CookieLogins
     from relay.core.hub import Hub
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
@@ -59,9 +60,12 @@ async def change_sessions(hub: Hub, sessions: Iterable[Session], change: Callabl
 class SessionOperations:
     """Handles the ``session.*`` operations."""
 
-    def __init__(self, dispatcher: AdminDispatcher, hub: Hub, sessions: SessionManager) -> None:
+    def __init__(
+        self, dispatcher: AdminDispatcher, hub: Hub, sessions: SessionManager, cookies: CookieLogins | None = None
+    ) -> None:
         self._hub = hub
         self._sessions = sessions
+        self._cookies = cookies
         dispatcher.register(schema.LIST_SESSIONS, self._list)
         dispatcher.register(schema.SHOW_SESSION, self._show)
         dispatcher.register(schema.END_SESSIONS, self._end)
@@ -117,9 +121,20 @@ class SessionOperations:
     async def _refresh(self, request: RefreshSessions, caller: Caller) -> SessionsChanged:
         """Require sessions to present new credentials within a time limit."""
         sessions = await self._select_sessions(request, caller)
+        await self._forget_cookies(request, caller, sessions)
         return await change_sessions(
             self._hub, sessions, lambda session: self._sessions.tokens.expire(session, request.within_s)
         )
+
+    async def _forget_cookies(self, request: RefreshSessions, caller: Caller, sessions: Iterable[Session]) -> None:
+        """Keep the clients from answering a refresh with a cookie, for which no authenticator would be asked."""
+        if self._cookies is None:
+            return
+        filters = {name for name in schema.Sessions.__struct_fields__ if getattr(request, name)}
+        if filters <= {"user"}:
+            await self._cookies.forget((), caller.realm, request.user, everybody=not request.user)
+        else:
+            await self._cookies.forget(sessions, caller.realm)
 
     # --- helpers -------------------------------------------------------------------------------------------------
 

@@ -8,7 +8,8 @@ The browser has then already lost its previous cookie. Until a login succeeds on
 therefore stands for the previous one, so that an interrupted or failed attempt does not log the user out.
 
 A process that does not know a cookie asks the others. All the cookies that descend from one login share its token ID,
-time and expiry, so that a logout or revocation ends them together.
+time and expiry, so that a logout or revocation ends them together. When clients are told to authenticate again, their
+sessions may stay a little longer, so the cookies are not revoked; every process forgets them instead.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import hashlib
 import math
 import os
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import attrs
@@ -48,6 +49,9 @@ if TYPE_CHECKING:
 NAME: Final = "cookie"
 TOKEN_PREFIX: Final = "cookie:"
 LOOK_UP: Final = "cookies.look_up"
+FORGET: Final = "cookies.forget"
+FORGET_BATCH_SIZE: Final = 5000
+"""The most token IDs in one request to forget logins."""
 LOOK_UP_S: Final = 2.0
 COOKIES_MAX: Final = 100_000
 """The most cookies that a process remembers. The client of a forgotten one has to log in by another method."""
@@ -65,6 +69,21 @@ class _Replaced(NamedTuple):
     expires_at: float
 
 
+class ForgottenLogins(msgspec.Struct, frozen=True):
+    """Selects logins by their token IDs, by their user, or all of them. An empty ``realm`` means every realm."""
+
+    token_ids: frozenset[str] = frozenset()
+    realm: str = ""
+    user: str = ""
+    everybody: bool = False
+
+    def includes(self, identity: Identity) -> bool:
+        """Return whether the login that produced ``identity`` is selected."""
+        if identity.token_id in self.token_ids:
+            return True
+        return self.realm in ("", identity.realm) and (self.everybody or self.user == identity.owner)
+
+
 class CookieLogins:
     """Remembers logins by cookie, on the listeners that have ``wamp.cookie``."""
 
@@ -76,11 +95,13 @@ class CookieLogins:
         self._previous_keys: dict[str, _Replaced] = {}
         """For the cookies whose connections have not logged in, the cookies that they replaced."""
         self._pending = 0
+        self._forget_count = 0
         self._next_sweep_s = 0.0
 
     def serve(self, requests: PeerRequests) -> None:
         """Answer the other processes' questions about cookies."""
         requests.register(LOOK_UP, str, self._record_of)
+        requests.register(FORGET, ForgottenLogins, self._forget_here)
 
     def identify(self, hello: Hello, peer: IPeer, authenticate: Identify) -> Identity | Awaitable[Identity]:
         """Log the client in by its cookie if it offers that method, and otherwise with ``authenticate``."""
@@ -106,6 +127,40 @@ class CookieLogins:
         """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
         if session.identity.token_id.startswith(TOKEN_PREFIX):
             Deferred.fromCoroutine(self._revoke(session))
+
+    async def forget(self, sessions: Iterable[Session], realm: str, user: str = "", everybody: bool = False) -> None:
+        """Make every process forget the cookies of the logins of ``sessions``.
+
+        With ``user`` or ``everybody``, this includes the logins in ``realm`` that have no session at present.
+        """
+        if not self._lifetimes_s():
+            return
+        if user or everybody:
+            await self._forget_everywhere(ForgottenLogins(realm=realm, user=user, everybody=everybody))
+            return
+        token_ids = [session.identity.token_id for session in sessions]
+        token_ids = [token_id for token_id in token_ids if token_id.startswith(TOKEN_PREFIX)]
+        for start in range(0, len(token_ids), FORGET_BATCH_SIZE):
+            await self._forget_everywhere(ForgottenLogins(frozenset(token_ids[start : start + FORGET_BATCH_SIZE])))
+
+    async def _forget_everywhere(self, logins: ForgottenLogins) -> None:
+        self._forget_here(logins)
+        requests = self._hub.peer_requests
+        if requests is None:
+            return
+        results = await requests.call_each(requests.peers(), FORGET, logins, None)
+        for result in results:
+            if isinstance(result, RelayError):
+                log.warn("another process may still accept login cookies that have ended: {error}", error=str(result))
+
+    def _forget_here(self, logins: ForgottenLogins) -> None:
+        self._forget_count += 1
+        self._identities = {key: kept for key, kept in self._identities.items() if not logins.includes(kept)}
+
+    def _lifetimes_s(self) -> list[float]:
+        """Return the lifetime of the cookies of each listener that has any."""
+        listeners = (*self._hub.config.listeners, *self._hub.config.standby_listeners)
+        return [listener.wamp.cookie.lifetime_s for listener in listeners if listener.wamp.cookie is not None]
 
     def remove_expired(self, now_s: float) -> None:
         """Forget the cookies that have expired, if ``SWEEP_S`` have passed since that was last done."""
@@ -141,9 +196,13 @@ class CookieLogins:
         cookie = _find_cookie(dict(forwarded_headers_of(peer)).get(b"cookie", b""), settings.name)
         if not cookie:
             return None
+        forget_count = self._forget_count
         identity = await self._find_login(_key_of(cookie, peer.listener), _key_of(_issued_cookie(peer), peer.listener))
         if identity is None:
             return None
+        if self._forget_count != forget_count:
+            # The answer may describe a login that has been forgotten since, which the new cookie would bring back.
+            raise AuthUnavailable("logins were ended while the cookie was checked; try again")
         # If the lifetime was shortened, logouts are no longer kept until the original expiry.
         expires_at = min(identity.valid_until or 0, (identity.authenticated_at or 0) + settings.lifetime_s)
         if expires_at <= self._hub.unix_time():
@@ -218,14 +277,12 @@ class CookieLogins:
             until = max(identity.valid_until or 0, now + REVOKED_S_MIN)
             return Revocation(realm=identity.realm, token=identity.token_id, until=math.ceil(until))
 
-        listeners = (*self._hub.config.listeners, *self._hub.config.standby_listeners)
-        lifetimes_s = [listener.wamp.cookie.lifetime_s for listener in listeners if listener.wamp.cookie is not None]
         return Revocation(
             realm=identity.realm,
             user=identity.owner,
             is_logout=True,
             revoked_at=revocations.revocation_time(),
-            until=math.ceil(now + max([REVOKED_S_MIN, *lifetimes_s])),
+            until=math.ceil(now + max([REVOKED_S_MIN, *self._lifetimes_s()])),
         )
 
     async def _revoke(self, session: Session) -> None:
@@ -242,9 +299,7 @@ class CookieLogins:
                 failures = await self._revocations.confirm(revocation)
         except RelayError as error:
             # The list may be full, in which case the revocation does not apply here either.
-            self._identities = {
-                key: kept for key, kept in self._identities.items() if kept.token_id != identity.token_id
-            }
+            self._forget_here(ForgottenLogins(frozenset([identity.token_id])))
             log.error("the logout of {user} may be incomplete: {error}", user=identity.user, error=str(error))
             return
         if failures:

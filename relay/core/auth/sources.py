@@ -22,7 +22,7 @@ from zope.interface import implementer
 from relay.config.auth import EVERYTHING, Auth, Permit
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator
-from relay.core.auth.dynamic import GuestAuthenticator, ProcedureAuthenticator
+from relay.core.auth.dynamic import GuestAuthenticator, ProcedureAuthenticator, has_authenticator_for
 from relay.core.auth.grant import KeyReplaced
 from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
@@ -153,6 +153,9 @@ class CredentialSources:
         """Return the entry for a source that is not in the table, or raise ``Unauthenticated``."""
         kind, _, detail = identity.source.partition(":")
         if kind == ANY_ROLE and self._has_procedure:
+            method = identity.wamp_method
+            if method and not has_authenticator_for(self._procedures, method, identity.wamp_listener):
+                raise Unauthenticated(f"the authenticator for logins by {method} was removed (auth.procedures)")
             return self._entry_of_role(detail, identity.realm)
         if kind == JWT and self._has_issuer:
             raise KeyReplaced("the key that signed the token was replaced or removed (auth.jwt)")

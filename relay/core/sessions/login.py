@@ -3,7 +3,7 @@
     1. resume         a session that the hello names, from this node or another; if that succeeds, the login is done
     2. authenticate
     3. fetch          the device's earlier session from another node
-    4. approve        that session's stored subscriptions, by asking hooks and authorizers, and catching up on memberships
+    4. approve        that session's stored subscriptions: ask hooks and authorizers, and catch up on memberships
     5. announce       the user to the other nodes, claim the device, and count the user's sessions
     6. start          the session, after a last check for revocations
 

@@ -13,6 +13,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from urllib.parse import urlencode
 
 import jwt
@@ -427,8 +428,10 @@ class OwnNodeCookieTests(NodeCase):
             self.assertIsNone(self.connect(Cookie=first.cookie).log_in(["cookie"]).details)
         self.assertEqual(self.post("/api/v1/token.revoke", token="stolen")[0], 200)
 
-    def test_login_and_logout_reach_another_node(self):
-        cluster = ClusterProcesses(2)
+    def come_back_at_another_node(self):
+        """Log in at one node, and with that cookie at another. Return the first client; ``second`` is the other."""
+        key = {"name": "shop", "role": "admin", "realm": "shop", "hash": f"sha256${sha256(b'relay_shop').hexdigest()}"}
+        cluster = ClusterProcesses(2, api={"keys": [key]})
         self.addCleanup(cluster.close)
         self.node, other = cluster.nodes.values()
         for node in (self.node, other):
@@ -443,6 +446,18 @@ class OwnNodeCookieTests(NodeCase):
             return self.second.details
 
         other.wait_until(come_back, interval_s=0.2)  # The nodes may not be linked yet.
+        return first
+
+    def test_refresh_reaches_the_cookie_on_another_node(self):
+        first = self.come_back_at_another_node()
+        first.close()
+        selection = json.dumps({"method": "cookie"})
+        refresh = self.request("POST", "/api/v1/session.refresh", selection, Authorization="Bearer relay_shop")
+        self.assertEqual(json.load(refresh.getresponse())["sessions"], 1)
+        self.assertIsNone(self.connect(Cookie=first.cookie).log_in(["cookie"]).details)
+
+    def test_login_and_logout_reach_another_node(self):
+        first = self.come_back_at_another_node()
         self.second.send(GOODBYE, {}, "wamp.close.logout")
         self.assertEqual(first.receive()[0], GOODBYE)
         self.assertIsNone(self.connect(Cookie=first.cookie).log_in(["cookie"]).details)

@@ -3,6 +3,7 @@
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, WEBHOOK
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
+from relay.test.support.samples.wamp_codes import GOODBYE
 
 COOKIES = {"cookie": {}}
 
@@ -41,3 +42,48 @@ class RememberedLoginTests(WampLoginCase):
     def test_guest_with_a_name(self):
         self.start(COOKIES, allow_anonymous=True)
         self.assertIsNone(self.come_back(self.log_in("ticket", "ann")))
+
+
+class EndedLoginTests(WampLoginCase):
+    def setUp(self):
+        self.entries = [{"method": method, "procedure": "app.decide"} for method in ("ticket", "wampcra")]
+        self.start(COOKIES, wamp_users=service_in("default"), procedures={"authenticators": self.entries})
+        self.provide("app.decide", lambda *_: {"role": "staff", "secret": "right"})
+        self.ann = self.log_in("ticket", "ann", "right")
+        self.bob = self.log_in("wampcra", "bob", "right")
+
+    def valid_cookies(self):
+        return [self.come_back(client) is not None for client in (self.ann, self.bob)]
+
+    def test_refresh_of_a_user(self):
+        self.node.ask("session.refresh", user="ann")
+        self.assertEqual(self.valid_cookies(), [False, True])
+
+    def test_refresh_of_a_user_who_is_not_connected(self):
+        self.ann.send(GOODBYE, {}, "wamp.close.normal")
+        self.assertEqual(self.node.ask("session.refresh", user="ann").sessions, 0)
+        self.assertEqual(self.valid_cookies(), [False, True])
+
+    def test_refresh_of_one_session_spares_the_users_other_login(self):
+        (session,) = self.node.core.hub.realms["default"].users["ann"]
+        other_browser = self.log_in("ticket", "ann", "right")
+        self.node.ask("session.refresh", session=session.id)
+        self.assertIsNone(self.come_back(self.ann))
+        self.assertIsNotNone(self.come_back(other_browser))
+
+    def test_refresh_of_everybody(self):
+        self.node.ask("session.refresh", everybody=True)
+        self.assertEqual(self.valid_cookies(), [False, False])
+
+    def test_refresh_in_another_realm(self):
+        self.successResultOf(self.node.dispatcher.execute_by_name("session.refresh", {"user": "ann"}, "tenant"))
+        self.assertEqual(self.valid_cookies(), [True, True])
+
+    def test_removed_authenticator(self):
+        self.node.reconfigure(procedures={"authenticators": self.entries[1:]})
+        self.assertEqual(self.valid_cookies(), [False, True])
+        self.assertEqual([self.is_open(self.ann), self.is_open(self.bob)], [False, True])
+
+    def test_method_that_the_listener_no_longer_accepts(self):
+        self.reload_listener(methods=["wampcra"], **COOKIES)
+        self.assertEqual(self.valid_cookies(), [False, True])
