@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 ForwardedHeaders = tuple[tuple[bytes, bytes], ...]
@@ -55,6 +55,20 @@ class HeaderFilter:
 def forwarded_headers_of(peer: object) -> ForwardedHeaders:
     """Return the headers that a peer has kept. A plugin's transport need not keep any."""
     return getattr(peer, "http_headers", ())
+
+
+def without_cookies(headers: ForwardedHeaders, names: Collection[str]) -> ForwardedHeaders:
+    """Return ``headers`` without the cookies that have one of the given names."""
+    kept = []
+    for name, value in headers:
+        if name != b"cookie":
+            kept.append((name, value))
+            continue
+        cookies = value.decode("latin-1").split(";")
+        others = [cookie for cookie in cookies if cookie.strip().partition("=")[0] not in names]
+        if others:
+            kept.append((name, ";".join(others).strip().encode("latin-1")))
+    return tuple(kept)
 
 
 def _join_values(name: bytes, values: list[bytes]) -> bytes:

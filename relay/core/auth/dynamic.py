@@ -12,7 +12,7 @@ login or request is rejected.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -37,7 +37,7 @@ from relay.core.wamp.meta_objects import session_details, uri_and_match
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.uris import EXACT, name_of
 from relay.interfaces import IAuthenticator, IPeer
-from relay.util.header_filter import HeaderFilter, forwarded_headers_of
+from relay.util.header_filter import ForwardedHeaders, HeaderFilter, forwarded_headers_of, without_cookies
 from relay.util.redaction import mask_values
 from relay.wire import kinds, names
 from relay.wire.audience import authid_of
@@ -99,7 +99,11 @@ class ProcedureCaller:
 
 @implementer(IAuthenticator)
 class ProcedureAuthenticator:
-    """Authenticates ticket, password and challenge-response logins by calling a procedure."""
+    """Authenticates ticket, password and challenge-response logins by calling a procedure.
+
+    Args:
+        login_cookies: The names of the cookies with which clients can log in to this node.
+    """
 
     name = NAME
 
@@ -109,6 +113,7 @@ class ProcedureAuthenticator:
         caller: ProcedureCaller,
         unix_time: Callable[[], float],
         passwords: PasswordCheckPool,
+        login_cookies: Collection[str] = (),
     ) -> None:
         for role in settings.roles:
             check_permit(role.permissions, f"auth.procedures.roles, {role.name!r}")
@@ -117,6 +122,7 @@ class ProcedureAuthenticator:
         self._passwords = passwords
         self._challenger = WampAuthenticator((), unix_time)
         self._header_filter = HeaderFilter(settings.headers)
+        self._login_cookies = login_cookies
         self.precedes_token_verifiers = False
         """Whether a JWT issuer or an auth webhook comes later in the chain."""
 
@@ -191,11 +197,15 @@ class ProcedureAuthenticator:
         settings = self._settings
         wamp = wamp_hello_of(hello) or WampHello(method, authid=hello.user)
         user = hello.user if method == ANONYMOUS else wamp.authid
-        details = self._describe_login(wamp, peer) | credentials
+        entry = _find_entry(settings, method, peer.listener)
+        headers = self._header_filter.select(forwarded_headers_of(peer))
+        if entry is not None and not entry.realm:
+            # This is one tenant's procedure, and a login cookie may be valid in another realm.
+            headers = without_cookies(headers, self._login_cookies)
+        details = _describe_login(wamp, peer, headers) | credentials
         if method == ANONYMOUS:
             details["authmethod"] = ANONYMOUS  # The client may have offered a ticket, and then sent an empty one.
 
-        entry = _find_entry(settings, method, peer.listener)
         args: list[Any]
         if entry is None:
             args = [wamp.realm or hello.realm or settings.realm, user, details]
@@ -231,21 +241,6 @@ class ProcedureAuthenticator:
             raise errors.Unauthenticated(f"{settings.authenticator}: {error}") from None
         return principal, attrs.evolve(identity, authrole=principal.role, extra=principal.extra)
 
-    def _describe_login(self, wamp: WampHello, peer: IPeer) -> dict[str, Any]:
-        """Build the ``details`` that a procedure receives for every method."""
-        headers = self._header_filter.select(forwarded_headers_of(peer))
-        return {
-            "authmethod": wamp.method,
-            "authid": wamp.authid or None,
-            "authrole": wamp.authrole or None,
-            "authextra": wamp.authextra or {},
-            "transport": {
-                "type": peer.transport,
-                "peer": peer.address,
-                "http_headers_received": {name.decode(): value.decode("latin-1") for name, value in headers},
-            },
-        }
-
     def _permit_of(self, name: str, realm: str) -> Permit:
         if not self._settings.roles:
             return EVERYTHING
@@ -253,6 +248,21 @@ class ProcedureAuthenticator:
         if role is None:
             raise errors.Unauthenticated(f"there is no role {name!r} (auth.procedures.roles)")
         return role.permissions
+
+
+def _describe_login(wamp: WampHello, peer: IPeer, headers: ForwardedHeaders) -> dict[str, Any]:
+    """Build the ``details`` that a procedure receives for every method."""
+    return {
+        "authmethod": wamp.method,
+        "authid": wamp.authid or None,
+        "authrole": wamp.authrole or None,
+        "authextra": wamp.authextra or {},
+        "transport": {
+            "type": peer.transport,
+            "peer": peer.address,
+            "http_headers_received": {name.decode(): value.decode("latin-1") for name, value in headers},
+        },
+    }
 
 
 @implementer(IAuthenticator)

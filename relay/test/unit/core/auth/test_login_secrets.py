@@ -25,3 +25,22 @@ class QuotedTicketTests(WampLoginCase):
         self.node.application.respond = lambda result: self.node.application.answer(401, b"corect horse is wrong")
         self.log_in("ticket", "ann", "corect horse")
         self.assertEqual(self.refusal, "******** is wrong")
+
+
+class ForwardedCookieTests(WampLoginCase):
+    def headers_for(self, cookie, **entry):
+        procedures = {"authenticators": [{"method": "ticket", "procedure": "app.decide", **entry}]}
+        self.start({"cookie": {}}, wamp_users=service_in("default"), procedures=procedures)
+        self.provide("app.decide", lambda *_: "staff")
+        self.log_in("ticket", "ann", "right", cookie=cookie)
+        ((_, _, details),) = self.calls
+        return details["transport"]["http_headers_received"]
+
+    def test_tenants_procedure_gets_only_the_applications_cookies(self):
+        self.assertEqual(self.headers_for("cbtid=1; theme=dark; cbtid=2; lang=en"), {"cookie": "theme=dark; lang=en"})
+
+    def test_header_is_left_out_if_nothing_remains(self):
+        self.assertEqual(self.headers_for("cbtid=1"), {})
+
+    def test_procedure_that_decides_about_all_realms_gets_all_cookies(self):
+        self.assertEqual(self.headers_for("cbtid=1", realm="default"), {"cookie": "cbtid=1"})
