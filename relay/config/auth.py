@@ -427,6 +427,13 @@ class Auth(Section, frozen=True, kw_only=True):
     procedures: Annotated[
         Procedures | None, Meta(description="WAMP procedures that authenticate and authorize clients")
     ] = None
+    required_roles: Annotated[
+        tuple[Name, ...],
+        Meta(
+            description="roles whose permissions rely on an authorizer or rules; they grant nothing in a realm for "
+            "which `procedures.roles` has no entry"
+        ),
+    ] = ()
     anonymous: Anonymous = Anonymous()
     allow_anonymous: Annotated[
         bool,
@@ -459,3 +466,9 @@ class Auth(Section, frozen=True, kw_only=True):
     expiry_warning_s: Annotated[
         Seconds, Meta(description="how long before its token expires a client is asked for a new one")
     ] = 30.0
+
+    def lacks_role(self, name: str, realm: str) -> bool:
+        """Return whether ``name`` is one of the ``required_roles``, but does not exist in ``realm``."""
+        if name not in self.required_roles:
+            return False
+        return self.procedures is None or self.procedures.find_role(name, realm) is None

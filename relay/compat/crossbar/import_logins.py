@@ -68,8 +68,12 @@ class Logins:
 
         is_dynamic = bool(self._authenticators)
         roles = list(self._realms.roles.values())
+        # The permissions of these roles allow more than Crossbar did, and only their entries narrow them.
+        checked = {role.name for role in roles if role.is_assigned and (role.authorizer or role.needs_rules)}
+        if checked:
+            auth["required_roles"] = sorted(checked)
         if not is_dynamic:
-            roles = [role for role in roles if role.is_assigned and (role.authorizer or role.needs_rules)]
+            roles = [role for role in roles if role.is_assigned and role.name in checked]
         if roles:
             auth["procedures"] = {"roles": [role.setting(with_permissions=is_dynamic) for role in roles]}
         if is_dynamic:

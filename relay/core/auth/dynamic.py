@@ -21,7 +21,7 @@ import msgspec
 from zope.interface import implementer
 
 from relay import errors
-from relay.config._procedures import MethodAuthenticator
+from relay.config._procedures import MethodAuthenticator, UriRule
 from relay.config.auth import EVERYTHING, Auth, Permit, Procedures, Role
 from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
 from relay.core.auth.password_pool import PasswordCheckPool
@@ -323,6 +323,8 @@ def decides_about_guests(auth: Auth) -> bool:
 
 def has_authorizer(auth: Auth) -> bool:
     """Return whether a procedure or rules must approve the requests of any role."""
+    if auth.required_roles:
+        return True
     settings = auth.procedures
     if settings is None:
         return False
@@ -331,6 +333,9 @@ def has_authorizer(auth: Auth) -> bool:
 
 def authorizer_for(auth: Auth, role: str, realm: str) -> Procedures | Role | None:
     """Return the settings of the authorizer that is responsible for sessions with ``role`` in ``realm``, or None."""
+    if auth.lacks_role(role, realm):
+        # Its sessions are being closed. This refuses their requests meanwhile, and those of HTTP bridges.
+        return Role(name=role, rules=(UriRule(uri="", match="prefix"),))
     settings = auth.procedures
     if settings is None:
         return None

@@ -84,9 +84,15 @@ class SessionRights:
 
         Raises ``Unauthenticated`` if the credential is no longer valid.
         """
-        check_wamp_login(self._hub.config, identity)
+        config = self._hub.config
+        check_wamp_login(config, identity)
         review = self.reviewers.get(identity.source_kind) or self.reviewers[""]
-        return review(identity)
+        reviewed = review(identity)
+        if config.auth.lacks_role(reviewed.known_as, reviewed.realm):
+            raise errors.Unauthenticated(
+                f"the realm {reviewed.realm!r} has no role {reviewed.known_as!r} (auth.required_roles)"
+            )
+        return reviewed
 
     def review(self, session: Session) -> bool:
         """Check the session's credentials again and update its permissions. Return False if the session was closed."""

@@ -63,6 +63,13 @@ class FileTests(ImportCase):
 
 
 class RoleTests(ImportCase):
+    def test_role_with_checks_is_required_and_exists_in_each_of_its_realms(self):
+        checked = {"name": "shop", "roles": [{"name": "anonymous", "authorizer": "app.may"}]}
+        self.convert(realms=[checked, {"name": "lab", "roles": [GUEST]}])
+        auth = self.settings["auth"]
+        self.assertEqual(auth["required_roles"], ["anonymous"])
+        self.assertEqual([entry["realm"] for entry in auth["procedures"]["roles"]], ["shop", "lab"])
+
     def test_whole_segments_need_no_rules(self):
         self.convert_guest(rule("com.shop.", "prefix", "call"), rule("news", "exact", "subscribe"))
         self.assertEqual(self.permissions, {"call": ["com.shop.**"], "subscribe": ["news"], "history": []})

@@ -1,5 +1,11 @@
 """Tests for the authorizers and rules of roles: what they are told, and how long their answers apply."""
 
+from relay.config.auth import EVERYTHING
+from relay.core.authorization import authorize_async
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
+from relay.core.sessions.internal_session import InternalSession
+from relay.errors import Denied
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
@@ -84,3 +90,32 @@ class CachedAnswerTests(WampLoginCase):
         self.node.reconfigure(procedures=self.procedures_with("app.lenient"))
         self.assertTrue(self.ask(self.ann, PUBLISH, "news"))
         self.assertEqual(len(self.calls), 1)
+
+
+class RequiredRoleTests(WampLoginCase):
+    def setUp(self):
+        self.roles = [{"name": "staff", "realm": realm} for realm in ("default", "lab")]
+        users = [ANN, ANN | {"realm": "lab"}]
+        self.start(wamp_users=users, required_roles=["staff"], procedures={"roles": self.roles})
+
+    def test_login_needs_the_role_in_its_realm(self):
+        self.node.reconfigure(procedures={"roles": self.roles[:1]})
+        self.assertIsNotNone(self.log_in("ticket", "ann", "right"))
+        self.assertIsNone(self.log_in("ticket", "ann", "right", "lab"))
+        self.assertIn("auth.required_roles", self.refusal)
+
+    def test_session_is_closed_when_all_roles_are_removed(self):
+        ann = self.log_in("ticket", "ann", "right")
+        self.node.reconfigure(procedures=None)
+        self.assertFalse(self.is_open(ann))
+
+    def test_role_that_is_not_required_keeps_its_permissions(self):
+        ann = self.log_in("ticket", "ann", "right")
+        self.node.reconfigure(procedures=None, required_roles=[])
+        self.assertTrue(self.ask(ann, PUBLISH, "news"))
+
+    def test_request_without_a_login_is_refused(self):
+        self.node.reconfigure(procedures=None)
+        bridge = Identity("", "default", permissions_for(EVERYTHING, ""), "http-bridge", authrole="staff")
+        session = InternalSession(self.node.core.hub, bridge)
+        self.failureResultOf(authorize_async(session, "publish", "channel", "news"), Denied)
