@@ -98,7 +98,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
         else:
             await add_node_names(client, operation.name, reply)
             if operation.name == "token.revoke":
-                _print_revoked_realm(reply.pop("realm", ""))
+                _print_revoked_realm(reply.pop("realm", ""), reply["sessions"])
             _print_reply(reply)
 
         if operation.name in ("queue.cancel", "queue.withdraw") and reply["outcome"] in _NOT_CANCELLED:
@@ -180,12 +180,14 @@ def summary(row: Row) -> str:
     return "  ".join(f"{_heading(name)} {text}" for name, text in texts.items() if text)
 
 
-def _print_revoked_realm(realm: str) -> None:
+def _print_revoked_realm(realm: str, session_count: int) -> None:
     """Say where a revocation applies, if the node has reported it. Scripts expect only the count on stdout."""
     if realm == "*":
         print("relay: revoked in all realms", file=sys.stderr)
     elif realm:
         print(f"relay: revoked only in realm {_format_value('realm', realm)}", file=sys.stderr)
+        if not session_count:
+            print("relay: no session matched there; for another realm, use its key or --of-realm", file=sys.stderr)
 
 
 def _print_reply(reply: Row) -> None:

@@ -27,6 +27,7 @@ from relay.core.sessions.drain import OPERATE
 from relay.errors import Unauthenticated
 from relay.interfaces import IPeer
 from relay.node.checks.warnings import anonymous_name_warnings
+from relay.node.checks.wide_access import plugin_beside_guests_warnings
 from relay.node.core import CoreService
 from relay.node.hook_formats import hook_format
 from relay.node.service import NodeService, NodeServices
@@ -158,7 +159,7 @@ class AuthService(NodeService):
         self._default_realms = _default_realms(config)
 
     def _warn_about_plugins(self, config: Config) -> None:
-        """Warn if a plugin's authenticator changes how anonymous clients are treated.
+        """Warn that a plugin's authenticator leaves anonymous access on, and changes how its clients are treated.
 
         Once users can be authenticated, an anonymous client that gives a user name is rejected by default, because it
         could pose as a real user. If a plugin is the only authenticator, the warning has to come from here, because the
@@ -166,9 +167,13 @@ class AuthService(NodeService):
         """
         plugins = self._node[CoreService].plugins
         plugin = next((plugin for plugin in plugins if getattr(plugin, "authenticate", None)), None)
-        if plugin is not None and not (credential_settings(config.auth) or external_credential_setting(config)):
-            for text in anonymous_name_warnings(config, f"the plugin {plugin.name}"):
-                log.warn("{sentence}", sentence=text)
+        if plugin is None:
+            return
+        warnings = list(plugin_beside_guests_warnings(config, plugin.name))
+        if not (credential_settings(config.auth) or external_credential_setting(config)):
+            warnings += anonymous_name_warnings(config, f"the plugin {plugin.name}")
+        for text in warnings:
+            log.warn("{sentence}", sentence=text)
 
     def _install_authorizer(self, config: Config) -> None:
         """Install the authorizer hook if an authorizer is configured.

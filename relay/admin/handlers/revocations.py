@@ -8,12 +8,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
+from twisted.logger import Logger
 
 from relay import errors
 from relay.admin.handlers.sessions import change_sessions
 from relay.admin.schema.base import Missing
 from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken, SessionsChanged
 from relay.core.auth.revocation_entries import ALL_REALMS, Key, Revocation
+from relay.util.log_throttle import LogThrottle
 from relay.util.redaction import is_jwt
 from relay.wire.internode import node_of
 
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 LOGIN_S_MAX: Final = 3600.0
 """The shortest time for which a user's revocation is kept. No login that it interrupted can take longer."""
+
+log = Logger()
 
 
 class RevocationOperations:
@@ -51,6 +55,7 @@ class RevocationOperations:
         self._sync = sync
         self._token_lifetime_s = token_lifetime_s
         self._problems = problems
+        self._log_throttle = LogThrottle(hub.clock)
         dispatcher.register(REVOKE_TOKEN, self._revoke)
 
     async def _revoke(self, request: RevokeToken, caller: Caller) -> SessionsChanged:
@@ -58,6 +63,8 @@ class RevocationOperations:
         key = _key_of(request, caller)
         sessions = self._sync.sessions_of(key)
         subscriptions = self._sync.subscriptions_of(key)
+        if not sessions and not subscriptions:
+            self._warn_about_other_realms(key, caller)
         if key.token:
             tokens = [*(session.identity for session in sessions), *subscriptions.values()]
             revocation = Revocation(realm=key.realm, token=key.token, until=self._token_expiry(request, tokens))
@@ -79,6 +86,24 @@ class RevocationOperations:
         missing = () if caller.forwarded else await self._confirm(revocation)
         realm = "*" if key.realm == ALL_REALMS else key.realm
         return SessionsChanged(sessions=len(sessions), realm=realm, missing=missing)
+
+    def _warn_about_other_realms(self, key: Key, caller: Caller) -> None:
+        """Log a revocation that has missed its sessions because the caller's key has the default realm.
+
+        Only the log says so, because the caller may not learn who is logged in elsewhere.
+        """
+        if caller.realm != "default" or self._log_throttle.logged_recently("realm"):
+            return
+        elsewhere = self._sync.sessions_of(key._replace(realm=ALL_REALMS))
+        if elsewhere:
+            self._log_throttle.check("realm")
+            log.warn(
+                "{caller} revoked {subject!r} only in the realm default, but it is logged in to the realm {realm!r} "
+                'and stays there; use a key with that `realm`, or with `realm: ""` for all',
+                caller=caller.name,
+                subject=key.user or key.token,
+                realm=elsewhere[0].realm.name,
+            )
 
     async def _confirm(self, revocation: Revocation) -> tuple[Missing, ...]:
         """Return the nodes that may not have the revocation."""

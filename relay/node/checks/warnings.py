@@ -27,6 +27,7 @@ from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.secrets import secret_warnings
+from relay.node.checks.wide_access import unrestricted_credential_warnings
 from relay.node.endpoints import parse_endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -47,8 +48,8 @@ def log_config_notes(config: Config, path: str | None = None) -> None:
 
 
 def log_guard_warnings(config: Config) -> None:
-    """Log the access settings that cannot take effect. ``log_config_notes`` includes them."""
-    for text in guard_warnings(config):
+    """Log the access settings that cannot take effect, or are missing. ``log_config_notes`` includes them."""
+    for text in (*guard_warnings(config), *unrestricted_credential_warnings(config)):
         log.warn("{sentence}", sentence=text)
 
 
@@ -65,6 +66,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in access_warnings(config):
         yield text, True
     for text in guard_warnings(config):
+        yield text, True
+    for text in unrestricted_credential_warnings(config):
         yield text, True
     for text in per_node_warnings(config):
         yield text, True

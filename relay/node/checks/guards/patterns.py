@@ -34,6 +34,7 @@ _PLACEHOLDER: Final = re.compile(r"\$?\{+[^{}]*\}+|%[uc](?![0-9A-Za-z])|<\w+>|(?
 def pattern_warnings(config: Config) -> Iterator[str]:
     """Yield a warning for each pattern that does not match what it appears to."""
     separators = _channel_separators(config)
+    has_wamp = any("wamp" in listener.protocols for listener in config.listeners)
     for path, section in walk_sections(config):
         is_permit = isinstance(section, Permit | SubscriberPermit | DeniedChannels)
         for name in section.__struct_fields__:
@@ -42,7 +43,7 @@ def pattern_warnings(config: Config) -> Iterator[str]:
                 continue
             for setting, pattern in _patterns_in(value, (*path, name)):
                 own_separators = separators if _holds_channels(section, name) else ""
-                mistake = _describe_mistake(pattern, _placeholders_for(section, name), own_separators)
+                mistake = _describe_mistake(pattern, _placeholders_for(section, name), own_separators, has_wamp)
                 if mistake:
                     yield f"{dotted(setting)}: `{pattern}` {mistake}"
 
@@ -81,7 +82,7 @@ def _placeholders_for(section: Struct, name: str) -> tuple[str, ...]:
 
 
 @functools.lru_cache(maxsize=1024)  # Many users have the same permissions.
-def _describe_mistake(pattern: str, placeholders: tuple[str, ...], separators: str) -> str:
+def _describe_mistake(pattern: str, placeholders: tuple[str, ...], separators: str, has_wamp: bool) -> str:
     """Return what is wrong with ``pattern`` and the remedy, or "" if it appears to be right."""
     literal = "is taken literally, because the only wildcards are `*` and `**` as whole segments between dots"
     if _EXPRESSION.search(pattern):
@@ -106,8 +107,11 @@ def _describe_mistake(pattern: str, placeholders: tuple[str, ...], separators: s
     # An empty segment is a wildcard in WAMP, but an ordinary part of an MQTT topic.
     if pattern.endswith("."):
         return f"is not a prefix, and matches only a name that ends with a dot; did you mean `{pattern}**`?"
-    if ".." in pattern and "/" not in separators:
-        return f"{literal}; did you mean `{pattern.replace('..', '.*.')}`?"
+    may_be_mqtt_topic = "/" in separators and not (has_wamp and ".." in pattern)
+    segments = pattern.split(".")
+    if len(segments) > 1 and "" in segments and not may_be_mqtt_topic:
+        wildcard = ".".join(segment or "*" for segment in segments)
+        return f"{literal}; did you mean `{wildcard}`?"
     return ""
 
 

@@ -74,6 +74,18 @@ class CursorTests(ReplyCase):
         self.assertEqual(self.hint_for("a\u202e'b"), "relay: more with --after $'a\\u202e\\'b'\n")
 
 
+class RevocationHintTests(ReplyCase):
+    def hint_for(self, **reply):
+        self.replies["token.revoke"] = reply
+        return self.invoke("token revoke --of-user ann").stderr
+
+    def test_nobody_in_the_keys_realm(self):
+        self.assertIn("for another realm", self.hint_for(sessions=0, realm="default"))
+
+    def test_session_in_the_keys_realm(self):
+        self.assertNotIn("for another realm", self.hint_for(sessions=1, realm="default"))
+
+
 class FormatTests(ReplyCase):
     def test_presence_shows_json_and_a_readable_time(self):
         member = MemberShown(session="s1", user="zoë", info={"name": "Zoë", "typing": True}, since=1000)

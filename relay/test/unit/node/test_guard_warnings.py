@@ -194,6 +194,19 @@ class PatternTests(GuardCase):
     def test_wamp_wildcard(self):
         self.assert_warns("did you mean `com.*.buy`", http_hooks=[hook("call", "com..buy")])
 
+    def test_wamp_wildcard_beside_mqtt(self):
+        self.assert_warns(
+            "did you mean `fleet.*.*.speed`",
+            listeners=listener(protocols=["mqtt", "wamp"]),
+            auth=permitting(subscribe=["fleet...speed"]),
+        )
+
+    def test_wamp_wildcard_at_the_start(self):
+        self.assert_warns("did you mean `*.speed`", auth=permitting(call=[".speed"]))
+
+    def test_mqtt_topic_that_starts_with_a_slash(self):
+        self.assert_silent(listeners=listener(protocols=["mqtt", "wamp"]), auth=permitting(subscribe=[".fleet.**"]))
+
     def test_mqtt_topic(self):
         self.assert_warns(
             "did you mean `door.open`",

@@ -1,0 +1,70 @@
+"""Warns where a valid configuration grants more than it appears to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from relay.config import Config
+from relay.config.auth import EVERYTHING, CallOut, JanusTokens, Jwt, KeyUser, Role, StaticUser, WampUser
+from relay.config.loader.schema import dotted
+from relay.config.redis import RedisUsers
+from relay.core.auth.anonymous import NAME as ANONYMOUS
+from relay.core.auth.chain import anonymous_settings_for
+from relay.core.auth.dynamic import authorizer_for
+from relay.node.checks.guards.sections import walk_sections
+
+NAMED_MAX: Final = 3
+"""The most entries that one warning names. A file may have thousands of users."""
+
+
+def unrestricted_credential_warnings(config: Config) -> Iterator[str]:
+    """Yield one warning if any credentials have no ``permissions``, and nothing else restricts them."""
+    settings = [dotted(path) for path, section in walk_sections(config) if _is_unrestricted(config, section)]
+    if not settings:
+        return
+    named = ", ".join(settings[:NAMED_MAX])
+    if len(settings) > NAMED_MAX:
+        named += f" and {len(settings) - NAMED_MAX} more"
+    yield (
+        f"{named}: without `permissions`, a client that brings none of its own may read and publish on every channel, "
+        'consume queues and register procedures; list what it needs, with "**" where that is every name'
+    )
+
+
+def plugin_beside_guests_warnings(config: Config, plugin: str) -> Iterator[str]:
+    """Yield a warning if guests can bypass ``plugin``, which authenticates, and no setting has asked for that."""
+    if ANONYMOUS in config.auth.order:
+        return
+    labels = [
+        listener.label
+        for listener in config.listeners
+        if listener.anonymous is None and anonymous_settings_for(config, listener).enabled
+    ]
+    if labels:
+        yield (
+            f"the plugin {plugin} authenticates users, but a client that it does not refuse can still join as a guest "
+            f"on listener {', '.join(labels)}. To refuse guests, set `enabled: false` in auth.anonymous. To keep them "
+            "and silence this warning, add anonymous to auth.order"
+        )
+
+
+def _is_unrestricted(config: Config, section: Struct) -> bool:
+    """Return whether ``section`` admits clients with the default permissions, and no role check narrows them."""
+    procedures = config.auth.procedures
+    if isinstance(section, Role):
+        if procedures is None or not procedures.has_authenticator:
+            return False
+        role = section.name
+    elif isinstance(section, RedisUsers) and not section.auth_prefix:
+        return False
+    elif isinstance(section, StaticUser | KeyUser | WampUser | Jwt | CallOut | JanusTokens | RedisUsers):
+        role = section.authrole or "user"
+    else:
+        return False
+
+    realm = getattr(section, "realm", "") or "default"
+    # Permissions that were written out are another object, even if they are equal to the default.
+    return section.permissions is EVERYTHING and authorizer_for(config.auth, role, realm) is None
