@@ -467,7 +467,8 @@ class ProcedureAuthorizer:
     def _describe_session(self, session: Session, identity: Identity) -> dict[str, Any]:
         """Build the ``session`` argument of an authorizer."""
         authid = authid_of(identity.acting_user, session.id)
-        details = session_details(session, identity=identity) | {"realm": session.realm.name, "authid": authid}
+        details: dict[str, Any] = session_details(session, identity=identity)
+        details |= {"realm": session.realm.name, "authid": authid}
 
         listener = wamp_listener_of(self._hub.config, identity)
         if listener is not None and listener.wamp.conventions == "crossbar":
