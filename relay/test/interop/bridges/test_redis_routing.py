@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import functools
 import signal
 import socket
 
+from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.interop.topologies.behaviour import assert_becomes, assert_receives, subscribe_through_balancer
@@ -63,41 +65,24 @@ class ShutdownTests(SynchronousTestCase):
             self.assertFalse(is_reported, survivor.log)
 
 
-class RoutingTests(SynchronousTestCase):
-    """The checks share their nodes, because starting those takes most of the time."""
+class RoutingChecks(SynchronousTestCase):
+    """Checks that share their nodes, because starting those takes most of the time. They run in the order below."""
 
-    def test_routing(self):
-        async def run_checks(nodes):
-            for check in (
-                self.check_names_stay_local,
-                self.check_message_needs_no_separate_lookup,
-                self.check_only_nodes_with_receivers_can_be_unsure,
-                self.check_order_holds_across_names_and_flushed_scripts,
-                self.check_history_is_received_only_while_subscribed,
-                self.check_last_values_are_read_in_pages,
-                self.check_last_value_waits_for_redis,
-                self.check_migrated_session_is_looked_up,
-                self.check_inbox_is_used_only_for_absent_users,
-                self.check_anonymous_device_is_replaced,
-                self.check_abandoned_login_does_not_take_a_session,
-                self.check_abandoned_login_of_a_new_device_is_served,
-                self.check_journal_entries_reach_only_their_node,
-                self.check_idle_session_keeps_up_with_the_journal,
-                self.check_journal_is_read_after_an_interruption,
-                self.check_catch_up_starts_at_the_subscription,
-                self.check_failed_write_loses_nothing,
-                self.check_erased_names_are_rewritten,
-                self.check_time_advances_after_a_writer_with_a_fast_clock,
-                self.check_node_with_its_own_store,
-                self.check_names_of_a_killed_node_are_removed,
-            ):
-                async with contextlib.AsyncExitStack() as cleanup:
-                    await check(*(stream_endpoint(node, cleanup) for node in nodes))
+    def run_checks(self):
+        """Return the failure of each check that has failed, by its name."""
+        failures = {}
+
+        async def run_in_order(nodes):
+            for name in CHECKS:
+                try:
+                    async with contextlib.AsyncExitStack() as cleanup:
+                        await getattr(self, name)(*(stream_endpoint(node, cleanup) for node in nodes))
+                except Exception:  # noqa: BLE001 - the check's own test reports it
+                    failures[name] = Failure()
 
         with sharing(2, SETTINGS) as (self.redis, nodes):
-            asyncio.run(run_checks(nodes))
-            for node in nodes:
-                self.assertNotIn("Traceback", node.log)
+            asyncio.run(run_in_order(nodes))
+        return failures
 
     def is_listed(self, channel):
         return any(field.endswith(f"\0{channel}".encode()) for field in self.redis.call("HKEYS", NAMES_KEY))
@@ -110,14 +95,21 @@ class RoutingTests(SynchronousTestCase):
 
     async def check_message_needs_no_separate_lookup(self, first, second):
         def count_lookups():
-            return int(self.redis.info("INFO", "commandstats")["cmdstat_hmget"].split(",")[0].removeprefix("calls="))
+            # The nodes' polls use the same command, but do not name the channel.
+            commands = [entry[3] for entry in self.redis.call("SLOWLOG", "GET", "-1")]
+            return sum(command[0].upper() == b"HMGET" and b"forwarded" in b"".join(command) for command in commands)
 
         await first.subscribe("forwarded")
         publisher = await second.client()
-        before = count_lookups()
+        self.redis.call("CONFIG", "SET", "slowlog-log-slower-than", "0", "slowlog-max-len", "1000000")
+        first.cleanup.callback(self.redis.call, "CONFIG", "SET", "slowlog-log-slower-than", "-1")
         for number in range(200):
             self.assertEqual((await publisher.publish("forwarded", number)).reached, 1)
-        self.assertLess(count_lookups() - before, 100)  # The nodes' polls use that command too.
+        lookups = count_lookups()
+        self.assertLess(lookups, 100)
+
+        await publisher.presence("forwarded")  # A query does need one, which shows that they are counted.
+        self.assertGreater(count_lookups(), lookups)
 
     async def check_only_nodes_with_receivers_can_be_unsure(self, first, second):
         await first.subscribe("awaited")
@@ -318,7 +310,7 @@ class RoutingTests(SynchronousTestCase):
         channels = ("plain.mixed", "kept.mixed")
         received = [await first.subscribe(channel) for channel in channels]
         node = NodeProcess({**SETTINGS, "store": {"kind": "sqlite"}, "redis": {"address": self.redis.address}})
-        self.addCleanup(node.close)
+        first.cleanup.callback(node.close)
         other = stream_endpoint(await asyncio.to_thread(node.start), first.cleanup)
         await until(lambda: linked(node) == linked(first.node) == 2)
         received += [await other.subscribe(channel) for channel in channels]
@@ -338,3 +330,31 @@ class RoutingTests(SynchronousTestCase):
         await assert_receives(kinds, ["occupied", "joined", "left", "vacated"])
         self.assertFalse(self.is_listed("lost.channel"))
         await assert_becomes(lambda: total(first, 'relay_problems{kind="missing-node"}'), 1)
+
+    async def check_nodes_log_no_traceback(self, first, second):
+        self.assertNotIn("Traceback", first.node.log + second.node.log)
+
+
+CHECKS = [name for name in vars(RoutingChecks) if name.startswith("check_")]
+
+
+@functools.cache
+def failed_checks():
+    return RoutingChecks().run_checks()
+
+
+class RoutingTests(SynchronousTestCase):
+    """Has one test for each of the ``RoutingChecks``, so that a failure hides none of the others."""
+
+
+def _make_test(check):
+    def test(self):
+        failure = failed_checks().get(check)
+        if failure is not None:
+            failure.raiseException()
+
+    return test
+
+
+for _check in CHECKS:
+    setattr(RoutingTests, _check.replace("check_", "test_", 1), _make_test(_check))
