@@ -390,6 +390,14 @@ class Watch:
         self._stop_listening = keys.listen(prefix, self._wake)
         if require_leader:
             keys.majority_check.add(self._majority_lost)
+        self._skip_other_keys()
+
+    def _skip_other_keys(self) -> None:
+        """Advance to the first change under the prefix, so that a watch of quiet keys stays within the history."""
+        keys = self._keys.state.keys
+        if self.revision > keys.history.compacted:
+            first, next_revision, _ = keys.history.events_since(self.revision, self._prefix, 1)
+            self.revision = first[0].revision if first else next_revision
 
     async def read(self, events_max: int, bytes_max: int = UNLIMITED_BYTES) -> list[Event]:
         """Wait for the next events, and return as many as fit the count and size limits, but at least one.
@@ -427,4 +435,8 @@ class Watch:
     def _wake(self, events: list[Event] | None) -> None:
         waiting, self._waiting = self._waiting, None
         if waiting is not None and not waiting.called:
+            if events and events[0].revision > self.revision:
+                # The reader had read everything, and the revisions since then changed only other keys.
+                self.revision = events[0].revision
+                self._events_read = 0
             waiting.callback(None)
