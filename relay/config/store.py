@@ -74,5 +74,5 @@ class Store(Section, frozen=True, kw_only=True):
     ] = 8_388_608
     keys_api: Annotated[
         LocalAccess,
-        Meta(description="on a single node, who may use the key-value store; see `cluster.api`"),
+        Meta(description="on a single node, who may use the key-value store and `$config`; see `cluster.api`"),
     ] = "auto"

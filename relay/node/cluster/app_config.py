@@ -1,4 +1,4 @@
-"""The ``$config.…`` procedures, which store application configuration in the cluster's key-value store.
+"""The ``$config.…`` procedures, which store application configuration in the key-value store.
 
 Procedures:
     put(name, text, format, revision): Parses and stores the text, or rejects it. Returns the new revision.

@@ -1,9 +1,10 @@
-"""The service behind the ``$raft`` procedures of a node that has neither a cluster nor the Redis store."""
+"""The service behind the ``$raft`` and ``$config`` on a node that has neither a cluster nor the Redis store."""
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -19,12 +20,13 @@ from relay.node.service import NodeService, NodeServices
 from relay.store.key_log import FILE, is_damage, keys_path_for
 
 if TYPE_CHECKING:
+    from relay.core.rpc.system_access import SystemProcedureGuard
     from relay.core.sessions.session import Session
     from relay.node.local_keys.store import LocalKeyValueStore
 
 log = Logger()
 
-PREFIX: Final = "$raft"
+PREFIXES: Final = ("$raft", "$config")
 NOT_SHARED: Final = "these nodes share no key-value store; use store.kind: redis or a cluster"
 
 
@@ -35,8 +37,10 @@ class LocalKeyValueService(NodeService):
         self._node = node
         self._store: LocalKeyValueStore | None = None
         self._damage = ""
-        self._guard = create_guard(node[CoreService].hub, PREFIX, node.config.store.keys_api)
-        node[CoreService].hub.system_procedure_guards[PREFIX] = self._check_access
+        hub = node[CoreService].hub
+        for prefix in PREFIXES:
+            guard = create_guard(hub, prefix, node.config.store.keys_api)
+            hub.system_procedure_guards[prefix] = partial(self._check_access, guard)
 
     def startService(self) -> None:
         """Open the store if it exists, because its leases run out only while it is open."""
@@ -51,8 +55,8 @@ class LocalKeyValueService(NodeService):
                 if not self._damage:
                     log.warn("the key-value store is not available: {error}", error=str(error))
 
-    def _check_access(self, session: Session, name: str) -> None:
-        self._guard(session, name)
+    def _check_access(self, guard: SystemProcedureGuard, session: Session, name: str) -> None:
+        guard(session, name)
         self._open()
 
     def _open(self) -> None:

@@ -1,16 +1,19 @@
-"""Opens a single node's key-value store, and provides its ``$raft`` procedures."""
+"""Opens a single node's key-value store, and provides its ``$raft`` and ``$config`` procedures."""
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from twisted.internet.defer import Deferred
+from twisted.internet.threads import deferToThreadPool
 
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.cluster import ClusterKeys
+from relay.node.cluster.app_config import AppConfig
 from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices
@@ -40,6 +43,7 @@ class LocalKeyValueStore:
         core = node[CoreService]
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
+        core.provide(AppConfig(client, partial(deferToThreadPool, node.reactor, node.reactor.getThreadPool())))
 
     def close(self) -> Deferred[None]:
         """Stop expiring leases, and close the file."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
+from relay.node.cluster.app_config import AppConfig
 from relay.node.core import CoreService
 from relay.node.local_keys.service import LocalKeyValueService
 from relay.node.service import NodeServices
@@ -26,7 +27,8 @@ class SecondaryKeyValueService(LocalKeyValueService):
     def __init__(self, node: NodeServices) -> None:
         super().__init__(node)
         rpc = node[WorkerLinkService].rpc
-        ProcedureProxy(node[CoreService].hub, rpc, node.config.store.keys_api, (KeyValueProcedures, ClusterProcedures))
+        classes = (KeyValueProcedures, ClusterProcedures, AppConfig)
+        ProcedureProxy(node[CoreService].hub, rpc, node.config.store.keys_api, classes)
 
     def _open(self) -> None:
         """Leave the store to the primary worker."""
