@@ -15,6 +15,7 @@ with both event loops. Each name is imported on first use, so importing this pac
 ==========================  ====================================================================
 tx, aio                     the client for Twisted and for asyncio
 api, queues, rooms, events  the methods that applications call and the objects that they receive
+coordination                keys, locks, elections and application configuration
 options                     the client's identity and limits
 protocol                    the state machine: handshake, resume, subscriptions, calls, queues
 driver, callbacks, runtime  connect the state machine to an event loop
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from relay.client.aio import connect
     from relay.client.api import Client
     from relay.client.consumption import Consumption, Delivery
+    from relay.client.coordination.leases import LeaseLost
+    from relay.client.coordination.transactions import Delete, Get, Key, Put
     from relay.client.direct.conversation import Direct
     from relay.client.events import Answer, Call, Published, Pushed
     from relay.client.options import ClientOptions, DirectSettings, KcpSettings, SecureChannel, TlsFiles
@@ -44,14 +47,17 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Answer", "ApplicationError", "Call", "CannotConnect", "Changed", "Client", "ClientOptions", "Consumption",
-    "Delivery", "Direct", "DirectSettings", "Event", "History", "JoinedRoom", "KcpSettings", "Published", "Pushed",
-    "Pushes", "Queued", "Registration", "RelayError", "Replies", "SecureChannel", "Subscription", "TlsFiles", "connect",
+    "Delete", "Delivery", "Direct", "DirectSettings", "Event", "Get", "History", "JoinedRoom", "KcpSettings", "Key",
+    "LeaseLost", "Published", "Pushed", "Pushes", "Put", "Queued", "Registration", "RelayError", "Replies",
+    "SecureChannel", "Subscription", "TlsFiles", "connect",
 ]  # fmt: skip
 
 _EXPORTS = {
     "relay.client.aio": ("connect",),
     "relay.client.api": ("Client",),
     "relay.client.consumption": ("Consumption", "Delivery"),
+    "relay.client.coordination.leases": ("LeaseLost",),
+    "relay.client.coordination.transactions": ("Delete", "Get", "Key", "Put"),
     "relay.client.direct.conversation": ("Direct",),
     "relay.client.events": ("Answer", "Call", "Published", "Pushed"),
     "relay.client.options": ("ClientOptions", "DirectSettings", "KcpSettings", "SecureChannel", "TlsFiles"),

@@ -7,6 +7,7 @@ that the request timed out. ``error.outcome`` says whether the request may have 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
 from functools import cached_property, partial
@@ -15,6 +16,11 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypedDict, Unpack, 
 import msgspec
 
 from relay.client.callbacks import Callbacks
+from relay.client.coordination.calls import StoreCalls
+from relay.client.coordination.config import ConfigStore
+from relay.client.coordination.elections import Election, Lock
+from relay.client.coordination.keys import Keys
+from relay.client.coordination.leases import TTL_S
 from relay.client.driver import Driver, TokenSource
 from relay.client.events import Event, Extras, History, Published, Pushed, Targets, compose
 from relay.client.options import ClientOptions, Identity
@@ -593,6 +599,39 @@ class Client(QueueCalls):
         """
         return Rooms(self._driver, self._call_node)
 
+    # --- keys, locks and elections ----------------------------------------------------------------------------------
+
+    # Unlike a property, a cached property lets a subclass assign an attribute of the same name.
+    @cached_property
+    def keys(self) -> Keys:
+        """The key-value store, as in ``await client.keys.get("limits", Limits)``.
+
+        See ``docs/guides/key-value.md``.
+        """
+        return Keys(StoreCalls(self._driver))
+
+    @cached_property
+    def config(self) -> ConfigStore:
+        """Your application's configuration documents, as in ``await client.config.get("prices", Prices)``."""
+        return ConfigStore(StoreCalls(self._driver))
+
+    def lock(self, name: str, *, ttl_s: float = TTL_S, wait_s: float = math.inf) -> Lock:
+        """Return a lock that only one block, in any process, holds at a time. Use it with ``async with``.
+
+        Entering the block raises ``Conflict`` if another process still holds the lock after ``wait_s``. If the lock is
+        lost, the block is cancelled and raises ``LeaseLost``.
+
+        Args:
+            name: A name such as ``reports.daily``. Locks and elections share their names.
+            ttl_s: How long the lock outlives a process that has crashed, by default 10 s. The client renews it.
+            wait_s: How long to wait for the lock.
+        """
+        return Election(StoreCalls(self._driver), name).campaign(ttl_s=ttl_s, wait_s=wait_s)
+
+    def election(self, name: str) -> Election:
+        """Return the leader election called ``name``, to campaign in it or to observe it."""
+        return Election(StoreCalls(self._driver), name)
+
     # --- the session ----------------------------------------------------------------------------------------------
 
     async def bind(self, *, token: str = "", user: str = "", timeout_s: float | None = None) -> str:
@@ -646,6 +685,7 @@ class Client(QueueCalls):
         if self._driver.closed is None:
             self._driver._check_caller()
         self._driver.run(self._core.close)
+        self._driver._end_endless_calls()
         for consumption in self._core.consumers._listeners():
             consumption._release_buffered()
         await self._driver.wait_closed()

@@ -16,7 +16,7 @@ import inspect
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from relay._aliases import renamed_parameters
 from relay.client.call_runner import CallRunner
@@ -31,6 +31,9 @@ from relay.client.unhandled_events import UnhandledEvents
 from relay.errors import DeadlineExceeded, InternalError, RelayError, Unauthenticated
 from relay.wire.handshake import Position
 from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.client.subscriptions import Replies
 
 T = TypeVar("T")
 TokenSource = Callable[[], "str | Awaitable[str]"]
@@ -58,6 +61,7 @@ class Driver:
         self._closed_event = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
         self._cleanups: deque[Callable[[], None]] = deque()
+        self._endless_calls: weakref.WeakSet[Replies] = weakref.WeakSet()
         self._check_caller = runtime._check_caller if isinstance(runtime, _ThreadAware) else lambda: None
         """Raises an error in the wrong thread or event loop. Public methods call it before they change anything."""
 
@@ -132,6 +136,12 @@ class Driver:
         """Probe the connection as soon as it falls silent, instead of waiting for the next heartbeat."""
         if self.core.link._expect_traffic():
             self.run(lambda now: None)  # Reschedules the timer.
+
+    def _end_endless_calls(self) -> None:
+        """Fail the calls behind watches, because a closing client would wait for them in vain."""
+        for replies in list(self._endless_calls):
+            replies.cancel()
+            replies.end(self.core.requests.closed)
 
     def position(self, channel: str) -> Position | None:
         """Return the position up to which the application has handled a channel with history."""

@@ -16,9 +16,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from twisted.internet.base import ReactorBase
-from twisted.python import runtime
-
 _BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)  # Linux: monotonic time including suspends
 
 
@@ -31,6 +28,10 @@ def steady_clock(start: float) -> Callable[[], float]:
 
 def make_steady(reactor: object) -> None:
     """Switch ``reactor`` from ``time.time`` to a monotonic clock. Pending calls keep their due times."""
+    # Imported lazily: the asyncio client uses this module, and must not load Twisted.
+    from twisted.internet.base import ReactorBase
+    from twisted.python import runtime
+
     if isinstance(reactor, ReactorBase) and reactor.seconds is runtime.seconds:
         reactor.seconds = steady_clock(reactor.seconds())
 

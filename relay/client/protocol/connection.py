@@ -47,6 +47,7 @@ from relay.errors import (
     Unavailable,
     Unsupported,
 )
+from relay.util.backoff import Backoff
 from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message, is_loose
 
@@ -61,6 +62,9 @@ _ERROR_OF_REASON: dict[int, type[RelayError]] = {
     kinds.TOO_LARGE: FrameTooLarge,
     kinds.VERSION_MISMATCH: Unsupported,
 }
+_STAY_S_MIN = 1.0
+_STAY_S_MAX = 30.0
+"""The bounds of the time for which the client keeps a connection before it switches servers voluntarily."""
 _TOKEN_REJECTED_REASONS = frozenset({kinds.UNAUTHORIZED, kinds.EXPIRED, kinds.REVOKED})
 
 
@@ -127,6 +131,7 @@ class ClientConnection:
         self._ping_seq = 0
         self._welcomed_at = 0.0
         self._lost_at: float | None = None
+        self._stay = Backoff(_STAY_S_MIN, _STAY_S_MAX)
         self._suspects_outage = False
         """Whether the last connection fell silent, and no server has responded since."""
 
@@ -340,6 +345,25 @@ class ClientConnection:
         if self.state != "ready" or self._outbound.ledger is None:
             return False
         return self._heartbeat._expect_traffic()
+
+    def _switch_server(self, reason: str, now: float) -> None:
+        """Reconnect to the next address, if there is one, because this server cannot do what the client needs.
+
+        All servers may have the same problem, so the client stays longer with each one that it tries.
+        """
+        if self.state != "ready" or len(self._policy.addresses) < 2:
+            return
+        connected_s = now - self._welcomed_at
+        if connected_s < self._stay.delay_s:
+            return
+        if connected_s > 2 * _STAY_S_MAX:
+            self._stay.reset()
+        else:
+            self._stay.increase()
+
+        self._policy._skip_address()
+        self._effects.append(Hangup(self.attempt, abort=True))
+        self._retry(reason, now)
 
     def finish(self, error: RelayError | None = None) -> None:
         """Send a goodbye and close permanently."""

@@ -293,6 +293,11 @@ class ReconnectPolicy:
         self.rounds += 1
         return self._backoff_s()
 
+    def _skip_address(self) -> None:
+        """Make the next attempt go to the next address, without the delay that follows failures."""
+        self._index = (self._index + 1) % len(self.addresses)
+        self.rounds = 0
+
     def dropped(self, lived_s: float, wait_s: float = 0.0, prefer: str = "") -> float:
         """Record the loss of a connection that lasted ``lived_s``, and return the delay in seconds before reconnecting.
 

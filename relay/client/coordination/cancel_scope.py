@@ -1,0 +1,80 @@
+"""Cancels the body of an ``async with`` block, whether an asyncio task or a Deferred runs it."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from types import FrameType
+from typing import Any, Final
+
+from relay.client.runtime import Runtime, Task
+from relay.errors import ConfigError
+
+REPEAT_S: Final = 1.0
+"""The interval at which a body that goes on is cancelled again.
+
+Twisted's ``CancelledError`` is an ordinary exception, so a loop with ``except Exception`` swallows it by accident.
+"""
+
+
+class CancelScope:
+    """Cancels whatever the coroutine that created it is waiting for.
+
+    Create it directly after the coroutine has been woken by a timer. Before that, a coroutine that was started eagerly
+    runs on the stack of its caller, and would be mistaken for it.
+    """
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._timer: Task | None = None
+        self._cancel_count = 0
+        self._task = _current_asyncio_task()
+        self._earlier_cancel_count = 0 if self._task is None else self._task.cancelling()
+        self._twisted_status = _current_twisted_status() if self._task is None else None
+
+    def cancel(self) -> None:
+        """Cancel the body in the next iteration of the event loop, when it is certainly suspended."""
+        if self._timer is None:
+            self._timer = self._runtime.call_at(self._runtime.now(), self._cancel_now)
+
+    def close(self, raised: BaseException | None) -> bool:
+        """Stop cancelling. Return whether the caller may replace ``raised``, the body's exception, with its own.
+
+        It may not if the program is exiting, or if something else has cancelled the asyncio task too.
+        """
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None:
+            for _ in range(self._cancel_count):
+                self._task.uncancel()
+            if isinstance(raised, asyncio.CancelledError):
+                return self._cancel_count > 0 and self._task.cancelling() <= self._earlier_cancel_count
+        return raised is None or isinstance(raised, Exception)
+
+    def _cancel_now(self) -> None:
+        # On Twisted, the body ends during the cancellation, and ``close`` must find this timer.
+        self._timer = self._runtime.call_at(self._runtime.now() + REPEAT_S, self._cancel_now)
+        self._cancel_count += 1
+        if self._task is not None:
+            self._task.cancel()
+        else:
+            assert self._twisted_status is not None
+            self._twisted_status.waitingOn.cancel()
+
+
+def _current_asyncio_task() -> asyncio.Task[Any] | None:
+    loop = asyncio._get_running_loop()
+    return None if loop is None else asyncio.current_task(loop)
+
+
+def _current_twisted_status() -> Any:
+    """Return the object in which Twisted records what the running coroutine waits for.
+
+    Twisted has no counterpart to ``asyncio.current_task``, so this looks for the function that drives the coroutine.
+    """
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_name == "_inlineCallbacks" and frame.f_globals["__name__"] == "twisted.internet.defer":
+            return frame.f_locals["status"]
+        frame = frame.f_back
+    raise ConfigError("this block could not be cancelled; run it in an asyncio task, or with Deferred.fromCoroutine")

@@ -1,0 +1,112 @@
+"""Watches the keys under a prefix, and delivers each change exactly once."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from relay.client.coordination.calls import StoreCalls, decode_reply
+from relay.client.coordination.values import StoredPair
+from relay.client.coordination.watch import CALL_S, Watch
+from relay.client.events import Event
+from relay.client.subscriptions import Replies
+from relay.errors import Gone
+
+T = TypeVar("T")
+
+
+class Change(msgspec.Struct, Generic[T], frozen=True):
+    """A change of a key.
+
+    Attributes:
+        value: The new value, or None if the key was deleted.
+        revision: The store's revision. The changes of one transaction share it.
+        version: As in ``Entry``, like ``lease``. Both are 0 if the key was deleted.
+    """
+
+    key: str
+    value: T | None
+    deleted: bool
+    revision: int
+    version: int
+    lease: int
+
+
+class _WatchReply(msgspec.Struct):
+    revision: int
+    events: list[StoredPair]
+
+
+class KeyWatch(Watch[T]):
+    """Follows ``$raft.watch``.
+
+    A reply names the revision at which a new call must start. If the reply ended in the middle of a revision, the new
+    call repeats that revision from its beginning. The watch therefore counts the changes that it has of that revision.
+
+    Args:
+        convert: Turns a change into the item to deliver.
+
+    Attributes:
+        next_revision: The revision at which the next call starts.
+    """
+
+    def __init__(
+        self, calls: StoreCalls, prefix: str, convert: Callable[[StoredPair], T], revision: int, retry_for_s: float
+    ) -> None:
+        super().__init__(calls, retry_for_s)
+        self._prefix = prefix
+        self._convert = convert
+        self.next_revision = revision
+        self._received_of_revision = 0
+        self._repeats_expected = 0
+        self._has_started = False
+        self._changes: deque[StoredPair] = deque()
+
+    async def _call(self) -> Replies:
+        if self._has_started and self._failing_since is not None:
+            await self._check_store_is_not_behind()
+        self._repeats_expected = self._received_of_revision
+        return self._open_stream(self.next_revision)
+
+    def _open_stream(self, revision: int) -> Replies:
+        arguments = {"prefix": self._prefix, "revision": revision, "require_leader": True}
+        return self._calls.open_stream("$raft.watch", arguments, CALL_S)
+
+    async def _check_store_is_not_behind(self) -> None:
+        """Raise ``Gone`` if the store's revisions have started again. The node would silently wait for ours."""
+        async with self._open_stream(0) as replies:
+            store_revision = decode_reply(await anext(replies), _WatchReply).revision - 1
+        if store_revision + 1 < self.next_revision:
+            raise Gone(
+                f"the store is back at revision {store_revision}, so it has been emptied or restored; "
+                "read the keys again, and start a new watch"
+            )
+
+    def _accept(self, reply: Event) -> None:
+        batch = decode_reply(reply, _WatchReply)
+        repeated = min(self._repeats_expected, len(batch.events))
+        self._repeats_expected -= repeated
+        changes = batch.events[repeated:]
+        self._changes += changes
+
+        if batch.revision != self.next_revision:
+            self.next_revision = batch.revision
+            self._received_of_revision = 0
+        self._received_of_revision += sum(change.revision == batch.revision for change in changes)
+        self._has_started = True
+
+    def _has_item(self) -> bool:
+        return bool(self._changes)
+
+    def _take_item(self) -> T:
+        return self._convert(self._changes.popleft())
+
+
+def to_change(value_type: Any, pair: StoredPair) -> Change[Any]:
+    """Return a change whose value is a ``value_type``. Raises ``BadBody``."""
+    deleted = pair.type == "delete"
+    value = None if deleted else pair.decode(value_type)
+    return Change(pair.key, value, deleted, pair.revision, pair.version, pair.lease)

@@ -1,0 +1,205 @@
+"""A lease that is renewed for as long as an ``async with`` block runs, and that cancels the block if it is lost.
+
+The store starts a lease's time when it receives a grant or renewal. The client counts from the moment at which it
+*sent* the last successful one, so its deadline is always the earlier of the two.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any, Final, Self
+
+import msgspec
+
+from relay.client.coordination.calls import StoreCalls
+from relay.client.coordination.cancel_scope import CancelScope
+from relay.client.runtime import Task
+from relay.errors import ConfigError, RelayError, Unavailable
+from relay.util.monotonic_clock import suspended_s
+
+TTL_S: Final = 10.0
+RENEWALS_PER_TTL: Final = 4
+MARGIN: Final = 0.1
+"""The block is cancelled this fraction of the TTL early, to allow for clock drift and for its clean-up."""
+POLL_INTERVAL_S: Final = 0.25
+"""The interval for checking the deadline. Polling is needed because timers stop while the host is suspended."""
+REVOKE_TIMEOUT_S: Final = 2.0
+
+
+class LeaseLost(Unavailable):
+    """The block of a lock, leadership or lease was cancelled, because another process may soon take over."""
+
+    outcome = "unknown"
+
+
+class _GrantReply(msgspec.Struct):
+    lease: int
+
+
+class _RenewalReply(msgspec.Struct):
+    lost: list[int]
+
+
+class Lease:
+    """A lease that lasts for as long as its ``async with`` block, as returned by ``Keys.lease``.
+
+    If the lease cannot be renewed, the block is cancelled before the lease can have expired, and raises ``LeaseLost``.
+
+    Attributes:
+        id: The lease's number in the store.
+    """
+
+    def __init__(self, calls: StoreCalls, ttl_s: float) -> None:
+        self.id = 0
+        self._calls = calls
+        self._ttl_s = ttl_s
+        self._subject = "the lease"
+        self._is_in_use = False
+        self._scope: CancelScope | None = None  # Set while the block runs.
+        self._valid_until = 0.0
+        self._loss = ""
+        self._renewal_error = "the node did not answer"
+        self._deadline_timer: Task | None = None
+        self._background: list[Task] = []
+
+    @property
+    def held(self) -> bool:
+        """Whether the lease is certainly still valid. Check this in code that runs for long without awaiting."""
+        return self._scope is not None and self._is_valid()
+
+    async def __aenter__(self) -> Self:
+        if self._is_in_use:
+            raise ConfigError(f"{self._subject} is already in use; create a new object for each block")
+        self._is_in_use = True
+        try:
+            await self._calls.sleep(0)  # See ``CancelScope``.
+            scope = CancelScope(self._calls.runtime)
+            await self._acquire()
+        except BaseException as error:
+            await self._leave(error)
+            raise
+
+        self._scope = scope
+        if self._loss:
+            scope.cancel()
+        return self
+
+    async def __aexit__(self, _type: object, raised: BaseException | None, _traceback: object) -> None:
+        assert self._scope is not None
+        may_replace_error = self._scope.close(raised)
+        self._scope = None
+        # A block that never awaits cannot be cancelled, but it must still learn that it has overrun.
+        loss = "" if self._is_valid() else self._loss or self._describe_expiry()
+
+        await self._leave(raised)
+        if loss and may_replace_error:
+            raise LeaseLost(f"{self._subject} was lost: {loss}") from raised
+
+    async def _leave(self, raised: BaseException | None) -> None:
+        try:
+            if not isinstance(raised, GeneratorExit):  # A coroutine that is being destroyed cannot wait.
+                await self._release()
+        finally:
+            self._stop_background()
+            self._is_in_use = False
+
+    async def _acquire(self) -> None:
+        """Obtain whatever the block holds."""
+        await self._grant()
+
+    async def _grant(self) -> None:
+        sent_at = self._now()
+        reply = await self._calls.call("$raft.lease_grant", {"ttl_s": self._ttl_s}, _GrantReply)
+        self.id = reply.lease
+        self._loss = ""
+        self._extend(sent_at)
+        self._check_deadline()
+        self._run_in_background(self._keep_renewing())
+
+    async def _release(self) -> None:
+        """Revoke the lease, so that others need not wait for it to expire."""
+        self._stop_background()
+        lease = self.id
+        self.id = 0
+        if not lease:
+            return
+        if self._is_valid():
+            await self._revoke(lease)
+        else:
+            self._calls.runtime.spawn(self._revoke(lease))  # The store is probably out of reach.
+
+    async def _revoke(self, lease: int) -> None:
+        with suppress(RelayError):  # The lease then expires by itself.
+            await self._calls.call("$raft.lease_revoke", {"lease": lease}, dict, REVOKE_TIMEOUT_S)
+
+    async def _keep_renewing(self) -> None:
+        while not self._loss:
+            await self._calls.sleep(self._ttl_s / RENEWALS_PER_TTL)
+            await self._renew()
+
+    async def _renew(self) -> None:
+        """Renew the lease once, trying until that succeeds or the lease is lost."""
+        timeout_s = self._ttl_s / 3  # This leaves time to try another node.
+        while not self._loss:
+            sent_at = self._now()
+            try:
+                reply = await self._calls.call("$raft.lease_keep", {"leases": [self.id]}, _RenewalReply, timeout_s)
+            except RelayError as error:
+                self._renewal_error = str(error)
+                if self._calls.can_retry(error):
+                    await self._calls.prepare_retry(error)
+                else:
+                    self._lose(f"it cannot be renewed: {error}")
+                continue
+
+            if reply.lost:
+                self._lose("its lease has expired or was revoked")
+            else:
+                self._extend(sent_at)
+            return
+
+    def _extend(self, sent_at: float) -> None:
+        self._valid_until = sent_at + self._ttl_s * (1 - MARGIN)
+        self._renewal_error = "the node did not answer, or this process was blocked"
+
+    def _check_deadline(self) -> None:
+        remaining_s = self._valid_until - self._now()
+        if remaining_s <= 0:
+            self._lose(self._describe_expiry())
+            return
+        runtime = self._calls.runtime
+        self._deadline_timer = runtime.call_at(runtime.now() + min(remaining_s, POLL_INTERVAL_S), self._check_deadline)
+
+    def _describe_expiry(self) -> str:
+        return f"it was not renewed within {self._ttl_s:g} s (ttl_s): {self._renewal_error}"
+
+    def _lose(self, reason: str) -> None:
+        self._loss = self._loss or reason
+        if self._scope is not None:
+            self._scope.cancel()
+
+    def _is_valid(self) -> bool:
+        return not self._loss and self._now() < self._valid_until
+
+    def _now(self) -> float:
+        return self._calls.runtime.now() + suspended_s()
+
+    def _run_in_background(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._background.append(self._calls.runtime.spawn(coroutine))
+
+    def _stop_background(self) -> None:
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
+        while self._background:
+            self._background.pop().cancel()
+
+
+def lease_id(lease: Lease | int) -> int:
+    """Return the ID to send for ``lease``. Raises ``ConfigError`` if its block is not running."""
+    if isinstance(lease, int):
+        return lease
+    if not lease.id:
+        # The ID 0 would create a key that never expires.
+        raise ConfigError("the lease is not held; use it inside its `async with` block")
+    return lease.id
