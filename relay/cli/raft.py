@@ -10,6 +10,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
+from relay.cli import raft_locks
 from relay.cli.aliases import alias
 from relay.cli.client import connection
 from relay.cli.confirmation import require_confirmation
@@ -193,5 +194,7 @@ def snapshot(**options: Any) -> None:
     _run("snapshot", options)
 
 
+raft.add_command(raft_locks.lock)
+raft.add_command(raft_locks.election)
 require_confirmation(delete)
 require_confirmation(member_remove, REMOVAL_WARNING)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 import math
@@ -14,16 +13,12 @@ from typing import Any, Final
 from relay.cli.client_run import Command, Options, run_command
 from relay.cli.exit_codes import FAILED, UNKNOWN, USAGE, exit_status, show_error
 from relay.client.aio import Client
-from relay.client.protocol.reconnect import Address, parse
+from relay.client.coordination.calls import StoreCalls
+from relay.client.coordination.key_watch import KeyWatch
+from relay.client.coordination.values import StoredPair
 from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.state import RESERVED
-from relay.errors import ConnectionClosed, DeadlineExceeded, RelayError, Unavailable
-
-WATCH_S: Final = 300.0
-"""The timeout of one watch request. The watch then continues from the last revision with a new request."""
-RETRY_S: Final = 0.2
-NEXT_NODE_S: Final = 0.5
-"""The pause before a watch moves to another node, which may be just as unavailable."""
+from relay.errors import RelayError
 
 Reply = dict[str, Any]
 
@@ -35,10 +30,8 @@ def run(name: str, options: Options) -> int:
         return _status(options)
     if name in _LEADER_COMMANDS:
         return _run_on_leader(name, options)
-    if name == "watch":
-        return _watch(options)
     if name in _READS:
-        return run_command(_READS[name], options)
+        return run_command(_READS[name], options, endless=name == "watch")
     return run_command(write_command(_WRITES[name]), options)
 
 
@@ -149,81 +142,34 @@ async def _delete(client: Client, options: Options) -> int:
     return 0 if reply["deleted"] else FAILED
 
 
-def _watch(options: Options) -> int:
-    """Print changes, and move on to another node in --url whenever one cannot serve the watch."""
-    urls = list(options["urls"])
-    printer = _ChangePrinter(options["revision"], has_other_nodes=len(urls) > 1 and not options["prefer"])
-    while True:
-        printer.unavailable_at = None
-        status = run_command(printer.follow, options, endless=True)
-        if printer.unavailable_at is None:
-            return status
-
-        # With ``prefer``, the client tries the URLs in order. The node that has failed becomes the last resort.
-        failed_url = next((url for url in urls if parse(url) == printer.unavailable_at), urls[0])
-        urls.remove(failed_url)
-        urls.append(failed_url)
-        options = {**options, "urls": urls, "prefer": True, "connect_wait_s": math.inf}
+async def _watch(client: Client, options: Options) -> int:
+    watch = KeyWatch(StoreCalls(client._driver), options["prefix"], _change_as_json, options["revision"], math.inf)
+    async with watch:
+        if not options["revision"] and not options["as_json"]:
+            print(f"relay: watching from revision {watch.next_revision}", file=sys.stderr, flush=True)
+        printed = 0
+        async for change in watch:
+            _print_result(options, change, _format_change(change))
+            printed += 1
+            if printed == options["count"]:
+                break
+    return 0
 
 
-class _ChangePrinter:
-    """Prints each change once, over any number of watch requests and connections.
+def _change_as_json(pair: StoredPair) -> Reply:
+    """Return a change in the form in which the node has sent it."""
+    change: Reply = {"type": pair.type, "key": pair.key, "revision": pair.revision}
+    if pair.type == "delete":
+        return change
 
-    Attributes:
-        unavailable_at: The node's address, if ``follow`` has returned so that another node can be tried.
-    """
-
-    def __init__(self, revision: int, *, has_other_nodes: bool) -> None:
-        self.unavailable_at: Address | None = None
-        self._has_other_nodes = has_other_nodes
-        self._revision = revision  # where the next request starts
-        self._printed = 0
-        self._last_printed = (0, 0)  # the change's revision, and its position within that revision
-
-    async def follow(self, client: Client, options: Options) -> int:
-        """Print the changes that ``client`` receives, until there are enough or another node should be tried."""
-        while True:
-            try:
-                if await self._request_changes(client, options):
-                    return 0
-            except DeadlineExceeded:
-                continue
-            except (Unavailable, ConnectionClosed) as error:
-                if client.state == "closed":
-                    raise
-                if isinstance(error, Unavailable) and self._has_other_nodes:
-                    if not options["as_json"]:
-                        print(f"relay: {error}", file=sys.stderr, flush=True)
-                    await asyncio.sleep(NEXT_NODE_S)
-                    self.unavailable_at = client.address
-                    return 0
-            await asyncio.sleep(RETRY_S)
-
-    async def _request_changes(self, client: Client, options: Options) -> bool:
-        """Print the changes of one watch request. Return True once --count of them have been printed."""
-        request = {"prefix": options["prefix"], "revision": self._revision, "require_leader": True}
-        revision = position = 0
-        async with client.call_stream("$raft.watch", request, timeout_s=WATCH_S) as replies:
-            async for event in replies:
-                if not event.body:
-                    continue  # An empty reply ends the stream.
-                reply: Reply = event.value
-                if not self._revision and not options["as_json"]:
-                    print(f"relay: watching from revision {reply['revision']}", file=sys.stderr, flush=True)
-
-                for change in reply["events"]:
-                    position = position + 1 if change["revision"] == revision else 1
-                    revision = change["revision"]
-                    # If the previous request ended in the middle of a revision, this one repeats its first changes.
-                    if (revision, position) <= self._last_printed:
-                        continue
-                    _print_result(options, change, _format_change(change))
-                    self._last_printed = revision, position
-                    self._printed += 1
-                    if self._printed == options["count"]:
-                        return True
-                self._revision = reply["revision"]
-        return False
+    if pair.value is None:
+        change["data"] = base64.b64encode(pair.data).decode()
+    else:
+        change["value"] = pair.value
+    change["version"] = pair.version
+    if pair.lease:
+        change["lease"] = pair.lease
+    return change
 
 
 def _format_change(change: Reply) -> str:
@@ -359,7 +305,7 @@ async def _snapshot(client: Client, options: Options) -> int:
     return 0
 
 
-_READS: Final[dict[str, Command]] = {"get": _get}
+_READS: Final[dict[str, Command]] = {"get": _get, "watch": _watch}
 _WRITES: Final[dict[str, Command]] = {"put": _put, "load": _load, "delete": _delete, "snapshot": _snapshot}
 _LEADER_COMMANDS: Final[dict[str, Command]] = {
     "member_add": _membership_command("member_add"),

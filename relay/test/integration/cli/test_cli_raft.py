@@ -14,7 +14,6 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 from click.testing import CliRunner, Result
@@ -23,7 +22,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli import raft_run
 from relay.cli.admin import cluster
 from relay.cli.raft import raft
-from relay.client.protocol.reconnect import parse
 from relay.config.loader import load as config_load
 from relay.errors import ConfigError, Denied, RelayError, Unavailable
 from relay.node.checks.config import problems
@@ -115,56 +113,6 @@ class StatusTests(SynchronousTestCase):
 async def _guard(command: Any, as_json: bool) -> int:
     client: Any = None  # never used
     return await raft_run.write_command(command)(client, {"as_json": as_json})
-
-
-class ScriptedNode:
-    """Stands in for a client whose node sends ``replies`` to a watch, and then loses its majority."""
-
-    state = "connected"
-
-    def __init__(self, url: str, *replies: tuple[int, list[tuple[int, str]]]) -> None:
-        self.address = parse(url)
-        self.requests: list[dict[str, Any]] = []
-        self._replies = replies
-
-    @contextlib.asynccontextmanager
-    async def call_stream(self, name: str, request: dict[str, Any], timeout_s: float) -> Any:
-        self.requests.append(request)
-        yield self._stream()
-
-    async def _stream(self) -> Any:
-        for next_revision, changes in self._replies:
-            events = [{"type": "delete", "revision": revision, "key": key} for revision, key in changes]
-            yield SimpleNamespace(body=b"{}", value={"revision": next_revision, "events": events})
-        raise Unavailable("no majority")
-
-
-class WatchTests(SynchronousTestCase):
-    """The node at the second URL fails in the middle of revision 6."""
-
-    def setUp(self) -> None:
-        self.urls = [f"tcp://127.0.0.1:{port}" for port in (1, 2, 3)]
-        self.successor = ScriptedNode(self.urls[0], (6, []), (8, [(6, "b"), (6, "c"), (6, "d"), (7, "e")]))
-        nodes = [ScriptedNode(self.urls[1], (5, []), (6, [(5, "a"), (6, "b"), (6, "c")])), self.successor]
-        self.connections: list[dict[str, Any]] = []
-
-        def run_command(command: Any, options: dict[str, Any], endless: bool) -> int:
-            self.connections.append(options)
-            return asyncio.run(command(nodes.pop(0), options))
-
-        self.patch(raft_run, "run_command", run_command)
-        self.patch(raft_run, "NEXT_NODE_S", 0)
-        self.result = run("watch", "--count", "5", *(f"--url={url}" for url in self.urls))
-
-    def test_each_change_is_printed_once(self) -> None:
-        self.assertEqual([line.split("\t")[2] for line in self.result.stdout.splitlines()], list("abcde"))
-
-    def test_next_node_is_asked_for_the_unfinished_revision(self) -> None:
-        self.assertEqual(self.successor.requests, [{"prefix": "", "revision": 6, "require_leader": True}])
-
-    def test_failed_node_is_tried_last(self) -> None:
-        first, failed, third = self.urls
-        self.assertEqual((self.connections[1]["urls"], self.connections[1]["prefer"]), ([first, third, failed], True))
 
 
 class ClusterTests(SynchronousTestCase):
