@@ -40,6 +40,7 @@ from relay.app.context import check_plain
 from relay.app.routing import CLASS_ROUTE, RouteSpec, marks_of, routes_of
 from relay.app.settings import PluginSettings as PluginSettings
 from relay.app.settings import Secret as Secret
+from relay.app.tasks import singleton as singleton
 from relay.config import Handlers
 from relay.errors import Cancelled, ConfigError, InternalError, NoProvider, RelayError, Unavailable
 from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder

@@ -20,6 +20,7 @@ from relay.errors import ConfigError
 from relay.node.checks.config import problems
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
+from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
 from relay.node.plugins import add_config_directory_to_path, load_plugins
 
@@ -37,7 +38,8 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
 
     check_errors = problems(config)
     plugins, plugin_errors = _import_plugins(config, file)
-    check_errors = _without_side_effects([*check_errors, *plugin_errors], bad_paths)
+    check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins)]
+    check_errors = _without_side_effects(check_errors, bad_paths)
     if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
         errors += located_settings_problems(config, plugins, bad_paths, source)
     directory_warnings = []

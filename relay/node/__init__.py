@@ -23,5 +23,6 @@ Packages:
     nat: Peer-to-peer connections, tunnels, the reverse proxy and file transfer.
     process: The reactor, logging, signals and resource limits.
     redis: Messages and state in Redis.
+    singletons: The plugins' tasks that run in exactly one process.
     workers: Running one node as several processes.
 """

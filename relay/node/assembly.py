@@ -20,6 +20,7 @@ from relay.node.nat.files import FileService
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
 from relay.node.service import NodeService
+from relay.node.singletons.service import SingletonService
 
 
 def service_classes(config: Config, deployment: Deployment | None = None) -> Iterator[type[NodeService]]:
@@ -72,3 +73,4 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
     yield AdminService
     yield ListenersService
     yield from deployment.process.supervisor_services
+    yield SingletonService

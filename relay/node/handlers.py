@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -19,13 +21,19 @@ class HandlerService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._core = node[CoreService]
         self._stop_node = node.plugin_failed
+        self._plugins_started: Deferred[None] = Deferred()
 
     def startService(self) -> None:
         """Start the plugins."""
         super().startService()
         core = self._core
         started = Deferred.fromCoroutine(core.hooks.start(core.node_api))
-        started.addCallbacks(lambda _: core.plugin_settings.start(), self._plugin_start_failed)
+        started.addCallbacks(self._plugin_start_succeeded, self._plugin_start_failed)
+
+    def when_plugins_started(self, function: Callable[[], None]) -> None:
+        """Call ``function`` once all plugins have started. It is never called if one of them fails."""
+        self._plugins_started.addCallback(lambda _: function())
+        self._plugins_started.addErrback(lambda failure: log.failure("{function} failed", failure, function=function))
 
     def reconfigure(self, config: Config) -> None:
         """Reject invalid plugin settings. The plugins get valid ones only when no other service can reject them."""
@@ -44,6 +52,10 @@ class HandlerService(NodeService):
         if not was_running:  # start-up failed before the plugins were started
             return None
         return Deferred.fromCoroutine(self._core.hooks.stop())
+
+    def _plugin_start_succeeded(self, _: None) -> None:
+        self._core.plugin_settings.start()
+        self._plugins_started.callback(None)
 
     def _plugin_start_failed(self, failure: Failure) -> None:
         """Stop the node. A plugin that fails to start is a configuration error."""

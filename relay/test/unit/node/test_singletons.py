@@ -1,0 +1,308 @@
+"""Tests for ``@singleton``: on a whole node, and with the two kinds of election between several nodes."""
+
+import asyncio
+
+import msgspec
+from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.testing import MemoryReactorClock
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.app import singleton, use_asyncio
+from relay.app.tasks import singletons_of
+from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.config import Config
+from relay.errors import ConfigError
+from relay.node.core import CoreService
+from relay.node.deployment import Deployment
+from relay.node.service import NodeServices
+from relay.node.single_process import SingleProcess
+from relay.node.singletons.elections import LightElections, StrictElections
+from relay.node.singletons.service import SingletonService
+from relay.node.singletons.task import Phase, SingletonTask
+from relay.node.storage import StorageService
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.coordination import CoordinationCase
+from relay.test.support.fixtures.in_process import InProcessCase
+
+TTL_S = 5
+MESH = {"secret": "a secret that only this test of a mesh uses"}
+
+
+class Recorder:
+    """A plugin that appends to ``events``, which several instances may share."""
+
+    name = "recorder"
+
+    def __init__(self, label="task", events=None):
+        self.label = label
+        self.events = [] if events is None else events
+
+    async def record_until(self, awaitable):
+        self.events.append(f"{self.label} began")
+        try:
+            await awaitable
+        finally:
+            self.events.append(f"{self.label} ended")
+
+
+class Strict(Recorder):
+    @singleton
+    async def work(self, token):
+        self.token = token
+        await self.record_until(Deferred())
+
+
+class Light(Recorder):
+    @singleton(light=True)
+    async def work(self):
+        await self.record_until(Deferred())
+
+
+class DecoratorTests(SynchronousTestCase):
+    def test_method_can_be_called_directly(self):
+        plugin = Light()
+        Deferred.fromCoroutine(plugin.work())
+        self.assertEqual(plugin.events, ["task began"])
+
+    def test_inherited_methods_are_found_without_evaluating_properties(self):
+        class Child(Strict):
+            @property
+            def broken(self):
+                raise AssertionError
+
+        self.assertEqual(list(singletons_of(Child())), ["work"])
+
+    def test_plain_function_is_refused(self):
+        self.assertRaises(TypeError, singleton, lambda self: None)
+
+    def test_light_method_cannot_ask_for_a_token(self):
+        self.assertRaises(TypeError, singleton(light=True), Strict.work)
+
+
+class NodeTests(InProcessCase):
+    def state(self):
+        [state] = self.service.parts[SingletonService].states()
+        return state
+
+    def test_runs_after_the_plugin_has_started(self):
+        starting = Deferred()
+        plugin = Strict()
+        plugin.start = lambda node: starting
+        self.start(plugin)
+        self.pass_time(1)
+        self.assertEqual(plugin.events, [])
+        starting.callback(None)
+        self.pass_time(3 * TTL_S)
+        self.assertEqual(plugin.events, ["task began"])
+
+    def test_state_names_the_node(self):
+        self.start(Strict())
+        self.pass_time(1)
+        state = self.state()
+        node_id = self.connect().welcome.node
+        self.assertEqual((state.name, state.phase, state.leader), ("recorder.work", Phase.RUNNING, node_id))
+
+    def test_ends_before_the_plugin_stops(self):
+        plugin = Strict()
+        plugin.stop = lambda: plugin.events.append("stop")
+        self.start(plugin)
+        self.pass_time(1)
+        self.stop()
+        self.assertEqual(plugin.events, ["task began", "task ended", "stop"])
+
+    def test_light_election_on_a_node_that_is_alone(self):
+        plugin = Light()
+        self.start(plugin)
+        self.pass_time(2.5)
+        self.assertEqual(plugin.events, ["task began"])
+
+    def test_failures_are_retried_with_back_off(self):
+        times = []
+        case = self
+
+        class Failing(Recorder):
+            @singleton
+            async def work(self):
+                times.append(case.clock.seconds())
+                raise ValueError("no database")
+
+        self.start(Failing())
+        self.pass_time(8)
+        self.assertEqual([round(time - times[0]) for time in times], [0, 1, 3, 7])
+        self.assertEqual(len(self.flushLoggedErrors(ValueError)), 4)
+        self.assertEqual((self.state().failures, self.state().last_error), (4, "ValueError: no database"))
+
+    def test_cancellation_of_something_else_is_a_failure(self):
+        class Cancelling(Recorder):
+            @singleton
+            async def work(self):
+                self.events.append("began")
+                raise CancelledError
+
+        plugin = Cancelling()
+        self.start(plugin)
+        self.pass_time(2)
+        self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 2)
+
+    def test_method_that_returns_is_not_called_again(self):
+        class Once(Recorder):
+            @singleton
+            async def work(self):
+                self.events.append("ran")
+
+        plugin = Once()
+        self.start(plugin)
+        self.pass_time(3 * TTL_S)
+        self.assertEqual((plugin.events, self.state().phase), (["ran"], Phase.FINISHED))
+
+    def test_method_that_never_ends_does_not_block_the_shutdown(self):
+        class Stubborn(Recorder):
+            @singleton
+            async def work(self):
+                while True:
+                    try:
+                        await Deferred()
+                    except CancelledError:
+                        self.events.append("ignored")
+
+        plugin = Stubborn()
+        self.start(plugin)
+        self.pass_time(1)
+        self.stop()
+        self.assertGreater(len(plugin.events), 1)
+
+
+class MeshTests(SynchronousTestCase):
+    def build(self, plugin):
+        """Create the service for a mesh's configuration, but without the mesh's links."""
+        settings = {"data": self.mktemp(), "store": {"kind": "memory"}, "mesh": MESH}
+        config = msgspec.convert(settings, Config)
+        classes = (StorageService, CoreService, SingletonService)
+        deployment = Deployment(config, SingleProcess())
+        return NodeServices(config, MemoryReactorClock(), classes, deployment=deployment, host_plugins=[plugin])
+
+    def test_light_election_is_accepted(self):
+        self.assertTrue(self.build(Light()).has_service(SingletonService))
+
+    def test_strict_election_on_a_mesh_is_refused(self):
+        error = self.assertRaises(ConfigError, self.build, Strict())
+        self.assertIn("recorder.work", str(error))
+        self.assertIn("@singleton(light=True)", str(error))
+
+
+def start_task(case, plugin, elections, clock):
+    task = SingletonTask("recorder.work", plugin, singletons_of(plugin)["work"], elections, clock)
+    task.start()
+    case.addCleanup(lambda: Deferred.fromCoroutine(task.stop()) and None)
+    return task
+
+
+class StrictElectionTests(CoordinationCase):
+    def setUp(self):
+        super().setUp()
+        self.events = []
+
+    def join(self, node, plugin_class=Strict):
+        """Start the task on ``node``. Each campaign needs a new client."""
+        clients = [self.connect(node) for _ in range(3)]
+        elections = StrictElections(lambda: succeed(clients.pop()), f"n{node}", Config())
+        plugin = plugin_class(f"n{node}", self.events)
+        task = start_task(self, plugin, elections, self.clock)
+        self.pass_time(0.3)
+        return plugin, task
+
+    def test_standby_knows_where_the_task_runs(self):
+        self.join(2)
+        _, standby = self.join(3)
+        self.assertEqual((self.events, standby.state.phase, standby.state.leader), (["n2 began"], Phase.WAITING, "n2"))
+
+    def test_stopping_node_hands_over_at_once(self):
+        _, task = self.join(2)
+        self.join(3)
+        self.wait(task.stop(), within_s=0.3)
+        self.pass_time(0.2)
+        self.assertEqual(self.events, ["n2 began", "n2 ended", "n3 began"])
+
+    def test_successor_of_a_cut_off_node_starts_in_time_with_a_greater_token(self):
+        first, _ = self.join(2)
+        second, _ = self.join(3)
+        self.cluster.cut.add(2)
+        self.until(lambda: "n3 began" in self.events, within_s=TTL_S + 2)
+        self.assertEqual(self.events, ["n2 began", "n2 ended", "n3 began"])
+        self.assertGreater(second.token, first.token)
+
+    def test_node_that_has_lost_campaigns_again(self):
+        self.join(2)
+        self.cluster.cut.add(2)
+        self.pass_time(TTL_S + 1)
+        self.cluster.cut.clear()
+        self.until(lambda: self.events == ["n2 began", "n2 ended", "n2 began"])
+
+    def test_method_that_swallows_its_cancellation_does_not_run_on(self):
+        class Swallowing(Recorder):
+            @singleton
+            async def work(self):
+                try:
+                    await self.record_until(Deferred())
+                except CancelledError:
+                    return
+
+        _, task = self.join(2, Swallowing)
+        self.cluster.cut.add(2)
+        self.pass_time(TTL_S - 0.2)
+        self.assertEqual(task.state.phase, Phase.WAITING)
+
+    def test_asyncio_task_cleans_up_before_the_handover(self):
+        @use_asyncio
+        class SlowCleanup(Recorder):
+            @singleton
+            async def work(self):
+                try:
+                    await asyncio.sleep(1000)
+                finally:
+                    await self.record_until(asyncio.sleep(0.6))
+
+        _, task = self.join(2, SlowCleanup)
+        self.join(3)
+        self.wait(task.stop())
+        self.pass_time(0.2)
+        self.assertEqual(self.events, ["n2 began", "n2 ended", "n3 began"])
+
+
+class LightElectionTests(SynchronousTestCase):
+    def setUp(self):
+        self.cluster = MessageCluster(3)
+        self.tasks = {}
+        self.plugins = {}
+        for node, core in self.cluster.cores.items():
+            requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+            self.plugins[node] = Light()
+            elections = LightElections(requests, f"n{node}", self.cluster.clock)
+            self.tasks[node] = start_task(self, self.plugins[node], elections, self.cluster.clock)
+        self.cluster.settle(3)
+
+    def running(self):
+        return [node for node, plugin in self.plugins.items() if plugin.events[-1:] == ["task began"]]
+
+    def test_one_node_runs_it_and_the_others_know(self):
+        self.assertEqual(self.running(), [1])
+        self.assertEqual({task.state.leader for task in self.tasks.values()}, {"n1"})
+
+    def test_stopping_node_hands_over_at_once(self):
+        Deferred.fromCoroutine(self.tasks[1].stop())
+        self.cluster.settle(0.1)
+        self.assertEqual(self.running(), [2])
+
+    def test_each_side_of_a_partition_runs_it_until_they_meet(self):
+        self.cluster.partition(1)
+        self.cluster.settle(2.2)
+        self.assertEqual(self.running(), [1, 2])
+        self.cluster.join(1)
+        self.cluster.settle(5)
+        self.assertEqual(self.running(), [2])
+
+    def test_node_that_has_stepped_down_can_take_over_again(self):
+        self.test_each_side_of_a_partition_runs_it_until_they_meet()
+        self.cluster.partition(2)
+        self.cluster.settle(2.2)
+        self.assertIn(1, self.running())
