@@ -9,7 +9,6 @@ import attrs
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
-from relay.cluster.coordination.heartbeat_elections import HeartbeatElections
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
@@ -37,7 +36,7 @@ class CoordinationService:
 
     Attributes:
         machines: The state machines to replicate, by Raft group.
-        keys, elections, heartbeat_elections: None until ``start`` is called.
+        keys, elections: None until ``start`` is called.
     """
 
     def __init__(self, config: Cluster, hub: Hub, shared: ReplicatedTables | None = None) -> None:
@@ -47,7 +46,6 @@ class CoordinationService:
         self.machines: dict[int, Any] = {KV_GROUP: self.machine}
         self.keys: KeyValueClient | None = None
         self.elections: RaftElections | None = None
-        self.heartbeat_elections: HeartbeatElections | None = None
         self._config = config
         self._hub = hub
         self._lease_clock: LeaseClock | None = None
@@ -70,10 +68,6 @@ class CoordinationService:
         self._lease_clock = LeaseClock(self.machine, keys, clock, with_shared_space(settings.limits()))
 
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
-        heartbeat_elections = self.heartbeat_elections = HeartbeatElections(
-            f"node.{group.node}", clock, groups.broadcast, candidacies_max=settings.candidacies_max
-        )
-        groups.set_broadcast_handler(heartbeat_elections.receive)
 
         application.add(KeyValueProcedures(keys, level), own=True)
         force_remove = partial(group.remove, force=True)
@@ -91,8 +85,6 @@ class CoordinationService:
             self._shared_tables.stop()
         if self._lease_clock is not None:
             self._lease_clock.stop()
-        if self.heartbeat_elections is not None:
-            self.heartbeat_elections.stop()
         return succeed(None) if self.elections is None else self.elections.stop()
 
     def _set_access(self, rejection_reason: str) -> None:

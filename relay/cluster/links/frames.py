@@ -19,7 +19,7 @@ The first byte is the frame's kind. One frame can carry messages for many Raft g
                    be empty.
     7  CHUNK_RESPONSE
                    ``[group, index, term, number, accepted]``: the response to a chunk.
-    8  BROADCAST   A best-effort broadcast that belongs to no Raft group. Heartbeat-based elections use it.
+    8  BROADCAST   Reserved. No version sends it.
     9  REBUILD     ``[group, index, forked]``: requests a snapshot that covers ``index``, to replace a damaged replica.
                    ``forked`` means that the snapshot must replace the sender's Raft log as well.
     10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
@@ -187,11 +187,6 @@ def encode_chunk(frame: SnapshotChunk) -> bytes:
 
 def encode_chunk_response(frame: SnapshotChunkResponse) -> bytes:
     return _KIND_BYTES[CHUNK_RESPONSE] + _encode(frame)
-
-
-def encode_broadcast(data: bytes) -> bytes:
-    """Encode a best-effort broadcast."""
-    return _KIND_BYTES[BROADCAST] + data
 
 
 def encode_rebuild(frame: RebuildRequest) -> bytes:

@@ -44,12 +44,10 @@ class FrameDispatcher:
 
     Attributes:
         unknown_group_count: The number of messages dropped because their group does not exist here.
-        on_broadcast: The handler for broadcasts that do not belong to any Raft group. It may raise
-            ``RemoteProtocolError``.
         on_clock: Called with a node's ID and the reading of that node's clock, as Unix time in milliseconds.
     """
 
-    __slots__ = ("_handlers", "_host", "_replicas", "_snapshots", "on_broadcast", "on_clock", "unknown_group_count")
+    __slots__ = ("_handlers", "_host", "_replicas", "_snapshots", "on_clock", "unknown_group_count")
 
     def __init__(
         self, host: ReplicaHost, replicas: Mapping[int, Replica], snapshots: Mapping[int, GroupSnapshots]
@@ -57,7 +55,6 @@ class FrameDispatcher:
         self._host = host
         self._replicas = replicas
         self._snapshots = snapshots
-        self.on_broadcast: Callable[[bytes], object] | None = None
         self.on_clock: Callable[[int, int], object] | None = None
         self.unknown_group_count = 0
         self._handlers = {
@@ -68,7 +65,6 @@ class FrameDispatcher:
             frames.PROPOSE_RESPONSE: self._handle_propose_response,
             frames.CHUNK: self._handle_chunk,
             frames.CHUNK_RESPONSE: self._handle_chunk_response,
-            frames.BROADCAST: self._handle_broadcast,
             frames.REBUILD: self._handle_rebuild,
             frames.CLOCK: self._handle_clock,
         }
@@ -79,10 +75,6 @@ class FrameDispatcher:
         if handler is None:
             raise RemoteProtocolError(f"a frame of kind {frame[0]}" if frame else "an empty frame")
         handler(node, frame)
-
-    def _handle_broadcast(self, node: NodeId, frame: bytes) -> None:
-        if self.on_broadcast is not None:
-            self.on_broadcast(frame[1:])
 
     def _handle_clock(self, node: NodeId, frame: bytes) -> None:
         now_ms = frames.decode_clock(frame)

@@ -103,17 +103,6 @@ class MultiRaft:
         """Start ticking."""
         self._timer = self._clock.callLater(self.options.tick_s, self._tick)
 
-    def broadcast(self, data: bytes) -> None:
-        """Broadcast ``data`` to all connected nodes, independently of any Raft group. Delivery is not guaranteed."""
-        self.batcher.outbound.broadcast(data)
-
-    def set_broadcast_handler(self, handler: Callable[[bytes], object]) -> None:
-        """Register the handler for the data that other nodes broadcast with ``broadcast``.
-
-        The handler may raise ``RemoteProtocolError``.
-        """
-        self.inbound.on_broadcast = handler
-
     def retire(self, done: Callable[[], object]) -> None:
         """Reject new proposals and transfer all leaderships. Call ``done`` when finished or timed out."""
         self.batcher.stopped = True

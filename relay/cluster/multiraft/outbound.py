@@ -26,7 +26,6 @@ from relay.cluster.links.frames import (
     RebuildRequest,
     SnapshotChunk,
     SnapshotChunkResponse,
-    encode_broadcast,
     encode_chunk,
     encode_chunk_response,
     encode_clock,
@@ -239,10 +238,6 @@ class PeerBatches:
     def send_clock(self, now_ms: int) -> None:
         """Broadcast the reading of this node's system clock."""
         self._broadcast(encode_clock(now_ms))
-
-    def broadcast(self, data: bytes) -> None:
-        """Broadcast ``data`` to all connected nodes, independently of any Raft group."""
-        self._broadcast(encode_broadcast(data))
 
     def _broadcast(self, frame: bytes) -> None:
         for node, batch in self.nodes.items():

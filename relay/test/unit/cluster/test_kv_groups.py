@@ -8,13 +8,12 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.coordination.candidacy import BUSY, ELECTED, STANDBY
-from relay.cluster.coordination.heartbeat_elections import HeartbeatElections
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.cluster.kv.commands import Compare, Grant, Limits, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.links.frames import PROPOSE_RESPONSE, encode_broadcast, encode_raft, raft_part
+from relay.cluster.links.frames import PROPOSE_RESPONSE, encode_raft, raft_part
 from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_READ_INDEX, MSG_VOTE, Entry, Message
 from relay.errors import RelayError, RemoteProtocolError
@@ -133,25 +132,6 @@ class GroupTests(SynchronousTestCase):
         self.cluster.until(lambda: second.state == ELECTED)
         self.assertLess(self.cluster.clock.seconds() - began_s, HANDOVER_S_MAX)
         self.assertGreater(second.token, token)
-
-    def test_heartbeat_elections_use_node_links(self) -> None:
-        candidacies = []
-        for node in (1, 2, 3):
-            groups = self.cluster[node].groups
-            assert groups is not None
-            elections = HeartbeatElections(f"n{node}", self.cluster.clock_of(self.cluster[node]), groups.broadcast)
-            groups.set_broadcast_handler(elections.receive)
-            candidacies.append(elections.campaign("job", lambda _: None))
-        self.cluster.until(lambda: [candidacy.state for candidacy in candidacies] == [ELECTED, STANDBY, STANDBY])
-
-        began_s = self.cluster.clock.seconds()
-        candidacies[0].give_up()
-        self.cluster.until(lambda: candidacies[1].state == ELECTED)
-        self.assertLess(self.cluster.clock.seconds() - began_s, HANDOVER_S_MAX)
-
-        groups = self.cluster[3].groups
-        assert groups is not None
-        self.assertRaises(RemoteProtocolError, groups.received, 1, encode_broadcast(b"nonsense"))
 
     def test_successor_waits_for_crashed_leaders_lease(self) -> None:
         old = RaftElections(self.keys[self.leader], "old", 2.0).campaign("job", lambda _: None)
