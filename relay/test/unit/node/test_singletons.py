@@ -1,6 +1,9 @@
 """Tests for ``@singleton``: on a whole node, and with the two kinds of election between several nodes."""
 
 import asyncio
+import json
+import sys
+from pathlib import Path
 
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, succeed
@@ -9,6 +12,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import singleton, use_asyncio
 from relay.app.tasks import singletons_of
+from relay.cli.config_check import examine
+from relay.client import LeaseLost
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config
 from relay.errors import ConfigError
@@ -22,7 +27,7 @@ from relay.node.singletons.task import Phase, SingletonTask
 from relay.node.storage import StorageService
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.coordination import CoordinationCase
-from relay.test.support.fixtures.in_process import InProcessCase
+from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
 
 TTL_S = 5
 MESH = {"secret": "a secret that only this test of a mesh uses"}
@@ -172,6 +177,43 @@ class NodeTests(InProcessCase):
         self.assertGreater(len(plugin.events), 1)
 
 
+@use_asyncio
+class Locking(Recorder):
+    async def start(self, node):
+        self.client = await node.connect()
+
+    @singleton
+    async def work(self):
+        try:
+            async with self.client.lock("job") as self.lock, asyncio.TaskGroup() as group:
+                group.create_task(self.record_until(asyncio.sleep(1000)))
+        except LeaseLost:
+            self.events.append("lost")
+
+
+class AsyncioNodeTests(InProcessCase):
+    """A task that runs on asyncio holds a lock through the node's own client."""
+
+    def create_clock(self):
+        clock = ThreadedLoopClock()
+        self.addCleanup(clock.close)
+        return clock
+
+    def setUp(self):
+        self.plugin = Locking()
+        self.start(self.plugin)
+        self.pass_time(3 * TTL_S)
+
+    def test_lost_lock_cancels_the_block(self):
+        self.wait(self.connect().call("$raft.lease_revoke", {"lease": self.plugin.lock.id}))
+        self.pass_time(0.5)
+        self.assertEqual(self.plugin.events, ["task began", "task ended", "lost"])
+
+    def test_stopping_node_cancels_the_task(self):
+        self.stop()
+        self.assertEqual((self.plugin.events, self.clock.loop_errors), (["task began", "task ended"], []))
+
+
 class MeshTests(SynchronousTestCase):
     def build(self, plugin):
         """Create the service for a mesh's configuration, but without the mesh's links."""
@@ -180,6 +222,13 @@ class MeshTests(SynchronousTestCase):
         classes = (StorageService, CoreService, SingletonService)
         deployment = Deployment(config, SingleProcess())
         return NodeServices(config, MemoryReactorClock(), classes, deployment=deployment, host_plugins=[plugin])
+
+    def test_config_check_reports_a_strict_election(self):
+        self.patch(sys, "path", list(sys.path))
+        file = Path(self.mktemp() + ".json")
+        file.write_text(json.dumps({"mesh": MESH, "handlers": {"plugins": [f"{__name__}:Strict"]}}))
+        errors, _ = examine(str(file), {})
+        self.assertIn("@singleton(light=True)", "".join(errors))
 
     def test_light_election_is_accepted(self):
         self.assertTrue(self.build(Light()).has_service(SingletonService))
