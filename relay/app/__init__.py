@@ -246,6 +246,7 @@ class Application:
         self._unknown_routes: dict[str, Route] = {}
         self._running: set[Deferred[Any]] = set()
         self._stopping = False
+        self._keeps_built_in = False
         self.plugin_by_procedure: dict[str, str] = {}
         self.calls = metrics.handler_calls
         self.seconds = metrics.handler_seconds
@@ -334,9 +335,14 @@ class Application:
         """The number of handlers that have started and are waiting for an asynchronous result."""
         return len(self._running)
 
-    def stop(self) -> None:
-        """Cancel running handlers. Their callers receive an error saying that the node is stopping."""
+    def stop(self, *, keep_built_in: bool = False) -> None:
+        """Cancel running handlers. Their callers receive an error saying that the node is stopping.
+
+        Args:
+            keep_built_in: Still accept new calls to the ``$`` procedures, until this is called again without it.
+        """
         self._stopping = True
+        self._keeps_built_in = keep_built_in
         for deferred in list(self._running):
             deferred.cancel()
 
@@ -412,7 +418,8 @@ class Application:
 
     def _begin_call(self, method: Method, session: Session, message: Message) -> Context | None:
         """Count the call, and return a ``Context`` if the method takes one. Raises ``RelayError`` to reject it."""
-        if self._stopping or len(self._running) >= self._running_max:
+        is_closed = self._stopping and not (self._keeps_built_in and method.label.startswith("$"))
+        if is_closed or len(self._running) >= self._running_max:
             raise _unavailable_error(self)
         if message.fields is not None:
             try:

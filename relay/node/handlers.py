@@ -47,7 +47,7 @@ class HandlerService(NodeService):
         """Fail the calls that are still in flight, and stop the plugins."""
         was_running = self.running
         super().stopService()
-        self._core.application.stop()
+        self._core.application.stop(keep_built_in=True)  # A plugin's ``stop`` may still use keys and locks.
         self._core.plugin_settings.stop()
         if not was_running:  # start-up failed before the plugins were started
             return None

@@ -80,12 +80,15 @@ class CoordinationService:
 
         Return a Deferred that fires when the resignations have finished.
         """
-        self._set_access("the node is stopping")
         if self._shared_tables is not None:
             self._shared_tables.stop()
         if self._lease_clock is not None:
             self._lease_clock.stop()
         return succeed(None) if self.elections is None else self.elections.stop()
+
+    def refuse_calls(self) -> None:
+        """Close the ``$raft`` procedures. They outlast ``stop``, because plugins may use them while they stop."""
+        self._set_access("the node is stopping")
 
     def _set_access(self, rejection_reason: str) -> None:
         """Enable or disable the ``$raft`` procedures.

@@ -370,6 +370,7 @@ class ClusterNodeService(NodeService):
     def stopService(self) -> Deferred[None]:
         """Notify the other nodes and close the log."""
         super().stopService()
+        self._coordination.refuse_calls()
         if not self._was_drained:  # A fatal error stops an embedded node at once, and its timers must not remain.
             self._coordination.stop().addErrback(_log_handover_failure)
         if self._negotiating is not None and self._negotiating.running:

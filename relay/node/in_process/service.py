@@ -1,7 +1,7 @@
 """The service that opens the clients of ``node.connect()``, and winds them down with the node.
 
 the node begins to drain     they take no more jobs from queues
-its other clients have left  their procedures are left to other processes; running jobs and calls may finish
+its other clients have left  their procedures are left to other nodes; running jobs and calls may finish
 the plugins have stopped     they are closed
 """
 
@@ -20,6 +20,7 @@ from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
 from relay.errors import ConfigError, LimitExceeded, Unavailable
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
+from relay.node.data_layout import has_other_nodes
 from relay.node.service import NodeService, NodeServices
 from relay.util.plugin_runner import current_runner
 
@@ -95,6 +96,13 @@ class InProcessService(NodeService):
         self._clients[client] = runtime
         Deferred.fromCoroutine(client.wait_closed()).addCallback(lambda _: self._clients.pop(client))
         client._suspend_consumers(self._is_draining())
+
+        peers = admission.hub.remote_nodes
+        if user and peers is not None and peers.startup.is_finished:
+            # As after a login, the other processes can reach the user by the time that the client is returned.
+            announced: Deferred[None] = Deferred()
+            peers.when_findable(lambda: announced.callback(None))
+            await announced
         return client
 
     def _is_draining(self) -> bool:
@@ -116,12 +124,13 @@ class InProcessService(NodeService):
 
     async def _finish_work(self, client: Client) -> None:
         reactor = self._node.reactor
-        # On a node that is alone, no calls arrive from outside any more, and a plugin's stop may need the procedures.
-        if self._node[CoreService].hub.remote_nodes is not None:
+        # Without other nodes nobody could take over, and a plugin's stop or another worker may still need them.
+        if has_other_nodes(self._node.config):
             client._withdraw_procedures()
 
         timeout_s = client.options.close_timeout_s
         deadline_s = reactor.seconds() + timeout_s
+        await deferLater(reactor, POLL_S)  # Jobs and calls may be on their way to the client.
         while client._is_working():
             if reactor.seconds() >= deadline_s:
                 log.warn(
@@ -137,7 +146,8 @@ class InProcessService(NodeService):
         for connecting in list(self._connecting):
             connecting.cancel()
         closed = [Deferred.fromCoroutine(self._close(*entry)) for entry in list(self._clients.items())]
-        return gatherResults(closed).addCallback(lambda _: None)
+        # The built-in procedures were left open for these clients.
+        return gatherResults(closed).addCallback(lambda _: self._node[CoreService].application.stop())
 
     async def _close(self, client: Client, runtime: InProcessRuntime) -> None:
         # Closing a client for the second time ends its wait.

@@ -10,9 +10,10 @@ from relay.app import use_asyncio
 from relay.client.api import Client
 from relay.client.options import ClientOptions
 from relay.interfaces import IConnectableNode
+from relay.node.cluster.service import ClusterNodeService
 from relay.node.in_process import service
 from relay.protocols import in_process
-from relay.test.support.fixtures.in_process import Gate, InProcessCase, ThreadedLoopClock
+from relay.test.support.fixtures.in_process import STEP_S, Gate, InProcessCase, ThreadedLoopClock
 from relay.wire import kinds
 
 
@@ -284,6 +285,12 @@ class DrainTests(InProcessCase):
         self.stop()
         self.assertEqual(plugin.last_result.value, 4)
 
+    def test_plugin_can_write_keys_in_its_stop(self):
+        plugin = Connecting(on_stop=lambda client: client.call("$raft.put", {"key": "a", "value": "1"}))
+        self.start(plugin)
+        self.stop()
+        self.assertIn("revision", plugin.last_result.value)
+
     def test_client_is_closed_with_the_node(self):
         self.start()
         client = self.connect()
@@ -384,3 +391,50 @@ class AsyncioTests(InProcessCase):
 
         self.wait(self.eager_plugin.client.register("has_task", has_task))
         self.assertIs(self.wait(self.client.call("has_task")).value, False)
+
+
+class ClusterTests(InProcessCase):
+    """The node's links are on the fake reactor, so no other node ever answers."""
+
+    def start_cluster(self, plugin, size):
+        peers = [{"node": node, "address": f"tcp:127.0.0.1:{7000 + node}"} for node in range(1, size + 1)]
+        cluster = {"name": "c", "node": 1, "listen": "tcp:7001:interface=127.0.0.1", "secret": "s" * 32, "peers": peers}
+        self.start(plugin, cluster=cluster)
+
+    def test_plugin_can_write_keys_in_its_stop(self):
+        plugin = Connecting(on_stop=lambda client: client.call("$raft.put", {"key": "a", "value": "2"}))
+        self.real_step_s = STEP_S  # The log is written by a thread.
+        self.start_cluster(plugin, 1)
+        self.wait_until(lambda: self.service.parts[ClusterNodeService]._coordination.keys is not None)
+        self.wait(plugin.client.call("$raft.put", {"key": "a", "value": "1"}))
+        self.stop()
+        self.assertIn("revision", plugin.last_result.value)
+
+    def test_connects_at_once_but_its_requests_wait_for_the_other_nodes(self):
+        plugin = Connecting()
+        self.start_cluster(plugin, 3)
+        publishing = ensureDeferred(plugin.client.publish("news", "hello"))
+        self.pass_time(0.1)
+        self.assertNoResult(publishing)
+        self.wait(publishing)
+        self.assertTrue(self.hub.remote_nodes.startup.is_finished)
+
+    def test_client_with_a_user_connects_after_the_start(self):
+        self.start_cluster(Connecting(), 3)
+        self.wait_until(lambda: self.hub.remote_nodes.startup.is_finished)
+        self.assertEqual(self.connect(user="fleet").welcome.user, "fleet")
+
+    def test_session_cannot_migrate(self):
+        plugin = Connecting()
+        self.start_cluster(plugin, 3)
+        self.assertFalse(self.hub.migrations.can_migrate(self.session_of(plugin.client)))
+
+    def test_procedures_are_left_to_the_other_nodes_before_the_plugin_stops(self):
+        async def registrations(client):
+            return list(self.session_of(client).registrations)
+
+        plugin = Connecting(on_stop=registrations)
+        self.start_cluster(plugin, 3)
+        self.wait(plugin.client.register("double", lambda call: call.value * 2))
+        self.stop()
+        self.assertEqual(plugin.last_result, [])
