@@ -102,14 +102,20 @@ class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only sin
 @config.command("import")
 @click.argument("server", type=_ServerChoice(sorted(_IMPORTERS)))
 @click.argument("file", type=click.Path())
-def import_(server: str, file: str) -> None:
+@click.option("--run-components", is_flag=True, help="Run the router's Autobahn components inside the node.")
+def import_(server: str, file: str, run_components: bool) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
 
     If an access rule cannot be converted, the command prints the result, names the rule, and fails.
     """
     from relay.config.imports.source_file import AccessNote
 
-    if server in _IMPORTERS:
+    if run_components:
+        system = next((system for system in BUILTIN_INTEGRATIONS if system.importer_name == server), None)
+        if system is None:
+            raise ConfigError(f"--run-components: the configuration of {server} has no components")
+        converted, notes = system.import_with_components(file)
+    elif server in _IMPORTERS:
         converted, notes = _IMPORTERS[server](file)
     else:
         plugin = load_plugin(server)

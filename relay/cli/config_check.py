@@ -17,6 +17,7 @@ from relay.config.loader.file_notes import file_notes, variable_notes
 from relay.config.loader.load import review
 from relay.config.loader.schema import Path
 from relay.errors import ConfigError
+from relay.node.checks.components import is_classname
 from relay.node.checks.config import problems
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
@@ -38,7 +39,7 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
 
     check_errors = problems(config)
     plugins, plugin_errors = _import_plugins(config, file)
-    check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins)]
+    check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *_import_components(config)]
     check_errors = _without_side_effects(check_errors, bad_paths)
     if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
         errors += located_settings_problems(config, plugins, bad_paths, source)
@@ -78,6 +79,22 @@ def find_conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
 def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]:
     """Drop the errors that are only consequences of an invalid setting that was replaced by its default."""
     return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
+
+
+def _import_components(config: Config) -> list[str]:
+    """Import the components, and return the errors. Call this after ``_import_plugins``, which sets the path."""
+    if not config.components:
+        return []
+    from relay.node.in_process.component_session import import_component  # Lazy: it imports Autobahn.
+
+    errors = []
+    for index, component in enumerate(config.components):
+        try:
+            if is_classname(component.classname):  # Otherwise it has been reported already.
+                import_component(component, f"components[{index}].classname")
+        except ConfigError as error:
+            errors.append(str(error))
+    return errors
 
 
 def _import_plugins(config: Config, file: str) -> tuple[list[Any], list[str]]:

@@ -102,6 +102,10 @@ class BuiltinIntegration(Integration):
     channel_separator = ""
     """The character that this system's clients write between the segments of a channel, if it is not a dot."""
 
+    def import_with_components(self, path: str) -> tuple[dict[str, Any], list[str]]:
+        """Like ``import_config``, but have the node run the application code that the file names."""
+        raise ConfigError(f"--run-components: the configuration of {self.importer_name} has no components")
+
     def check_listener(self, listener: Listener, path: str) -> Iterable[str]:
         """Yield a message for each problem in any listener. ``path`` is its key, such as ``listeners[0]``."""
         return ()

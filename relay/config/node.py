@@ -14,6 +14,7 @@ from relay.config.api import Api
 from relay.config.auth import Auth
 from relay.config.bridges import Bridge, Bus
 from relay.config.cluster import Cluster
+from relay.config.components import Component
 from relay.config.direct import Direct
 from relay.config.due import DueCluster
 from relay.config.file_store import FileStore
@@ -185,6 +186,7 @@ class Config(Section, frozen=True, kw_only=True):
         tuple[HttpHook, ...], Meta(description="URLs that approve subscriptions and publications, and answer calls")
     ] = ()
     handlers: Handlers = Handlers()
+    components: Annotated[tuple[Component, ...], Meta(description="Autobahn components that run inside the node")] = ()
     plugin_settings: Annotated[
         dict[str, dict[str, Any]],
         Meta(description="settings of application plugins, by the plugin's name; see docs/guides/plugins.md"),

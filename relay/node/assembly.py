@@ -56,6 +56,10 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
         yield HttpHookService
     yield InProcessService
     yield HandlerService
+    if config.components:
+        from relay.node.in_process.components import ComponentService
+
+        yield ComponentService
     yield DirectPathService
     yield ProxyService
     yield TunnelService

@@ -34,6 +34,7 @@ TO_CLIENT_BYTES: Final = 4 << 20
 """The same for the node. It is large, so that the client can keep up with many sockets in one reactor iteration."""
 SLOW: Final = Slow(queue_bytes_max=64 << 20)
 """What may wait behind a full pipe. If one burst exceeds it, the client gets a new session."""
+DEFAULT_LISTENER: Final = Listener(name=IN_PROCESS, address="external")
 
 Schedule = Callable[[Callable[[], None]], object]
 
@@ -47,6 +48,7 @@ class PipeEnd:
     """
 
     joins_writes = True
+    disconnecting = False  # Twisted's receivers read this.
     other: PipeEnd
 
     def __init__(self, schedule: Schedule, buffer_bytes: int) -> None:
@@ -164,11 +166,12 @@ def connect_in_process(
     identity: Identity,
     create_dialect: Callable[[ListenerContext], BoundedDialect],
     client_protocol: Any,
-) -> PipeEnd:
+    listener: Listener = DEFAULT_LISTENER,
+) -> InProcessConnection:
     """Connect a Twisted protocol to the core, where its hello opens a session with ``identity``.
 
-    Returns:
-        The transport of ``client_protocol``.
+    Args:
+        listener: Holds the options of the client's protocol.
     """
     hub = admission.hub
     client_end = PipeEnd(hub.flusher.at_turn_end, TO_NODE_BYTES)
@@ -176,7 +179,6 @@ def connect_in_process(
     client_end.other = node_end
     node_end.other = client_end
 
-    listener = Listener(name=IN_PROCESS, address="external", realm=identity.realm)
     config = hub.config
     context = ListenerContext(
         listener, admission, hub.flusher, hub.wheel, hub.clock, config.limits, config.timing, SLOW
@@ -190,4 +192,4 @@ def connect_in_process(
     node_end.protocol.makeConnection(node_end)
     client_end.protocol = client_protocol
     client_protocol.makeConnection(client_end)
-    return client_end
+    return connection

@@ -1,4 +1,4 @@
-"""Explains how to run each of Crossbar's components, and gives those that ran inside the router a login."""
+"""Converts Crossbar's components to ``components`` entries, or explains how to start them and gives them a login."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from relay.compat.crossbar.import_logins import Logins
-from relay.compat.crossbar.import_roles import Realms
+from relay.compat.crossbar.import_roles import ImportedRole, Realms
 from relay.compat.crossbar.import_source import Section, resolve_path
 from relay.compat.crossbar.import_transports import WAMP_CONVENTIONS
 from relay.config.imports.source_file import Json
@@ -21,9 +21,17 @@ RUNNER: Final = ("python", "-m", "relay.compat.crossbar.component")
 
 
 class ComponentImporter:
-    """Adds a note with a command for each component. ``listeners`` are those that the transports have become."""
+    """Adds a note with a command for each component. ``listeners`` are those that the transports have become.
 
-    def __init__(self, directory: Path, realms: Realms, logins: Logins, listeners: list[Json]) -> None:
+    Attributes:
+        entries: With ``run_components``, the ``components`` setting for the router's classes, which need no command.
+    """
+
+    def __init__(
+        self, directory: Path, realms: Realms, logins: Logins, listeners: list[Json], run_components: bool = False
+    ) -> None:
+        self.entries: list[Json] = []
+        self._run_components = run_components
         self._directory = directory
         self._realms = realms
         self._logins = logins
@@ -48,12 +56,17 @@ class ComponentImporter:
         return [listener]
 
     def add_router_components(self, worker: Section) -> None:
-        """Give each component of a router a user with its role."""
+        """Give each component of a router an entry, or else a user with its role."""
         for component in worker.items("components"):
             role = self._realms.find(component.require("realm"), component.take("role", "anonymous"))
             if role is None:
                 component.note("gets no login, because its realm lacks its role")
                 continue
+            if component.original.get("type") == "class":
+                if self._run_components:
+                    self._add_entry(worker, component, role)
+                    continue
+                component.note("can run inside the node instead; import with --run-components")
 
             self._user_count += 1
             user = f"component-{self._user_count}"
@@ -76,16 +89,33 @@ class ComponentImporter:
         directory = resolve_path(self._directory, worker.section("options").take("workdir", "."))
         worker.note(f"start it yourself in {directory}, with its environment: {shlex.join(command)}")
 
+    def _add_entry(self, worker: Section, component: Section, role: ImportedRole) -> None:
+        role.is_assigned = role.has_component = True
+        entry: Json = {"classname": component.require("classname"), "realm": role.realm, "role": role.name}
+        # Crossbar adds its directory to the settings of every component in a router.
+        entry["extra"] = {**component.take("extra", {}), "cbdir": str(self._directory)}
+        paths = self._python_path(worker)
+        if paths:
+            entry["directory"] = paths[0]
+        if paths[1:]:
+            component.note(f"add to the node's PYTHONPATH: {', '.join(paths[1:])}")
+        if "references" in component:
+            component.note("relay has no connections to refer to", "references")
+        self.entries.append(entry)
+
+    def _python_path(self, worker: Section) -> list[str]:
+        options = Section(worker.original.get("options", {}), f"{worker.key}.options", worker.notes)
+        paths: list[str] = options.take("pythonpath", [], list[str])
+        return [resolve_path(self._directory, path) for path in paths]
+
     def _describe(self, worker: Section, component: Section, connection: list[str]) -> None:
         if component.take("type", "") != "class":
             component.note(f"is not a class, so run it with a script of your own: {shlex.join(connection)}")
             return
 
         command = [*RUNNER, component.require("classname"), *connection]
-        options = Section(worker.original.get("options", {}), f"{worker.key}.options", worker.notes)
-        paths: list[str] = options.take("pythonpath", [], list[str])
-        for path in paths:
-            command += ["--path", resolve_path(self._directory, path)]
+        for path in self._python_path(worker):
+            command += ["--path", path]
         extra: Json = component.take("extra", {})
         if extra:
             command += ["--extra", msgspec.json.encode(extra).decode()]

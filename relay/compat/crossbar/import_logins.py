@@ -73,7 +73,7 @@ class Logins:
         if checked:
             auth["required_roles"] = sorted(checked)
         if not is_dynamic:
-            roles = [role for role in roles if role.is_assigned and role.name in checked]
+            roles = [role for role in roles if role.is_assigned and (role.name in checked or role.has_component)]
         if roles:
             auth["procedures"] = {"roles": [role.setting(with_permissions=is_dynamic) for role in roles]}
         if is_dynamic:

@@ -38,6 +38,7 @@ class ImportedRole:
         history: The patterns of the realm's topics that have a history.
         needs_rules: Whether the permissions alone would differ from the rules.
         is_assigned: Whether a configured credential has the role.
+        has_component: Whether a component that runs inside the node has the role.
     """
 
     name: str
@@ -47,6 +48,7 @@ class ImportedRole:
     history: tuple[str, ...] = ()
     needs_rules: bool = False
     is_assigned: bool = False
+    has_component: bool = False
 
     def permissions(self) -> dict[str, list[str]]:
         """Return the ``permissions`` for the credentials that have this role."""
@@ -65,7 +67,7 @@ class ImportedRole:
     def setting(self, with_permissions: bool) -> Json:
         """Return the entry for ``auth.procedures.roles``."""
         setting: Json = {"name": self.name, "realm": self.realm}
-        if with_permissions:
+        if with_permissions or self.has_component:
             setting["permissions"] = self.permissions()
         if self.authorizer:
             setting["authorizer"] = self.authorizer

@@ -26,19 +26,22 @@ from relay.errors import ConfigError
 _ORIGINAL_DEFAULTS: Final = {**NO_CONNECTION_LIMITS, **NO_CHANNEL_LIMITS, **NO_CALL_LIMITS}
 
 
-def convert(path: str) -> tuple[Json, list[str]]:
-    """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``."""
+def convert(path: str, run_components: bool = False) -> tuple[Json, list[str]]:
+    """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``.
+
+    With ``run_components``, the classes that ran inside the router run inside the node.
+    """
     tree = read_go_file(path, is_typed=False)
     notes: list[str] = []
     try:
-        settings = _convert_node(Section(tree, "", notes), Path(path).resolve().parent)
+        settings = _convert_node(Section(tree, "", notes), Path(path).resolve().parent, run_components)
     except ConfigError as error:
         raise ConfigError("\n".join([f"{path}: {error}", *notes])) from None
     notes += differing_defaults("Crossbar", _ORIGINAL_DEFAULTS, settings)
     return settings, list(dict.fromkeys(notes))
 
 
-def _convert_node(node: Section, directory: Path) -> Json:
+def _convert_node(node: Section, directory: Path, run_components: bool) -> Json:
     if node.take("version", 1) != 2:
         raise ConfigError("version: only the format 2 can be converted; run `crossbar upgrade` first")
     node.take("controller", {})  # It concerns Crossbar's own processes.
@@ -51,7 +54,7 @@ def _convert_node(node: Section, directory: Path) -> Json:
     realms = Realms(router.items("realms"))
     logins = Logins(realms)
     listeners = _convert_transports(router, directory, realms, logins)
-    components = ComponentImporter(directory, realms, logins, listeners)
+    components = ComponentImporter(directory, realms, logins, listeners, run_components)
     components.add_router_components(router)
     router.take("options", {})
     router.finish("connections", "manhole")
@@ -69,6 +72,8 @@ def _convert_node(node: Section, directory: Path) -> Json:
     settings: Json = {"listeners": [*listeners, *components.listeners()], "auth": logins.setting()}
     if not settings["listeners"]:
         raise ConfigError(f"{router.key}.transports: none can be converted")
+    if components.entries:
+        settings["components"] = components.entries
     if realms.channels:
         settings["channels"] = realms.channels
     return settings

@@ -42,5 +42,10 @@ class CrossbarIntegration(BuiltinIntegration):
 
         return convert(path)
 
+    def import_with_components(self, path: str) -> tuple[dict[str, Any], list[str]]:
+        from relay.compat.crossbar.importer import convert
+
+        return convert(path, run_components=True)
+
 
 INTEGRATION: Final = CrossbarIntegration()

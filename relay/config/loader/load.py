@@ -420,7 +420,11 @@ def mask_secrets(config: Config) -> Config:
     assert isinstance(masked, Config)
     # Only a plugin knows which of its settings are secret.
     plugins = {protocol: dict.fromkeys(settings, MASK) for protocol, settings in config.protocol_settings.items()}
-    return msgspec.structs.replace(masked, plugin_settings=entries, protocol_settings=plugins)
+    components = tuple(
+        msgspec.structs.replace(component, extra=dict.fromkeys(component.extra, MASK))
+        for component in config.components
+    )
+    return msgspec.structs.replace(masked, plugin_settings=entries, protocol_settings=plugins, components=components)
 
 
 def _map_secrets(

@@ -17,6 +17,7 @@ from msgspec import structs
 
 from relay import errors
 from relay.config.auth import EVERYTHING, Permit
+from relay.config.components import TRUSTED_ROLE
 from relay.core.auth.grant import check_permit, check_user
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 IN_PROCESS: Final = "in-process"
 """The authentication method, transport and listener that are shown for these sessions."""
-TRUSTED_ROLE: Final = "trusted"
-"""The WAMP role that is shown for a session that was given none."""
 
 ALL_PERMISSIONS: Final = structs.replace(
     EVERYTHING,
@@ -60,6 +59,12 @@ class InProcessConnection(Connection):
     def __init__(self, admission: ConnectionAdmission, peer: IPeer, identity: Identity) -> None:
         super().__init__(admission, peer)
         self._identity = identity
+
+    def change_identity(self, identity: Identity) -> None:
+        """Continue with another identity of the same realm and user, whether or not the session has started."""
+        self._identity = identity
+        if self.session is not None:
+            self._admission.sessions.replace_identity(self.session, identity)
 
     def _log_in(self, hello: Hello) -> None:
         # This also drops a third-party protocol's request to continue an earlier session.

@@ -22,6 +22,7 @@ from relay.errors import ConfigError
 from relay.node.checks.auth import check_anonymous, check_authentication
 from relay.node.checks.channels import check_channels
 from relay.node.checks.cluster import check_cluster, check_mesh, check_registry
+from relay.node.checks.components import check_components
 from relay.node.checks.limits import check_limits
 from relay.node.checks.listeners import check_certificates, check_listeners, check_turn
 from relay.node.checks.log_export import check_log_export
@@ -68,6 +69,7 @@ def problems(config: Config) -> list[str]:
         _check_integrations,
         _check_standby_listeners,
         check_log_export,
+        check_components,
     )
     for run_check in checks:
         messages += run_check(config)

@@ -23,6 +23,7 @@ from relay.core.auth.chain import (
 )
 from relay.errors import ConfigError
 from relay.node.checks.auth import access_warnings
+from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings
 from relay.node.checks.per_node import per_node_warnings
@@ -68,6 +69,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in guard_warnings(config):
         yield text, True
     for text in unrestricted_credential_warnings(config):
+        yield text, True
+    for text in component_warnings(config):
         yield text, True
     for text in per_node_warnings(config):
         yield text, True

@@ -1,5 +1,7 @@
 """Clients that run inside the node. ``relay.core.sessions.in_process`` says what their sessions may do.
 
-service     opens the clients of ``node.connect()``, and winds them down with the node
-runtime     the event loop adapter of those clients
+service             opens the clients of ``node.connect()``, and winds them down with the node
+runtime             the event loop adapter of those clients
+components          runs Autobahn components
+component_session   imports a component, and connects one instance of it
 """

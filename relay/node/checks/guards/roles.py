@@ -125,6 +125,7 @@ def _application_assigns_roles(config: Config, procedures: Procedures) -> bool:
 def _configured_roles(config: Config, procedures: Procedures) -> set[str]:
     """Return the roles that the configuration gives to clients."""
     roles = {role.name for role in procedures.roles} if procedures.has_authenticator else set()
+    roles.update(component.role for component in config.components)
     has_redis_users = bool(external_credential_setting(config))
     for path, section in walk_sections(config):
         role = getattr(section, "authrole", None)
@@ -153,7 +154,8 @@ def _permission_warnings(config: Config, procedures: Procedures) -> Iterator[str
     """Warn about the permissions of roles, which apply only to logins by the authenticator procedure."""
     restricted = [role.name for role in procedures.roles if role.permissions != EVERYTHING]
     if not procedures.has_authenticator:
-        for name in restricted:
+        component_roles = {component.role for component in config.components}
+        for name in (name for name in restricted if name not in component_roles):
             yield (
                 f"auth.procedures.roles: the permissions of {name!r} apply to nobody, because there is no "
                 "authenticator procedure; set `permissions` on the credentials instead"

@@ -73,6 +73,14 @@ class PermissionTests(InProcessCase):
         self.start(auth={**GUESTS, "procedures": {"authorizer": "app.allow", "authorized_roles": ["trusted"]}})
         self.wait(self.connect().publish("news", "hello"))
 
+    def test_needs_no_entry_for_a_required_role(self):
+        names = ["anonymous", "user", "trusted"]
+        roles = [{"name": name, "realm": "other", "authorizer": "app.allow"} for name in names]
+        self.start(auth={**NO_GUESTS, "required_roles": names, "procedures": {"roles": roles}})
+        for client in (self.connect(), self.connect(user="fleet"), self.connect(realm="other")):
+            self.reload()
+            self.wait(client.publish("news", "hello"))
+
 
 class SurvivalTests(InProcessCase):
     """Each test does something that would end the session of a socket."""

@@ -1,0 +1,171 @@
+"""The service that runs the Autobahn components of the ``components`` section.
+
+Each node runs one instance of a component, in its first worker. Components often keep state, or publish on a timer, so
+an instance in each worker would change what they do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Final
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay.config import Config
+from relay.config.auth import Permit
+from relay.config.components import TRUSTED_ROLE, Component
+from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
+from relay.errors import ConfigError
+from relay.node.admission import AdmissionService
+from relay.node.checks.components import find_component_role
+from relay.node.core import CoreService
+from relay.node.data_layout import has_other_nodes
+from relay.node.in_process.component_session import ComponentConnection, import_component
+from relay.node.in_process.service import POLL_S
+from relay.node.service import NodeService, NodeServices
+
+if TYPE_CHECKING:
+    from twisted.internet.interfaces import IDelayedCall
+
+    from relay.core.identity import Identity
+    from relay.core.sessions.session import Session
+
+log = Logger(namespace="relay.components")
+
+RESTART_S: Final = 1.0
+RETRY_S: Final = 30.0
+"""The wait before the next restart, if a component's constructor has failed."""
+
+
+def identity_of_component(config: Config, component: Component) -> Identity:
+    """Return the identity that the component's role gives it."""
+    role = find_component_role(config, component)
+    if role is not None:
+        identity = in_process_identity(component.realm, permit=role.permissions)
+        return attrs.evolve(identity, authrole=role.name, own_permissions=False)
+    # ``check_components`` refuses any other role, also in a reload. Should one get here, it may do nothing.
+    return in_process_identity(component.realm, permit=ALL_PERMISSIONS if component.role == TRUSTED_ROLE else Permit())
+
+
+class ComponentRunner:
+    """Keeps one component running. If the node ends its session, a new instance takes its place."""
+
+    def __init__(self, node: NodeServices, component: Component, session_class: type) -> None:
+        self.component = component
+        self.connection: ComponentConnection | None = None
+        self._node = node
+        self._session_class = session_class
+        self._identity = identity_of_component(node.config, component)
+        self._restart_timer: IDelayedCall | None = None
+        self._is_stopping = False
+
+    @property
+    def session(self) -> Session | None:
+        """The component's session, or None if it has none at the moment."""
+        return None if self.connection is None else self.connection.node_side.session
+
+    def start(self) -> None:
+        """Create an instance and connect it. Raises ``ConfigError`` if its constructor fails."""
+        self.connection = ComponentConnection(
+            self._session_class,
+            self.component,
+            self._identity,
+            self._node[AdmissionService].admission,
+            shares_procedures=has_other_nodes(self._node.config),
+            on_lost=self._connection_lost,
+        )
+
+    def apply_role(self, config: Config) -> None:
+        """Give the component the current permissions of its role, and end what they do not allow."""
+        self._identity = identity_of_component(config, self.component)
+        if self.connection is not None:
+            self.connection.node_side.change_identity(self._identity)
+
+    def stop(self) -> None:
+        """Have the component leave, and do not start it again."""
+        self._is_stopping = True
+        if self._restart_timer is not None and self._restart_timer.active():
+            self._restart_timer.cancel()
+        if self.connection is not None:
+            self.connection.leave()
+
+    def _connection_lost(self) -> None:
+        assert self.connection is not None
+        name = self.component.classname
+        if self._is_stopping:
+            return
+        if self.connection.has_left:
+            log.warn("the component {name} has left, and stays stopped until the node restarts", name=name)
+            return
+        log.warn("the component {name} has lost its session, and starts again", name=name)
+        self._restart_timer = self._node.reactor.callLater(RESTART_S, self._restart)
+
+    def _restart(self) -> None:
+        try:
+            self.start()
+        except ConfigError:  # The cause has been logged.
+            self._restart_timer = self._node.reactor.callLater(RETRY_S, self._restart)
+
+
+class ComponentService(NodeService):
+    """Starts the components, applies changes to their roles, and lets them finish their calls at shutdown."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        is_first_worker = node.worker is None or node.worker.number == 0
+        components = node.config.components if is_first_worker else ()
+        self._runners = [
+            ComponentRunner(node, component, import_component(component, f"components[{index}].classname"))
+            for index, component in enumerate(components)
+        ]
+
+    def startService(self) -> None:
+        """Create and connect the components, in order."""
+        super().startService()
+        for runner in self._runners:
+            runner.start()
+
+    def reconfigure(self, config: Config) -> None:
+        """Apply the roles in the next reactor iteration, when the reload has either completed or been rolled back."""
+        self._node.reactor.callLater(0, self._apply_roles)
+
+    def _apply_roles(self) -> None:
+        for runner in self._runners:
+            runner.apply_role(self._node.config)
+
+    def drain(self) -> Deferred[None]:
+        """Leave new calls to the other nodes, if there are any, and wait for the running ones."""
+        if has_other_nodes(self._node.config):
+            procedures = self._node[CoreService].router.procedures
+            for session in self._sessions():
+                for key in list(session.registrations):
+                    procedures.remove_provider(session, key)
+        return Deferred.fromCoroutine(self._wait_while(self._has_running_calls))
+
+    def stopService(self) -> Deferred[None]:
+        """Have the components leave, and wait for their ``onLeave``."""
+        super().stopService()
+        return Deferred.fromCoroutine(self._stop())
+
+    async def _stop(self) -> None:
+        for runner in self._runners:
+            runner.stop()
+        connections = [runner.connection for runner in self._runners if runner.connection is not None]
+        await self._wait_while(lambda: not all(connection.is_finished for connection in connections))
+        for connection in connections:
+            connection.abort()
+
+    def _sessions(self) -> Iterator[Session]:
+        return (runner.session for runner in self._runners if runner.session is not None)
+
+    def _has_running_calls(self) -> bool:
+        return any(session.incoming_calls for session in self._sessions())
+
+    async def _wait_while(self, is_busy: Callable[[], bool]) -> None:
+        reactor = self._node.reactor
+        deadline_s = reactor.seconds() + self._node.config.timing.close_timeout_s
+        while is_busy() and reactor.seconds() < deadline_s:
+            await deferLater(reactor, POLL_S)
