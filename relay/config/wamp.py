@@ -75,8 +75,8 @@ class Wamp(Section, frozen=True, kw_only=True):
         Literal["standard", "crossbar"],
         Meta(
             description="`crossbar`: `get_events` returns the newest events first, GOODBYE is answered with "
-            "`wamp.close.normal`, guests must name a realm, and without `http` the WebSocket path `/` stands for "
-            "any path"
+            "`wamp.close.normal`, guests must name a realm, `realms` also binds the guests of other protocols, and "
+            "without `http` the WebSocket path `/` stands for any path"
         ),
     ] = "standard"
     cookie: Annotated[LoginCookie | None, Meta(description="remember logins by cookie; null: no")] = None

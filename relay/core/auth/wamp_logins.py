@@ -50,6 +50,9 @@ def record_wamp_login(identity: Identity, hello: Hello, peer: IPeer) -> Identity
 
 def check_wamp_login(config: Config, identity: Identity) -> None:
     """Raise ``Unauthenticated`` if the listener of a WAMP login does not accept its method or realm."""
+    if not identity.wamp_method:
+        _check_guest_of_another_protocol(config, identity)
+        return
     listener = wamp_listener_of(config, identity)
     if listener is None:
         return
@@ -58,8 +61,26 @@ def check_wamp_login(config: Config, identity: Identity) -> None:
         raise Unauthenticated(
             f"logins by {identity.wamp_method} are not accepted (wamp.methods); there are {', '.join(methods)}"
         )
+    if identity.has_guest_realm:
+        _check_guest_realm(listener, identity)
+
+
+def _check_guest_of_another_protocol(config: Config, identity: Identity) -> None:
+    """Hold the other guests of a Crossbar listener to its ``wamp.realms`` too.
+
+    Every WebSocket also speaks relay's own protocol, and after an import nothing else keeps its guests out of a realm.
+    """
+    if identity.source_kind != ANONYMOUS:
+        return
+    label = identity.source.split(":", 2)[-1]  # The source names the locality, and then the listener.
+    listener = _find_listener(config, label)
+    if listener is not None and listener.wamp.conventions == "crossbar" and listener.wamp.realms:
+        _check_guest_realm(listener, identity)
+
+
+def _check_guest_realm(listener: Listener, identity: Identity) -> None:
     realms = listener.wamp.realms or (listener.realm,)
-    if identity.has_guest_realm and identity.realm not in realms:
+    if identity.realm not in realms:
         raise Unauthenticated(
             f"guests may not join the realm {identity.realm!r} (wamp.realms); there are {', '.join(realms)}"
         )
@@ -67,7 +88,9 @@ def check_wamp_login(config: Config, identity: Identity) -> None:
 
 def wamp_listener_of(config: Config, identity: Identity) -> Listener | None:
     """Return the listener on which a WAMP client logged in, or None if it is none of this node's."""
-    if not identity.wamp_method:
-        return None
+    return _find_listener(config, identity.wamp_listener) if identity.wamp_method else None
+
+
+def _find_listener(config: Config, label: str) -> Listener | None:
     listeners = (*config.listeners, *config.standby_listeners)
-    return next((listener for listener in listeners if listener.label == identity.wamp_listener), None)
+    return next((listener for listener in listeners if listener.label == label), None)

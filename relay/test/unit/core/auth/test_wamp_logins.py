@@ -69,6 +69,19 @@ class RealmTests(WampLoginCase):
         self.assertEqual(self.log_in("anonymous", realm="").welcome["realm"], "lobby")
 
 
+class OtherProtocolTests(WampLoginCase):
+    def joins(self, realm):
+        return self.node.start_login(realm=realm).connection.session is not None
+
+    def test_crossbar_listener_keeps_all_guests_in_its_realms(self):
+        self.start({"realms": ["public"], "conventions": "crossbar"}, allow_anonymous=True)
+        self.assertEqual([self.joins(realm) for realm in ("public", "staff", "")], [True, False, False])
+
+    def test_standard_listener_restricts_only_wamp(self):
+        self.start({"realms": ["public"]}, allow_anonymous=True)
+        self.assertTrue(self.joins("staff"))
+
+
 class ReloadTests(WampLoginCase):
     def setUp(self):
         self.start({"realms": ["public", "staff"]}, wamp_users=[ANN], allow_anonymous=True)
