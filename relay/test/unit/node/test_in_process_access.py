@@ -6,6 +6,9 @@ from relay import errors
 from relay.client.options import ClientOptions
 from relay.config.auth import Permit
 from relay.core.sessions.in_process import in_process_identity
+from relay.dialects.relay_v1 import BinaryStream
+from relay.node.admission import AdmissionService
+from relay.protocols.in_process import connect_in_process
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.wire import handshake, kinds
 from relay.wire.binary import BinaryDecoder, encode_stream
@@ -179,6 +182,15 @@ class SocketTests(InProcessCase):
         self.dial(outside)
         self.settle()
         self.assertNotEqual(handshake.read(outside.frames[0], handshake.Welcome).session, client.welcome.session)
+
+    def test_hello_cannot_make_the_session_claimable(self):
+        self.start()
+        inside = Welcomed(handshake.Hello(user="ann", device="phone", features=("resume",)))
+        admission = self.service.parts[AdmissionService].admission
+        connect_in_process(admission, in_process_identity("default"), lambda _: BinaryStream(preface=True), inside)
+        self.settle()
+        welcome = handshake.read(inside.frames[0], handshake.Welcome)
+        self.assertEqual((welcome.user, welcome.device, welcome.secret), ("", "", ""))
 
     def test_same_identity_from_an_authenticator_is_an_ordinary_login(self):
         class Copying:
