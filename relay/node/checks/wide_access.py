@@ -8,7 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from relay.config import Config
-from relay.config.auth import EVERYTHING, CallOut, JanusTokens, Jwt, KeyUser, Role, StaticUser, WampUser
+from relay.config.auth import EVERYTHING, Anonymous, Role
 from relay.config.loader.schema import dotted
 from relay.config.redis import RedisUsers
 from relay.core.auth.anonymous import NAME as ANONYMOUS
@@ -52,19 +52,18 @@ def plugin_beside_guests_warnings(config: Config, plugin: str) -> Iterator[str]:
 
 
 def _is_unrestricted(config: Config, section: Struct) -> bool:
-    """Return whether ``section`` admits clients with the default permissions, and no role check narrows them."""
-    procedures = config.auth.procedures
-    if isinstance(section, Role):
-        if procedures is None or not procedures.has_authenticator:
-            return False
-        role = section.name
-    elif isinstance(section, RedisUsers) and not section.auth_prefix:
+    """Return whether ``section`` admits users with the default permissions, and no role check narrows them."""
+    # Permissions that were written out are another object, even if they are equal to the default.
+    if getattr(section, "permissions", None) is not EVERYTHING or isinstance(section, Anonymous):
         return False
-    elif isinstance(section, StaticUser | KeyUser | WampUser | Jwt | CallOut | JanusTokens | RedisUsers):
-        role = section.authrole or "user"
-    else:
+    if isinstance(section, RedisUsers) and not section.auth_prefix:
         return False
 
+    role = getattr(section, "authrole", "") or "user"
+    if isinstance(section, Role):
+        assert config.auth.procedures is not None
+        if not config.auth.procedures.has_authenticator:
+            return False
+        role = section.name
     realm = getattr(section, "realm", "") or "default"
-    # Permissions that were written out are another object, even if they are equal to the default.
-    return section.permissions is EVERYTHING and authorizer_for(config.auth, role, realm) is None
+    return authorizer_for(config.auth, role, realm) is None
