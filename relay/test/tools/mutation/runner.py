@@ -4,153 +4,189 @@ import gc
 import importlib
 import json
 import os
+import resource
 import signal
 import sys
 import tempfile
-import time
 import traceback
 import unittest
-from collections import defaultdict
+from collections import Counter, defaultdict
 from pathlib import Path
-from types import CodeType, FunctionType
 
-import coverage
 from twisted.trial.reporter import TestResult
 from twisted.trial.runner import TestLoader
-from twisted.trial.unittest import TestCase
 
-TEST_CPU_S_MAX = 0.5
-"""Slower tests are not run against mutants."""
-TIMEOUT_CPU_S = 5
-"""The limit for one test of a mutant. It counts CPU time, so that other load on the machine cannot trigger it."""
-TIMEOUT_S = 900
-"""The limit for a process that blocks."""
+from relay.test.tools.descendants import adopt_orphans, stop_descendants
+from relay.test.tools.mutation.record import KILLED, NOT_REACHED, SURVIVED, TIMED_OUT
+
+TIMEOUT_CPU_S = 10
+"""The limit for one test. It counts CPU time, so that other load on the machine cannot trigger it."""
+TIMEOUT_S = 300
+"""The limit for a test that blocks."""
+TIMEOUT_STATUS = 124
+RESOURCE_USERS = (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
 
 
 def call_in_fork(function, *args):
-    """Call ``function`` in a child process and a temporary directory. Raises ``TimeoutError`` if a timer ends it."""
+    """Call ``function`` in a child process and a temporary directory, and stop whatever it has started.
+
+    Raises:
+        TimeoutError: If a timer has ended the child.
+    """
     with tempfile.TemporaryDirectory() as directory:
         result = Path(directory, "result.json")
         pid = os.fork()
         if not pid:
+            status = 1
             try:
-                os.chdir(directory)
-                signal.alarm(TIMEOUT_S)
+                _prepare_child(directory)
                 result.write_text(json.dumps(function(*args)))
+                status = 0
             except BaseException:  # noqa: BLE001 - the parent raises; the child must not return into its loop
                 traceback.print_exc()
-                os._exit(1)
-            os._exit(0)
+            finally:
+                _exit_child(status)
 
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
-        if -status in (signal.SIGPROF, signal.SIGALRM):
+        if status == TIMEOUT_STATUS:
             raise TimeoutError
         if status:
             raise RuntimeError(f"{function.__name__} exited with status {status}")
         return json.loads(result.read_text())
 
 
-def passes(test):
+def _prepare_child(directory):
+    adopt_orphans()
+    os.chdir(directory)
+    tempfile.tempdir = directory
+    for number in (signal.SIGPROF, signal.SIGALRM):
+        signal.signal(number, lambda *_: _exit_child(TIMEOUT_STATUS))
+
+
+def _exit_child(status):
+    try:
+        stop_descendants()
+    finally:
+        os._exit(status)
+
+
+def _passes(test):
+    signal.setitimer(signal.ITIMER_PROF, TIMEOUT_CPU_S)
+    signal.alarm(TIMEOUT_S)
     result = TestResult()
     unittest.TestSuite([test]).run(result)
     return result.wasSuccessful()
 
 
-def code_objects(code):
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from code_objects(constant)
+def _read_cpu_s():
+    """Return the CPU time of this process, and of the servers that it has stopped."""
+    return sum(each.ru_utime + each.ru_stime for each in map(resource.getrusage, RESOURCE_USERS))
+
+
+def _has_children():
+    try:
+        return os.waitpid(-1, os.WNOHANG) == (0, 0)
+    except ChildProcessError:
+        return False
+
+
+def _flatten(suite):
+    if isinstance(suite, unittest.TestSuite):
+        return [test for child in suite for test in _flatten(child)]
+    return [suite]
 
 
 class MutantRunner:
-    """Judges mutants of ``paths``, which are relative to ``root``, by the synchronous tests in ``modules``."""
+    """Judges installed mutants by the tests that reach them.
 
-    def __init__(self, root, paths, modules):
-        self._root = root
-        self._files = {str(root / path) for path in paths}
+    Args:
+        mutants: The mutants, in the order of their switches.
+        budget_cpu_s: No further test of a mutant is started once its tests have taken this much CPU time.
+    """
+
+    def __init__(self, mutants, switches, budget_cpu_s):
+        self._mutants = mutants
+        self._switches = switches
+        self._budget_cpu_s = budget_cpu_s
         self._tests = {}
         self._cpu_s = {}
-        self._tests_by_line = defaultdict(set)
-        for path in paths:
-            importlib.import_module(path.removesuffix(".py").replace("/", "."))
-        self._functions = [
-            item for item in gc.get_objects() if type(item) is FunctionType and item.__code__.co_filename in self._files
-        ]
-        for module in modules:
-            self._add_module(module)
+        self._tests_by_mutant = defaultdict(list)
+        self._reached_in_file = Counter()
+        self._passes_alone = {}
 
-    def _add_module(self, module):
-        suites = TestLoader().loadModule(importlib.import_module(module))
-        # Asynchronous tests depend on real time, and their forks would share one reactor.
-        tests = {test.id(): test for suite in suites for test in suite if not isinstance(test, TestCase)}
+    def add_tests(self, name):
+        """Run the tests of a module, class or method without a mutant, to learn which mutants each of them reaches."""
+        tests = {test.id(): test for test in _flatten(TestLoader().loadByName(name))}
         self._tests |= tests
         gc.freeze()  # Otherwise the collector makes each child copy the whole heap.
-        cpu_s, covered, imported = call_in_fork(self._measure_coverage, tests)
-        self._cpu_s |= cpu_s
-        for file, line, names in covered:
-            self._tests_by_line[file, line].update(cpu_s.keys() & names)
-        for name in imported:
-            importlib.import_module(name)
-
-    def _measure_coverage(self, tests):
-        """Return the CPU time of each usable test, the tests that reach each line, and the modules that they need."""
-        tracer = coverage.Coverage(data_file=None, config_file=False, include=list(self._files))
-        tracer.set_option("run:disable_warnings", ["no-data-collected"])
-        tracer.set_option("run:core", "ctrace")
-        cpu_s = {}
-        with tracer.collect():
-            for name, test in tests.items():
-                tracer.switch_context(name)
-                start = time.process_time()
-                if not passes(test):
-                    print(f"{name} fails without a mutant, and is left out", file=sys.stderr)
-                elif (elapsed := time.process_time() - start) <= TEST_CPU_S_MAX:
-                    cpu_s[name] = elapsed
-
-        data = tracer.get_data()
-        covered = [(file, *entry) for file in data.measured_files() for entry in data.contexts_by_lineno(file).items()]
-        return cpu_s, covered, [name for name in sys.modules if name.startswith("relay.")]
-
-    def judge(self, mutant):
-        """Return "killed", "survived", "not covered" or "timed out"."""
-        file = str(self._root / mutant["path"])
-        covering = {name for line in mutant["lines"] for name in self._tests_by_line[file, line]}
-        if not covering:
-            return "not covered"
-
-        remaining = sorted(covering, key=self._cpu_s.get)
         try:
-            while failed := call_in_fork(self._first_failure, remaining, mutant):
-                if self._is_caused_by(mutant, failed):
-                    return "killed"
+            surveys, imported = call_in_fork(self._survey, tests)
+        except TimeoutError:
+            print(f"{name} times out without a mutant, and is left out", file=sys.stderr)
+            return
+
+        for test, cpu_s, reached in surveys:
+            self._cpu_s[test] = cpu_s
+            for number in reached:
+                self._tests_by_mutant[number].append(test)
+                self._reached_in_file[test, self._mutants[number].path] += 1
+        for module in imported:
+            importlib.import_module(module)
+
+    def _survey(self, tests):
+        """Return the CPU time and the reached mutants of each passing test, and the modules that the tests import."""
+        surveys = []
+        shared = []
+        for name, test in tests.items():
+            self._switches.reset()
+            start = _read_cpu_s()
+            if not _passes(test):
+                print(f"{name} fails without a mutant, and is left out", file=sys.stderr)
+                continue
+
+            reached = self._switches.find_reached()
+            if not shared and _has_children():
+                shared = reached  # The test has started a server for the module, so the others depend on its start-up.
+            surveys.append((name, _read_cpu_s() - start, sorted({*reached, *shared})))
+        return surveys, [name for name in sys.modules if name.startswith("relay.")]
+
+    def judge(self, number):
+        """Return the verdict on a mutant, and the name of the test that has killed it or ""."""
+        remaining = self._choose_tests(number)
+        verdict = SURVIVED if remaining else NOT_REACHED
+        try:
+            while remaining and (failed := call_in_fork(self._find_failure, remaining, number)):
+                if self._is_caused_by(number, failed):
+                    return KILLED, failed
                 del remaining[: remaining.index(failed) + 1]
         except TimeoutError:
-            return "timed out"
-        return "survived"
+            return TIMED_OUT, ""
+        return verdict, ""
 
-    def _is_caused_by(self, mutant, name):
-        """Return whether a test on its own fails with the mutant and passes without it."""
-        return call_in_fork(self._first_failure, [name], mutant) and not call_in_fork(self._first_failure, [name])
+    def _choose_tests(self, number):
+        """Return the tests that fit into the budget, starting with those that reach most of the mutant's module."""
+        path = self._mutants[number].path
 
-    def _first_failure(self, names, mutant=None):
-        if mutant is not None:
-            self._install(mutant)
-        for name in names:
-            signal.setitimer(signal.ITIMER_PROF, TIMEOUT_CPU_S)
-            if not passes(self._tests[name]):
-                return name
-        return None
+        def rank(test):
+            return self._cpu_s[test] / self._reached_in_file[test, path] ** 2
 
-    def _install(self, mutant):
-        """Replace the code of the module's functions, which also reaches the modules that have imported them."""
-        path = self._root / mutant["path"]
-        lines = path.read_text().splitlines(keepends=True)
-        mutated = mutant["mutated"].splitlines(keepends=True)
-        lines[mutant["offset"] : mutant["offset"] + len(mutated)] = mutated
-        module = compile("".join(lines), str(path), "exec")
-        replacements = {(code.co_qualname, code.co_firstlineno): code for code in code_objects(module)}
-        for function in self._functions:
-            code = function.__code__
-            if code.co_filename == str(path):
-                function.__code__ = replacements[code.co_qualname, code.co_firstlineno]
+        chosen = []
+        spent_s = 0
+        for test in sorted(self._tests_by_mutant[number], key=rank):
+            if spent_s > self._budget_cpu_s:
+                break
+            chosen.append(test)
+            spent_s += self._cpu_s[test]
+        return chosen
+
+    def _is_caused_by(self, number, test):
+        """Return whether a test on its own fails again with the mutant, and passes without it."""
+        if not call_in_fork(self._find_failure, [test], number):
+            return False
+        if test not in self._passes_alone:
+            self._passes_alone[test] = not call_in_fork(self._find_failure, [test], None)
+        return self._passes_alone[test]
+
+    def _find_failure(self, names, number):
+        self._switches.reset(active=number)
+        return next((name for name in names if not _passes(self._tests[name])), None)
