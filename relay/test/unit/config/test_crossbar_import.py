@@ -3,9 +3,12 @@
 import json
 from pathlib import Path
 
+import msgspec
 import yaml
 
+from relay.compat.crossbar.http_bridge import check_bridges
 from relay.compat.crossbar.importer import convert
+from relay.config import Listener
 from relay.config.imports.source_file import CLOSED, AccessNote
 from relay.errors import ConfigError
 from relay.node.checks.auth import check_authentication
@@ -70,6 +73,11 @@ class RoleTests(ImportCase):
         self.assertEqual(auth["required_roles"], ["anonymous"])
         self.assertEqual([entry["realm"] for entry in auth["procedures"]["roles"]], ["shop", "lab"])
 
+    def test_role_keeps_its_authorizer(self):
+        self.convert(roles=[{"name": "anonymous", "authorizer": "app.may"}])
+        (imported,) = self.settings["auth"]["procedures"]["roles"]
+        self.assertEqual(imported["authorizer"], "app.may")
+
     def test_whole_segments_need_no_rules(self):
         self.convert_guest(rule("com.shop.", "prefix", "call"), rule("news", "exact", "subscribe"))
         self.assertEqual(self.permissions, {"call": ["com.shop.**"], "subscribe": ["news"], "history": []})
@@ -105,6 +113,16 @@ class RoleTests(ImportCase):
         self.assertEqual(self.permissions, {"history": []})
         self.assertIn("permissions[1].validate", self.refusals)
 
+    def test_realm_without_the_meta_api_is_refused_and_allows_nothing(self):
+        self.convert(realms=[{"name": "shop", "options": {"enable_meta_api": False}, "roles": [GUEST]}])
+        self.assertIn("options.enable_meta_api: cannot be turned off", self.refusals)
+        self.assertEqual(self.listener["anonymous"]["permissions"], {"history": []})
+
+    def test_history_of_an_invalid_topic_is_refused(self):
+        store = {"event-history": [{"uri": "a..b"}]}
+        self.convert(realms=[{"name": "shop", "store": store, "roles": [GUEST]}])
+        self.assertIn("store.event-history[0]", self.refusals)
+
     def test_history_needs_the_permission_to_call_get_events(self):
         store = {"type": "memory", "event-history": [{"uri": "news", "limit": 5}]}
         reading = rule("news", "exact", "subscribe")
@@ -134,6 +152,19 @@ class LoginTests(ImportCase):
         self.assertEqual(self.settings["auth"]["wamp"][0]["listeners"], ["transport-1"])
         self.assertIn("ann.lee has another role or credential", self.refusals)
 
+    def test_credential_for_another_role_does_not_open_the_first_one(self):
+        as_guest = {"type": "static", "users": {"ann.lee": {"secret": "weak", "role": "anonymous"}}}
+        self.convert(websocket(auth=tickets() | {"wampcra": as_guest}))
+        (user,) = self.settings["auth"]["wamp"]
+        self.assertEqual(user["authrole"], "staff")
+        self.assertNotIn("secret", user)
+        self.assertIn("has another role with another method", self.refusals)
+
+    def test_public_keys_are_converted(self):
+        principal = {"role": "staff", "authorized_keys": ["ab" * 32]}
+        self.convert(websocket(auth={"cryptosign": {"type": "static", "principals": {"ann": principal}}}))
+        self.assertEqual(self.settings["auth"]["wamp"][0]["public_keys"], ["ab" * 32])
+
     def test_secret_from_the_environment(self):
         self.convert(websocket(auth=tickets("${TICKET}")))
         self.assertEqual(self.settings["auth"]["wamp"][0]["ticket"], {"env": "TICKET"})
@@ -154,6 +185,40 @@ class TransportTests(ImportCase):
     def test_unknown_option_closes_the_listener(self):
         self.convert(websocket(options={"only_on_mondays": True}))
         self.assertEqual(self.listener["deny"], CLOSED["deny"])
+
+    def test_unknown_option_of_a_rawsocket_closes_the_listener(self):
+        self.convert({"type": "rawsocket", "endpoint": endpoint(8080), "options": {"only_on_mondays": True}})
+        self.assertEqual(self.listener["deny"], CLOSED["deny"])
+
+    def test_unknown_option_of_a_site_closes_the_listener(self):
+        self.convert(web(ws={"type": "websocket"}) | {"options": {"only_on_mondays": True}})
+        self.assertEqual(self.listener["deny"], CLOSED["deny"])
+
+    def test_unknown_setting_of_a_site_closes_the_listener(self):
+        self.convert(web(ws={"type": "websocket"}) | {"only_on_mondays": True})
+        self.assertEqual(self.listener["deny"], CLOSED["deny"])
+
+    def test_unknown_kind_of_endpoint_is_left_out(self):
+        self.convert({"type": "websocket", "endpoint": {"type": "onion"}}, websocket())
+        self.assertEqual([listener["name"] for listener in self.settings["listeners"]], ["transport-2"])
+
+    def test_transport_with_only_a_bridge_admits_no_guests(self):
+        self.convert(web(call={"type": "caller", "realm": "shop"}))
+        self.assertEqual(self.listener["anonymous"], {"access": "off"})
+
+    def test_bridge_keeps_its_networks(self):
+        self.convert(web(call={"type": "caller", "realm": "shop", "options": {"require_ip": ["192.0.2.0/24"]}}))
+        (bridge,) = self.listener["wamp"]["http_bridges"]
+        self.assertEqual(bridge["allow"], ["192.0.2.0/24"])
+
+    def test_limit_on_the_size_of_messages_is_kept(self):
+        self.convert(websocket(options={"max_message_size": 5000}))
+        self.assertEqual(self.listener["websocket"]["message_bytes_max"], 5000)
+
+    def test_universal_transport_serves_its_site(self):
+        site = {"paths": {"ws": {"type": "websocket"}}}
+        self.convert({"type": "universal", "endpoint": endpoint(8080), "web": site})
+        self.assertEqual(self.listener["protocols"], ["http", "websocket", "wamp"])
 
     def test_unix_socket_that_cannot_be_closed_is_left_out(self):
         self.convert({"type": "rawsocket", "endpoint": {"type": "unix", "path": "s", "mode": 1}}, websocket())
@@ -197,3 +262,10 @@ class CheckTests(ConfigCase):
 
     def test_unknown_listener(self):
         self.assertIn("no listener 'typo'", self.problems(wamp=[{"name": "a", "ticket": "b", "listeners": ["typo"]}]))
+
+    def test_bridge_with_a_key_but_no_secret(self):
+        """It would look as if it required signatures, and accept any request."""
+        wamp = {"http_bridges": [{"path": "/publish", "kind": "publisher", "key": "k", "permissions": {}}]}
+        listener = msgspec.convert({"address": "tcp:0", "protocols": ["http", "wamp"], "wamp": wamp}, Listener)
+        (problem,) = check_bridges(listener, "listeners[0]")
+        self.assertIn("need both key and secret", problem)

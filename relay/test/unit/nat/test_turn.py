@@ -127,6 +127,15 @@ class RelayingTests(SynchronousTestCase):
         self.world.wait(3000)
         self.assertEqual((counts, self.world.ports, self.world.allocations), ([(1, 1), (0, 1), (0, 0)], {}, {}))
 
+    def test_permission_that_is_created_after_a_tick_expires(self):
+        self.world.wait(1)
+        self.ann.permit(PEER[0])
+        self.world.wait(299)
+        self.ann.send(PEER, b"in time")
+        self.world.wait(1)
+        self.ann.send(PEER, b"too late")
+        self.assertEqual(self.ann.sent(), [(b"in time", PEER)])
+
     def test_allocation_outlives_its_credentials(self):
         """Expired credentials can refresh an allocation up to ``allocation_s_max``, but cannot create one."""
         harness = TurnHarness(credentials_s=10, allocation_s_max=5000)

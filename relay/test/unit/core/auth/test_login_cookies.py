@@ -44,6 +44,18 @@ class RememberedLoginTests(WampLoginCase):
         self.assertIsNone(self.come_back(self.log_in("ticket", "ann")))
 
 
+class ListenerTests(WampLoginCase):
+    def test_cookie_is_unknown_on_another_listener(self):
+        """Browsers send a cookie to every port of its host."""
+        self.start(COOKIES, wamp_users=[{"name": "ann", "ticket": "right"}])
+        ann = self.log_in("ticket", "ann", "right")
+        first_door = self.node.door
+        self.node.door = self.add_listener("other", **COOKIES)
+        self.assertIsNone(self.come_back(ann))
+        self.node.door = first_door
+        self.assertIsNotNone(self.come_back(ann))
+
+
 class EndedLoginTests(WampLoginCase):
     def setUp(self):
         self.entries = [{"method": method, "procedure": "app.decide"} for method in ("ticket", "wampcra")]
