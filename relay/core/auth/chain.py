@@ -221,7 +221,8 @@ class AuthenticatorChain:
         )
         if procedures is not None and caller is not None:
             cookies = {listener.wamp.cookie.name for listener in listeners if listener.wamp.cookie is not None}
-            procedure = ProcedureAuthenticator(procedures, caller, unix_time, passwords, cookies)
+            realms = {listener.label: listener.realm for listener in listeners}
+            procedure = ProcedureAuthenticator(procedures, caller, unix_time, passwords, cookies, realms)
             by_name[PROCEDURE].append(procedure)
             if decides_about_guests(config):
                 # It takes the place of anonymous access, so that no ``auth.order`` lets a guest bypass it.

@@ -12,7 +12,7 @@ login or request is rejected.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -103,6 +103,7 @@ class ProcedureAuthenticator:
 
     Args:
         login_cookies: The names of the cookies with which clients can log in to this node.
+        listener_realms: The realm of each listener, by its label.
     """
 
     name = NAME
@@ -114,6 +115,7 @@ class ProcedureAuthenticator:
         unix_time: Callable[[], float],
         passwords: PasswordCheckPool,
         login_cookies: Collection[str] = (),
+        listener_realms: Mapping[str, str] | None = None,
     ) -> None:
         for role in settings.roles:
             check_permit(role.permissions, f"auth.procedures.roles, {role.name!r}")
@@ -123,6 +125,7 @@ class ProcedureAuthenticator:
         self._challenger = WampAuthenticator((), unix_time)
         self._header_filter = HeaderFilter(settings.headers)
         self._login_cookies = login_cookies
+        self._listener_realms = listener_realms or {}
         self.precedes_token_verifiers = False
         """Whether a JWT issuer or an auth webhook comes later in the chain."""
 
@@ -234,7 +237,8 @@ class ProcedureAuthenticator:
                     f"{entry.procedure} may assign another realm only if it has a fixed `realm`"
                 )
         grant = Grant(principal.authid or user, principal.realm or hello.realm)
-        permit = self._permit_of(principal.role, grant.realm or wamp.listener_realm)
+        listener_realm = wamp.listener_realm or self._listener_realms.get(peer.listener, "default")
+        permit = self._permit_of(principal.role, grant.realm or listener_realm)
         try:
             identity = identity_of(grant, method=NAME, permit=permit)
         except errors.BadName as error:

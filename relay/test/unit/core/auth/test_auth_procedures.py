@@ -230,3 +230,20 @@ class SessionlessGuestTests(WebCase):
 
     def test_refused_if_the_authorizer_covers_their_role(self):
         self.assertEqual(self.publish_status(authorizer="app.decide", authorized_roles=("visitor",)), 403)
+
+
+class RoleOfOneRealmTests(ProcedureTestCase):
+    """A client of another protocol than WAMP names no realm, and so joins the listener's."""
+
+    def log_in_by_password(self, realm_of_role):
+        self.start("staff", roles=[{"name": "staff", "realm": realm_of_role}])
+        client = self.node.start_login(user="ann", password="right")
+        self.serve()
+        self.node.door.turn()
+        return client.connection.session
+
+    def test_role_in_the_realm_of_the_listener_is_found(self):
+        self.assertEqual(self.log_in_by_password("default").identity.known_as, "staff")
+
+    def test_role_in_another_realm_is_refused(self):
+        self.assertIsNone(self.log_in_by_password("acme"))
