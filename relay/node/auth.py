@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec import structs
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 
 from relay.admin.key_sessions import SOURCE, ApiKeySessions, key_session_error, looks_like_key
 from relay.compat.registry import BUILTIN_INTEGRATIONS
-from relay.config import Config
+from relay.config import Config, Listener
+from relay.config.auth import ListenerAnonymous
 from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
 from relay.core.auth.cookies import CookieLogins
 from relay.core.auth.dynamic import ProcedureCaller, has_authorizer, install_authorizer
@@ -68,6 +70,7 @@ class AuthService(NodeService):
 
         self.api_keys = ApiKeySessions(config.api)
         self._redis_users = redis_user_directory(node)
+        self._guest_listeners = _with_own_guest_rules(config.listeners)
         self._chain = self._build_chain(config)
         self._default_realms = _default_realms(config)
         self._warn_about_plugins(config)
@@ -154,6 +157,7 @@ class AuthService(NodeService):
         chain.inherit_keys(self._chain)
         self._chain.stop()
         self._chain = chain
+        self._guest_listeners = _with_own_guest_rules((*config.listeners, *self._removed_listeners(config)))
         self.api_keys.configure(config.api)
         self._node[CoreService].sessions.rights.review_all()
         self._default_realms = _default_realms(config)
@@ -184,6 +188,15 @@ class AuthService(NodeService):
             core = self._node[CoreService]
             install_authorizer(core.hub, core.router)
 
+    def _removed_listeners(self, config: Config) -> list[Listener]:
+        """Return the former listeners that had their own rules for guests, with anonymous access turned off.
+
+        Their sessions outlive them. A guest would otherwise be checked against ``auth.anonymous``, and gain by it.
+        """
+        labels = {listener.label for listener in config.listeners}
+        removed = [listener for listener in self._guest_listeners if listener.label not in labels]
+        return [structs.replace(listener, anonymous=ListenerAnonymous(access="off")) for listener in removed]
+
     def _build_chain(self, config: Config) -> AuthenticatorChain:
         core = self._node[CoreService]
         plugins = list(core.plugins)
@@ -201,7 +214,7 @@ class AuthService(NodeService):
             self.revocations.check,
             not external_credential_setting(config),
             ProcedureCaller(core.hub, core.router),
-            config.listeners,
+            (*config.listeners, *self._removed_listeners(config)),
             self._passwords,
             factories=[integration.authenticators for integration in BUILTIN_INTEGRATIONS],
             hook_format=hook_format,
@@ -216,6 +229,11 @@ def redis_user_directory(node: NodeServices) -> RedisUserDirectory | None:
     from relay.node.redis.users import RedisUserService
 
     return node[RedisUserService].users
+
+
+def _with_own_guest_rules(listeners: Iterable[Listener]) -> list[Listener]:
+    """Return the listeners whose guests have their own permissions, or are described differently to an authorizer."""
+    return [each for each in listeners if each.anonymous is not None or each.wamp.conventions == "crossbar"]
 
 
 def _default_realms(config: Config) -> dict[str, str]:

@@ -9,7 +9,7 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
-from relay.config import Config
+from relay.config import Config, Listener
 from relay.config.api import Api, ApiKey
 from relay.config.auth import Auth
 from relay.core.auth.revocation_entries import Revocation
@@ -79,6 +79,52 @@ class AssembledNodeCase(SynchronousTestCase):
         reactor.getThreadPool = reactor.callFromThread = lambda *args: None
         deployment = choose_deployment(config, None)
         return NodeServices(config, reactor, service_classes(config, deployment), deployment=deployment)
+
+
+class RemovedListenerTests(AssembledNodeCase):
+    """The node admits guests everywhere, with every permission."""
+
+    def setUp(self):
+        self.node = self.build(allow_anonymous=True)
+
+    def reload(self, *listeners):
+        config = msgspec.structs.replace(self.node.config, listeners=msgspec.convert(listeners, tuple[Listener, ...]))
+        self.node[AuthService].reconfigure(config)
+
+    def admit_guest(self, **settings):
+        peer = FakePeer()
+        self.reload({"name": peer.listener, "address": "tcp:0", **settings})
+        self.guest = self.node[AuthService].identify(Hello(), peer)
+
+    def revalidate(self):
+        return self.node[CoreService].sessions.rights.revalidate(self.guest)
+
+    def test_guest_does_not_gain_the_permissions_of_the_node(self):
+        self.admit_guest(anonymous={"access": "public", "permissions": {}})
+        self.reload()
+        self.assertRaises(Unauthenticated, self.revalidate)
+
+    def test_guest_stays_refused_after_a_further_reload(self):
+        self.admit_guest(anonymous={"access": "public", "permissions": {}})
+        self.reload()
+        self.reload()
+        self.assertRaises(Unauthenticated, self.revalidate)
+
+    def test_guest_of_a_crossbar_listener_is_refused(self):
+        self.admit_guest(wamp={"conventions": "crossbar"})
+        self.reload()
+        self.assertRaises(Unauthenticated, self.revalidate)
+
+    def test_guest_of_an_ordinary_listener_stays(self):
+        self.admit_guest()
+        self.reload()
+        self.assertIs(self.revalidate(), self.guest)
+
+    def test_listener_that_returns_admits_guests_again(self):
+        self.admit_guest(anonymous={"access": "public"})
+        self.reload()
+        self.admit_guest(anonymous={"access": "public"})
+        self.assertIs(self.revalidate(), self.guest)
 
 
 class TokenLifetimeTests(AssembledNodeCase):
