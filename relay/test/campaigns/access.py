@@ -4,10 +4,14 @@ import argparse
 import contextlib
 import sys
 import time
+from collections import Counter
+from functools import partial
 
-from relay.test.support.access.comparison import Disagreement, Search
-from relay.test.support.access.machine import AccessMachine, RestartMachine, run
-from relay.test.support.access.nodes import TOPOLOGIES, Nodes
+from relay.test.support.access.comparison import Disagreement, Search, run
+from relay.test.support.access.machine import AccessMachine, RestartMachine
+from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
+from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
+from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.strategies import HOOKS
 from relay.test.support.polling import TIMEOUT_S
 
@@ -18,10 +22,12 @@ def parse_arguments():
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--examples", type=int, default=50, help="examples for each set of hooks")
     parser.add_argument("--restarts", type=int, default=5, help="further examples for each set, with a restart")
+    parser.add_argument("--sites", type=int, default=100, help="examples with a hand-written site")
+    parser.add_argument("--imports", type=int, default=50, help="examples with an imported Crossbar.io file")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
     parser.add_argument("--python", default=sys.executable, help="run the nodes from this interpreter's installation")
-    parser.add_argument("--legacy", action="store_true", help="use only the settings that version 0.4 has")
+    parser.add_argument("--release", choices=("0.4", "0.5"), default="", help="use only this version's settings")
     on_failure = parser.add_mutually_exclusive_group()
     on_failure.add_argument("--shrink", action="store_true", help="simplify the first disagreement")
     on_failure.add_argument("--keep-going", action="store_true", help="report every kind of disagreement")
@@ -31,25 +37,38 @@ def parse_arguments():
     return arguments
 
 
+def plan_runs(arguments):
+    """Return the machines to run on each kind of nodes, with their numbers of examples and their arguments."""
+    by_hooks = ((AccessMachine, arguments.examples), (RestartMachine, arguments.restarts))
+    plan = {ChannelNodes: [(machine, examples, hooks) for hooks in HOOKS for machine, examples in by_hooks]}
+    if arguments.release != "0.4":
+        plan[partial(SiteNodes, has_plugin=not arguments.release)] = [
+            (SiteMachine, arguments.sites),
+            (ImportedSiteMachine, arguments.imports),
+        ]
+    return plan
+
+
 def search_topology(topology, arguments):
     """Search one topology, print the results, and return whether it agreed with the model."""
     started = time.monotonic()
     findings = {}
-    with contextlib.closing(Nodes(topology, arguments.python)) as nodes:
-        search = Search(nodes, is_legacy=arguments.legacy, patience_s=arguments.patience)
-        search.findings = findings if arguments.keep_going else None
-        try:
-            for hooks in HOOKS:
-                for machine, examples in ((AccessMachine, arguments.examples), (RestartMachine, arguments.restarts)):
-                    if examples:
-                        run(machine, search, hooks, arguments.seed, examples, arguments.steps, arguments.shrink)
-        except Disagreement as disagreement:
-            findings[disagreement.args[0]] = disagreement
-        finally:
-            for disagreement in findings.values():
-                print(disagreement, end="\n\n")
-    for (question, answer), count in sorted(search.counts.items()):
-        print(f"{question:30} {answer:10} {count:7}")
+    counts = Counter()
+    options = {"seed": arguments.seed, "steps": arguments.steps, "shrink": arguments.shrink}
+    try:
+        for create_nodes, runs in plan_runs(arguments).items():
+            with contextlib.closing(create_nodes(topology, arguments.python)) as nodes:
+                collected = findings if arguments.keep_going else None
+                search = Search(nodes, arguments.release, arguments.patience, counts, collected)
+                for machine, examples, *hooks in runs:
+                    run(machine, search, *hooks, examples=examples, **options)
+    except Disagreement as disagreement:
+        findings[disagreement.args[0]] = disagreement
+    finally:
+        for disagreement in findings.values():
+            print(disagreement, end="\n\n")
+    for (question, answer), count in sorted(counts.items()):
+        print(f"{question:40} {answer:10} {count:7}")
     print(f"{topology}: {len(findings)} kinds of disagreement in {time.monotonic() - started:.0f} s", flush=True)
     return not findings
 

@@ -2,15 +2,17 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.access.comparison import Search
-from relay.test.support.access.machine import AccessMachine, RestartMachine, run
-from relay.test.support.access.nodes import Nodes
+from relay.test.support.access.comparison import Search, run
+from relay.test.support.access.machine import AccessMachine, RestartMachine
+from relay.test.support.access.nodes import ChannelNodes
+from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
+from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.strategies import NO_HOOKS, WIDE_HOOKS
 
 
-class AccessModelTests(SynchronousTestCase):
+class ModelCase(SynchronousTestCase):
     def setUp(self):
-        nodes = Nodes()
+        nodes = self.create_nodes()
         self.addCleanup(nodes.close)
         self.search = Search(nodes)
 
@@ -18,6 +20,10 @@ class AccessModelTests(SynchronousTestCase):
         for question in questions:
             self.assertIn((question, "allowed"), self.search.counts)
             self.assertIn((question, "refused"), self.search.counts)
+
+
+class AccessModelTests(ModelCase):
+    create_nodes = ChannelNodes
 
     def test_without_hooks(self):
         run(AccessMachine, self.search, NO_HOOKS, seed=1, examples=10, steps=25)
@@ -30,3 +36,16 @@ class AccessModelTests(SynchronousTestCase):
     def test_restarts(self):
         run(RestartMachine, self.search, NO_HOOKS, seed=1, examples=3, steps=10)
         self.assertIn(("restart", "taken"), self.search.counts)
+
+
+class SiteModelTests(ModelCase):
+    create_nodes = SiteNodes
+
+    def test_hand_written_sites(self):
+        run(SiteMachine, self.search, seed=1, examples=10, steps=10)
+        self.assert_exercised("login as a guest", "login with the cookie of a user", "HTTP /publish", "invocation")
+        self.assertIn(("grant", "removed"), self.search.counts)
+
+    def test_imported_sites(self):
+        run(ImportedSiteMachine, self.search, seed=1, examples=5, steps=10)
+        self.assert_exercised("login with ticket", "publish under rules")

@@ -14,6 +14,7 @@ from relay.test.support.access.model import PROCEDURE_ROLE, PROCEDURE_USERS, USE
 
 SERVICE = Login("service", "the secret of the service", challenge="wampcra")
 FORGED = "a secret that nobody has ever issued"
+HOOK_SECRET = "the secret by which the hooks recognize the nodes"
 LIFETIME_S = 3600
 
 
@@ -55,32 +56,54 @@ def token_id(token):
     return jwt.decode(token, options={"verify_signature": False})["jti"]
 
 
-class Application(ThreadingHTTPServer):
-    """Answers the nodes in background threads.
+def serve_in_background(client):
+    """Let a client answer calls until its node stops."""
 
-    Attributes:
-        model: The current model, whose ``policy`` says how to answer.
-        during_login: If set, the login view calls it after it has checked the cookie and before it responds.
-    """
+    def serve():
+        with contextlib.suppress(EOFError):
+            while True:
+                client.receive(timeout_s=None)
+        client.disconnect()
+
+    threading.Thread(target=serve, daemon=True).start()
+
+
+class ApplicationServer(ThreadingHTTPServer):
+    """Answers the nodes' HTTP requests in background threads. Subclasses implement ``respond``."""
 
     request_queue_size = 128
 
     def __init__(self):
         super().__init__((HOST, 0), _Views)
         self.url = f"http://{HOST}:{self.server_port}"
-        self.model = None
-        self.during_login = None
         threading.Thread(target=self.serve_forever, args=(0.05,), daemon=True).start()
 
     def close(self):
         self.shutdown()
         self.server_close()
 
-    def respond(self, path, request, cookie):
+
+class Application(ApplicationServer):
+    """Decides as a model's policy says.
+
+    Attributes:
+        model: The current model, whose ``policy`` says how to answer.
+        during_login: If set, the login view calls it after it has checked the cookie and before it responds.
+    """
+
+    model = None
+    during_login = None
+
+    def respond(self, path, request, headers):
         """Return a view's response, or None to refuse."""
+        cookie = headers.get("Cookie", "").removeprefix("sessionid=")
         policy = self.model.policy
         if path != "/login":
-            if not policy.hook_approves(request.get("user", ""), request["name"]):
+            is_from_node = HOOK_SECRET in (
+                headers.get("X-Hook"),
+                headers.get("Authorization", "").removeprefix("Bearer "),
+            )
+            if not is_from_node or not policy.hook_approves(request.get("user", ""), request["name"]):
                 return None
             return policy.approval if path == "/subscribe" else {}
         if self.during_login is not None:
@@ -95,14 +118,7 @@ class Application(ThreadingHTTPServer):
         assert client.log_in(node, SERVICE)
         client.register("app.authenticate", self._authenticate)
         client.register("app.authorize", self._authorize)
-
-        def serve():
-            with contextlib.suppress(EOFError):
-                while True:
-                    client.receive(timeout_s=None)
-            client.disconnect()
-
-        threading.Thread(target=serve, daemon=True).start()
+        serve_in_background(client)
 
     def _authenticate(self, realm, user, details):
         """Look a user up. Like Crossbar's examples, this assumes that the client uses the method it was written for."""
@@ -125,10 +141,14 @@ class Application(ThreadingHTTPServer):
 class _Views(BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
+    def do_GET(self):
+        self._respond({})
+
     def do_POST(self):
-        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        cookie = self.headers.get("Cookie", "").removeprefix("sessionid=")
-        response = self.server.respond(self.path, request, cookie)
+        self._respond(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+
+    def _respond(self, request):
+        response = self.server.respond(self.path, request, self.headers)
         body = json.dumps(response or {}).encode()
         self.send_response(403 if response is None else 200)
         self.send_header("Content-Length", str(len(body)))

@@ -35,13 +35,18 @@ HOST = "127.0.0.1"
 
 
 class Login(NamedTuple):
-    """A credential as it is sent. With a WAMP ``challenge`` method, ``password`` is the secret that signs."""
+    """A credential as it is sent. With a WAMP ``challenge`` method, ``password`` is the secret that signs.
+
+    ``realm`` and ``headers`` are what the client asks for, and what it adds to a WebSocket's request.
+    """
 
     user: str = ""
     password: str = ""
     token: str = ""
     cookie: str = ""
     challenge: str = ""
+    realm: str = ""
+    headers: tuple = ()
 
 
 class Delivery(NamedTuple):
@@ -111,7 +116,7 @@ class WebSocketClient(Client):
         connection = connect(
             f"ws://{HOST}:{node.web}{path}",
             subprotocols=subprotocols,
-            additional_headers={"Cookie": f"sessionid={login.cookie}"} if login.cookie else {},
+            additional_headers={"Cookie": f"sessionid={login.cookie}"} if login.cookie else login.headers,
             open_timeout=TIMEOUT_S,
             compression=None,
             max_queue=None,
@@ -159,7 +164,8 @@ class RelayClient(WebSocketClient):
 
     def log_in(self, node, login):
         self._received = 0
-        self._welcome = self._hello(node, login, user=login.user, password=login.password, token=login.token)
+        credentials = {"user": login.user, "password": login.password, "token": login.token}
+        self._welcome = self._hello(node, login, realm=login.realm, **credentials)
         return True
 
     def resume(self, node):
@@ -318,11 +324,12 @@ class WampClient(WebSocketClient):
         if method == "cryptosign":
             details["authextra"] = {"pubkey": public_key(login.password)}
 
-        self._send([wamp.HELLO, "default", details])
+        self._send([wamp.HELLO, login.realm or "default", details])
         reply = self._next_reply()
         if reply[0] == wamp.CHALLENGE:
             self._send([wamp.AUTHENTICATE, self._sign(login, reply[2].get("challenge")), {}])
             reply = self._next_reply()
+        self._welcome = reply[2]
         return reply[0] == wamp.WELCOME
 
     def _sign(self, login, challenge):
@@ -359,6 +366,9 @@ class WampClient(WebSocketClient):
         assert reply[0] == wamp.REGISTERED, reply
         self._procedures[reply[2]] = function
 
+    def _invoke(self, registration, details, arguments):
+        return self._procedures[registration](*arguments)
+
     def flush(self):
         self._request(wamp.UNREGISTER, 1)
 
@@ -376,9 +386,9 @@ class WampClient(WebSocketClient):
             case [wamp.EVENT, subscription, _, details, [{"text": text}]]:
                 channel = details.get("topic") or self._subscriptions[subscription]
                 self.deliveries.append(Delivery("message", unquote(channel), text))
-            case [wamp.INVOCATION, request, registration, _, arguments, *_]:
+            case [wamp.INVOCATION, request, registration, details, arguments, *_]:
                 try:
-                    self._send([wamp.YIELD, request, {}, [self._procedures[registration](*arguments)]])
+                    self._send([wamp.YIELD, request, {}, [self._invoke(registration, details, arguments)]])
                 except PermissionError:
                     self._send([wamp.ERROR, wamp.INVOCATION, request, {}, "app.rejected"])
             case [wamp.SUBSCRIBED, _, subscription]:

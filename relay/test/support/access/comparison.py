@@ -7,13 +7,14 @@ wait for something not to happen.
 
 import contextlib
 import itertools
+import sys
 from collections import Counter
 from dataclasses import dataclass, field
 
-from hypothesis.stateful import (
-    RuleBasedStateMachine,
-    invariant,
-)
+from hypothesis import Phase, Verbosity, settings
+from hypothesis import seed as with_seed
+from hypothesis.errors import Flaky, HypothesisException
+from hypothesis.stateful import RuleBasedStateMachine, invariant, run_state_machine_as_test
 
 from relay.test.support.access.clients import (
     Client,
@@ -24,8 +25,11 @@ from relay.test.support.access.clients import (
 from relay.test.support.access.model import CHANNELS, Session
 from relay.test.support.access.nodes import Nodes
 from relay.test.support.polling import TIMEOUT_S, WaitTimeout, wait_until
+from relay.test.support.strategies import runs
 
 ACTORS_MAX = 6
+BATCH_SIZE = 10
+"""After this many examples, Hypothesis mostly varies earlier ones, which would leave some rules almost untried."""
 serial_numbers = itertools.count(1)
 
 
@@ -41,17 +45,19 @@ class Search:
     """What the examples of a search share.
 
     Attributes:
-        is_legacy: Whether to use only the settings that version 0.4 has.
+        release: The earlier version to whose settings the search is limited, if any.
         patience_s: How long to wait for something that must happen.
         counts: How often each question was asked, by its answer.
         findings: If this is a dictionary, it collects the shortest disagreement of each kind, and the search goes on.
+        first_error: What ended the first example that failed.
     """
 
     nodes: Nodes
-    is_legacy: bool = False
+    release: str = ""
     patience_s: float = TIMEOUT_S
     counts: Counter = field(default_factory=Counter)
     findings: dict | None = None
+    first_error: Exception | None = None
 
 
 @dataclass(eq=False)
@@ -74,6 +80,8 @@ class Actor:
 class Comparison(RuleBasedStateMachine):
     """The state machine without its rules. The first of those sets ``model``."""
 
+    channels = CHANNELS
+
     def __init__(self, search):
         super().__init__()
         self.search = search
@@ -83,6 +91,9 @@ class Comparison(RuleBasedStateMachine):
         self.trace = []
 
     def teardown(self):
+        error = sys.exception()
+        if isinstance(error, Exception) and not isinstance(error, HypothesisException):
+            self.search.first_error = self.search.first_error or error
         if self.trace:
             self.nodes.end_sessions()
         for actor in self.actors:
@@ -114,12 +125,20 @@ class Comparison(RuleBasedStateMachine):
                 self.note(actor, f"closed with {error}")
                 self.fail(actor, "the session was wrongly closed")
         except Disagreement as disagreement:
-            findings = self.search.findings
-            if findings is None:
-                raise
-            kind = disagreement.args[0]
-            findings[kind] = min(disagreement, findings.get(kind, disagreement), key=lambda each: len(each.args))
+            self._collect(disagreement)
             self.remove(actor)
+
+    def report(self, kind, detail):
+        """Report a disagreement that concerns no particular actor."""
+        steps = [f"  {text}" for subject, text in self.trace if subject is None]
+        self._collect(Disagreement(kind, *steps, f"  {detail}"))
+
+    def _collect(self, disagreement):
+        findings = self.search.findings
+        if findings is None:
+            raise disagreement
+        kind = disagreement.args[0]
+        findings[kind] = min(disagreement, findings.get(kind, disagreement), key=lambda each: len(each.args))
 
     def may_get(self, actor, delivery):
         if delivery.kind == "join":
@@ -157,7 +176,7 @@ class Comparison(RuleBasedStateMachine):
 
     def await_messages(self, actor, text):
         """Wait until the actor has the message ``text`` from every channel that it reads."""
-        due = {Delivery("message", channel, text) for channel in CHANNELS} & actor.allowed
+        due = {Delivery("message", channel, text) for channel in self.channels} & actor.allowed
 
         def has_all():
             self.check_deliveries(actor)
@@ -195,8 +214,8 @@ class Comparison(RuleBasedStateMachine):
         """Publish to every channel, and check what each client gets."""
         for realm in sorted({actor.session.realm for actor in self.actors}):
             text = f"probe-{realm}-{next(serial_numbers)}"
-            self.announce(realm, "message", CHANNELS, text)
-            response = self.nodes.operate("broadcast", realm, channels=CHANNELS, body={"text": text})
+            self.announce(realm, "message", self.channels, text)
+            response = self.nodes.operate("broadcast", realm, channels=self.channels, body={"text": text})
             assert not response.get("missed"), response
             self.await_everybody(text)
 
@@ -219,3 +238,22 @@ class Comparison(RuleBasedStateMachine):
     def remove(self, actor):
         actor.client.disconnect()
         self.actors.remove(actor)
+
+
+def run(machine, search, *arguments, seed, examples, steps, shrink=False):
+    """Try ``examples`` sequences of up to ``steps`` steps each. The machine also gets ``arguments``."""
+    for first in range(0, examples, BATCH_SIZE):
+        options = settings(
+            runs(min(BATCH_SIZE, examples - first)),
+            stateful_step_count=steps,
+            phases=[Phase.generate, Phase.shrink] if shrink else [Phase.generate],
+            database=None,
+            report_multiple_bugs=False,
+            verbosity=Verbosity.quiet,
+        )
+        factory = with_seed(" ".join(map(str, (seed, *arguments, first))))(lambda: machine(search, *arguments))
+        try:
+            run_state_machine_as_test(factory, settings=options)
+        except Flaky as flaky:
+            # A race does not repeat itself, and Hypothesis would then report only that.
+            raise search.first_error or flaky from None

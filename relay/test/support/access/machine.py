@@ -3,15 +3,12 @@
 import itertools
 from dataclasses import replace
 
-from hypothesis import Phase, Verbosity, settings
-from hypothesis import seed as with_seed
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     initialize,
     invariant,
     precondition,
     rule,
-    run_state_machine_as_test,
 )
 
 from relay.test.support.access import strategies as draw
@@ -31,12 +28,9 @@ from relay.test.support.access.clients import (
 from relay.test.support.access.comparison import Comparison, serial_numbers
 from relay.test.support.access.model import CHANNELS, PATTERNS, REALMS, USERS, Credential, Model, Session, is_pattern
 from relay.test.support.access.nodes import last_value
-from relay.test.support.strategies import runs
 
 MAIN_PROTOCOLS = (RelayClient, MqttClient, WampClient, CentrifugeClient)
 PROTOCOLS = (*MAIN_PROTOCOLS, TeleportClient, CableClient, JanusClient)
-BATCH_SIZE = 10
-"""After this many examples, Hypothesis mostly varies earlier ones, which would leave some rules almost untried."""
 
 
 class AccessMachine(Comparison):
@@ -120,7 +114,7 @@ class AccessMachine(Comparison):
 
     @initialize(data=st.data(), configuration=draw.configurations)
     def start(self, data, configuration):
-        policy = data.draw(draw.policies(self.search.is_legacy))
+        policy = data.draw(draw.policies(self.search.release == "0.4"))
         self.model = Model(configuration, self.hooks, policy)
         self.nodes.configure(self.model)
         self.note(None, f"{configuration}\n  {policy}\n  hooks {self.model.hooks}")
@@ -418,18 +412,3 @@ class RestartMachine(AccessMachine):
             self.announce(realm, "message", CHANNELS, last_value(realm))
         self.probe()
         self.reconnect(node, None)
-
-
-def run(machine, search, hooks, seed, examples, steps, shrink=False):
-    """Try ``examples`` sequences of up to ``steps`` steps each."""
-    for first in range(0, examples, BATCH_SIZE):
-        options = settings(
-            runs(min(BATCH_SIZE, examples - first)),
-            stateful_step_count=steps,
-            phases=[Phase.generate, Phase.shrink] if shrink else [Phase.generate],
-            database=None,
-            report_multiple_bugs=False,
-            verbosity=Verbosity.quiet,
-        )
-        factory = with_seed(f"{seed} {hooks} {first}")(lambda: machine(search, hooks))
-        run_state_machine_as_test(factory, settings=options)

@@ -143,8 +143,8 @@ def covers(pattern, name):
     """Return whether ``pattern`` matches every channel that the name or pattern ``name`` matches."""
     if pattern == "**":
         return True
-    if pattern.endswith(".*"):
-        return name.startswith(pattern.removesuffix("*"))
+    if pattern.endswith((".*", ".**")):
+        return name.startswith(pattern.rstrip("*"))
     return pattern == name
 
 

@@ -10,7 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from relay.test.support.access.application import SERVICE, Application, password_of, token_key
+from relay.test.support.access.application import HOOK_SECRET, SERVICE, Application, password_of, token_key
 from relay.test.support.access.clients import HOST
 from relay.test.support.access.model import CHANNELS, PROCEDURE_ROLE, REALMS, STATIC_USER
 from relay.test.support.polling import TIMEOUT_S, wait_until
@@ -32,14 +32,14 @@ def last_value(realm):
     return f"last-{realm}"
 
 
-def _api_key(realm):
+def api_key(realm):
     return f"relay_key_for_{realm or 'all'}"
 
 
 SETTINGS = {
     "api": {
         "keys": [
-            {"name": realm or "all", "realm": realm, "role": "admin", "hash": _hash(_api_key(realm))}
+            {"name": realm or "all", "realm": realm, "role": "admin", "hash": _hash(api_key(realm))}
             for realm in ("", *REALMS)
         ],
         "nodes_timeout_s": TIMEOUT_S,
@@ -88,24 +88,33 @@ def auth_settings(model, url):
     return settings
 
 
+def settings_of(model, url):
+    """Return the settings that a model decides, for an application at ``url``."""
+    proofs = {
+        "publish": {"secret": HOOK_SECRET},
+        "subscribe": {"static_headers": [{"name": "X-Hook", "value": HOOK_SECRET}]},
+    }
+    hooks = [
+        {"event": event, "names": names, "url": f"{url}/{event}", "timeout_s": TIMEOUT_S, **proofs[event]}
+        for event, names in model.hooks.items()
+        if names
+    ]
+    return {"auth": auth_settings(model, url), "http_hooks": hooks}
+
+
 class Nodes:
     """The nodes of one topology, and their application. They run from the installation that ``python`` belongs to."""
 
-    def __init__(self, topology="one", python=sys.executable):
+    def __init__(self, application, topology, python):
         self._cleanup = contextlib.ExitStack()
+        self.application = application
+        self._cleanup.callback(application.close)
         self._nodes = self._create(topology)
-        self.application = Application()
-        self._cleanup.callback(self.application.close)
-        self._running_hooks = None
         self._reload_markers = itertools.count(1)
         for node in self._nodes:
             self._cleanup.callback(node.close)
             node.config = merged(node.config, SETTINGS)
             node.inside = lambda command, node=node: twistd_command(node.file, python)
-            node.teleport = self._add_listener(node, "teleport", teleport={"version": 7, "auth": True})
-            node.cable = self._add_listener(node, "cable")
-            node.janus = self._add_listener(node, "janus", janus={"encrypted": False, "idle_timeout_s": 3600})
-            node.majula = self._add_listener(node, "majula", "http")
         self._processes = sum(node.config.get("workers", 1) for node in self._nodes)
 
     def _create(self, topology):
@@ -118,40 +127,17 @@ class Nodes:
             return [NodeProcess({"redis": {"address": redis.address}, "store": {"kind": "redis"}}) for _ in range(2)]
         return [NodeProcess({"workers": 2} if topology == "workers" else {})]
 
-    def _add_listener(self, node, *protocols, **settings):
-        port = free_port()
-        listener = {"name": protocols[0], "address": f"{HOST}:{port}", "protocols": protocols, **settings}
-        node.config["listeners"].append(listener)
-        return port
-
     def __getitem__(self, number):
         return self._nodes[number % len(self._nodes)]
 
     def close(self):
         self._cleanup.close()
 
-    def configure(self, model, restart=False):
-        """Apply the model's configuration. A reload does that, unless the hooks change or ``restart`` is set."""
-        self.application.model = model
-        url = self.application.url
-        for node in self._nodes:
-            node.config["auth"] = auth_settings(model, url)
-            node.config["http_hooks"] = [
-                {"event": event, "names": names, "url": f"{url}/{event}", "timeout_s": TIMEOUT_S}
-                for event, names in model.hooks.items()
-                if names
-            ]
-        if restart or model.hooks != self._running_hooks:
-            self._restart()
-            self._running_hooks = model.hooks
-        else:
-            self._reload()
-
     def _reload(self):
         # Other workers apply a reload after it is answered. A setting that nothing here uses shows when they have.
         marker = next(self._reload_markers)
         for node in self._nodes:
-            node.config["limits"] = {"routes_max": marker}
+            node.config.setdefault("limits", {})["routes_max"] = marker
             node.write_config()
             self.operate("node.reload", via=node)
         if "workers" in self[0].config:
@@ -169,16 +155,9 @@ class Nodes:
             node.wait_until(partial(self._is_linked, node), interval_s=0.1)
         for node in self._nodes:
             self.application.provide_procedures(node)
-        for realm, channel in itertools.product(REALMS, CHANNELS):
-            wait_until(partial(self._set_last_value, realm, channel), f"{channel} to accept publications")
 
     def _is_linked(self, node):
         return self.operate("session.list", via=node).get("answered", 1) == self._processes
-
-    def _set_last_value(self, realm, channel):
-        fields = {"channel": channel, "body": {"text": last_value(realm)}, "retained": True}
-        status, _ = self.request(self[0], _api_key(realm), "publish", fields)
-        return status == 200
 
     def request(self, node, bearer, operation, fields):
         """Send a request to the HTTP API, and return the status and the body of the response."""
@@ -191,12 +170,52 @@ class Nodes:
 
     def operate(self, operation, realm="", via=None, **fields):
         """Run an admin operation, which must succeed, with the key for one realm or for all."""
-        status, response = self.request(via or self[0], _api_key(realm), operation, fields)
+        status, response = self.request(via or self[0], api_key(realm), operation, fields)
         assert status == 200, (operation, response)
         return response
 
     def log_out(self, realm, user):
         self.operate("token.revoke", realm, user=user, issuer_time_us=time.time_ns() // 1000)
+
+
+class ChannelNodes(Nodes):
+    """Nodes with a listener for every protocol, for the model of channels."""
+
+    def __init__(self, topology="one", python=sys.executable):
+        super().__init__(Application(), topology, python)
+        self._running_hooks = None
+        for node in self._nodes:
+            node.teleport = self._add_listener(node, "teleport", teleport={"version": 7, "auth": True})
+            node.cable = self._add_listener(node, "cable")
+            node.janus = self._add_listener(node, "janus", janus={"encrypted": False, "idle_timeout_s": 3600})
+            node.majula = self._add_listener(node, "majula", "http")
+
+    def _add_listener(self, node, *protocols, **settings):
+        port = free_port()
+        listener = {"name": protocols[0], "address": f"{HOST}:{port}", "protocols": protocols, **settings}
+        node.config["listeners"].append(listener)
+        return port
+
+    def configure(self, model, restart=False):
+        """Apply the model's configuration. A reload does that, unless the hooks change or ``restart`` is set."""
+        self.application.model = model
+        for node in self._nodes:
+            node.config |= settings_of(model, self.application.url)
+        if restart or model.hooks != self._running_hooks:
+            self._restart()
+            self._running_hooks = model.hooks
+        else:
+            self._reload()
+
+    def _restart(self):
+        super()._restart()
+        for realm, channel in itertools.product(REALMS, CHANNELS):
+            wait_until(partial(self._set_last_value, realm, channel), f"{channel} to accept publications")
+
+    def _set_last_value(self, realm, channel):
+        fields = {"channel": channel, "body": {"text": last_value(realm)}, "retained": True}
+        status, _ = self.request(self[0], api_key(realm), "publish", fields)
+        return status == 200
 
     def end_sessions(self):
         """End all sessions, including stored ones, except those of the application."""

@@ -17,7 +17,7 @@ def mostly(usual, *others):
     return choice(*[usual] * 4 * len(others), *others)
 
 
-def _without_none(section):
+def without_none(section):
     return {key: value for key, value in section.items() if value is not None}
 
 
@@ -41,7 +41,7 @@ permissions = st.fixed_dictionaries(
         "deny": choice(None, None, {"subscribe": ["room.staff"]}, {"subscribe": ["user.*"], "publish": ["room.a"]}),
         "as_subscriber": choice(None, None, {"publish": ["room.*"]}, {"presence": ["**"], "history": ["room.*"]}),
     }
-).map(_without_none)
+).map(without_none)
 
 permission_settings = st.fixed_dictionaries(dict.fromkeys(("jwt", "static", "http", "procedure", "guest"), permissions))
 orders = choice(
