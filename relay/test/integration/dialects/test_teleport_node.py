@@ -33,14 +33,16 @@ def call(connection, route):
 class ProxyTests(SynchronousTestCase):
     """A client on a ``unixpacket`` socket calls a server that the test plays."""
 
-    def setUp(self):
+    def start(self, **settings):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         self.listening = socket.create_server(("127.0.0.1", 0))
         self.addCleanup(self.listening.close)
         self.listening.settimeout(WAIT_S)
         address = f"tcp:127.0.0.1:{self.listening.getsockname()[1]}"
-        node = NodeProcess({"teleport_servers": [{"address": address, "provides": ["math.*"], "token": "secret"}]})
+        node = NodeProcess(
+            {"teleport_servers": [{"address": address, "provides": ["math.*"], "token": "secret", **settings}]}
+        )
         node.config["listeners"] += [{"address": f"unixpacket:{directory.name}/socket", "protocols": ["teleport"]}]
         self.addCleanup(node.close)
         node.start()
@@ -59,8 +61,14 @@ class ProxyTests(SynchronousTestCase):
         server.sendall(frames.write(V6, Frame(AUTH_REPLY, login.seq, status=status)))
         return server
 
+    def test_server_has_the_configured_realm_and_permissions(self):
+        self.start(realm="acme", permissions={"publish": ["news"]})
+        self.assertIsNone(call(self.accept(), "/relay/publish").status)
+        self.assertEqual(call(self.client, "/math/echo").status.code, 404)
+
     def test_calls_are_forwarded_while_the_server_is_connected(self):
         """relay tries again after a rejected login or a lost connection, and grants the server nothing else."""
+        self.start()
         self.assertEqual(self.accept(Status(401, "Unauthorized")).recv(1), b"")
         self.assertEqual(call(self.client, "/math/echo").status.code, 404)
         body = bytes(range(256)) * 400

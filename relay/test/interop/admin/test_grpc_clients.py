@@ -414,6 +414,17 @@ class ProxyTests(SynchronousTestCase):
 
 
 class WithoutTests(SynchronousTestCase):
+    def test_listener_without_the_api_refuses_operations(self):
+        node = NodeProcess({"api": {"this_machine": "admin"}})
+        self.addCleanup(node.close)
+        node.config["listeners"][0] |= {"protocols": ["http", "grpc"], "grpc": {"api": False}}
+        node.start()
+        messages, services = import_stubs()
+        with grpc.insecure_channel(f"127.0.0.1:{node.web}") as channel:
+            stub = services.RelayStub(channel)
+            error = self.assertRaises(grpc.RpcError, stub.NodeShow, messages.ShowNode(), timeout=WAIT_S)
+        self.assertIn("grpc.api", error.details())
+
     def test_not_installed(self):
         """Without the ``grpc`` extra the node runs, and tells clients and the operator what is missing."""
         node = NodeProcess(CONFIG)

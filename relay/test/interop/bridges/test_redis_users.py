@@ -18,6 +18,8 @@ from relay.client.protocol.connection import CannotConnect
 from relay.errors import Unauthenticated
 from relay.redis.connection import RedisCredentials
 from relay.redis.sentinel import SentinelEndpoint
+from relay.test.support.access.clients import Login
+from relay.test.support.access.sites.clients import WampUser
 from relay.test.support.polling import until_response
 from relay.test.support.scenarios.redis_links import LinksTestCase
 from relay.test.support.servers.node_process import NodeProcess
@@ -30,6 +32,16 @@ class UserTests(SynchronousTestCase):
         config = {"redis": {"users": users, "silent_s": 3.0}, "auth": {"order": ["anonymous"]}}
         with sharing(1, config) as (self.redis, (self.node,)):
             asyncio.run(self.scenario())
+
+    def test_user_has_the_configured_realm_role_and_permissions(self):
+        users = {"auth_prefix": "auth:", "realm": "acme", "authrole": "staff", "permissions": {"subscribe": ["news"]}}
+        with sharing(1, {"redis": {"users": users}}) as (redis, (node,)):
+            redis.ask("SET", "auth:ann", "secret")
+            ann = WampUser("ann")
+            self.addCleanup(ann.disconnect)
+            self.assertTrue(ann.log_in(node, Login("ann", "secret", realm="acme")))
+            self.assertEqual((ann.welcome["realm"], ann.welcome["authrole"]), ("acme", "staff"))
+            self.assertEqual((ann.subscribe("news"), ann.subscribe("payroll")), (True, False))
 
     def test_cable_api_maintains_the_hashes(self):
         """With ``write``, joining, leaving and listing use Redis, as they do in Cable."""

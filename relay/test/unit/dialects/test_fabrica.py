@@ -17,7 +17,7 @@ from relay.compat.fabrica.protocol import packets
 from relay.compat.fabrica.protocol.keys import decrypt, load_keys
 from relay.compat.fabrica.protocol.packets import Packet
 from relay.config import Config, Listener
-from relay.config.auth import Auth, JanusTokens
+from relay.config.auth import Auth, JanusTokens, Permit
 from relay.config.fabrica import Fabrica, Janus
 from relay.core.auth.chain import AuthenticatorChain
 from relay.core.identity import Identity
@@ -146,6 +146,18 @@ class JanusTests(FramedCase):
         (session,) = (session for session in self.core.hub.sessions.values() if session.identity.method == "janus")
         self.assertEqual(session.identity.known_as, "player")
         self.assertEqual(chain.revalidate(session.identity).known_as, "player")
+
+    def test_session_has_the_configured_permissions_and_subscriptions(self) -> None:
+        settings = JanusTokens(key=TOKEN_KEY, permissions=Permit(call=("game.*",)), subscriptions=("news",))
+        tokens = JanusAuthenticator(settings, self.core.hub.unix_time)
+        chain = AuthenticatorChain(
+            Auth(), self.core.clock, None, None, (), self.core.hub.unix_time, factories=[lambda *args: [tokens]]
+        )
+        self.core.identify = chain.identify
+        self.client()
+        (session,) = (session for session in self.core.hub.sessions.values() if session.identity.method == "janus")
+        self.assertEqual(session.identity.permissions.permit, settings.permissions)
+        self.assertEqual(list(session.subscriptions), ["news"])
 
     def packets(self, client: WireTransport, *data: bytes) -> Iterator[Packet]:
         unread = self.exchange(client, *data)

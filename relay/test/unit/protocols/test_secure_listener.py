@@ -15,7 +15,7 @@ from twisted.internet.error import ConnectionLost
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Listener, Secure, Timing
-from relay.config.auth import Auth, KeyUser
+from relay.config.auth import Auth, KeyUser, Permit
 from relay.core.auth.grant import Declined
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.errors import ConfigError
@@ -231,6 +231,12 @@ class UserTests(SynchronousTestCase):
         self.assertIsNone(authenticator.authenticate(Hello(), self.peer("")))
         self.assertRaises(Declined, authenticator.authenticate, Hello(user="bob"), self.peer(key))
         self.assertRaises(Declined, authenticator.authenticate, Hello(), self.peer("other"))
+
+    def test_key_grants_the_configured_permissions(self):
+        key = b64encode(public_identity(CLIENT_KEY)).decode()
+        permit = Permit(subscribe=("news",))
+        authenticator = KeyAuthenticator((KeyUser(name="ann", key=key, permissions=permit),))
+        self.assertEqual(authenticator.authenticate(Hello(), self.peer(key)).permissions.permit, permit)
 
     def test_key_belongs_to_one_user(self):
         key = b64encode(public_identity(CLIENT_KEY)).decode()

@@ -262,6 +262,11 @@ class TopicTests(MajulaCase):
         (session,) = self.relay.core.hub.realms["default"].users["majula:n1"]
         self.assertEqual(session.identity.known_as, "partner")
 
+    def test_node_has_the_configured_realm_and_role(self) -> None:
+        self.use(realm="acme", authrole="peer")
+        (session,) = (session for session in self.relay.core.hub.sessions.values() if session.user == "majula:n1")
+        self.assertEqual((session.realm.name, session.identity.known_as), ("acme", "peer"))
+
     def test_denied_topics_are_not_forwarded(self) -> None:
         self.use(permissions=Permit(publish=("open",), subscribe=("open",)), topics=("always",))
         for topic in ("open", "secret"):
