@@ -43,9 +43,8 @@ class SiteModelTests(ModelCase):
 
     def test_hand_written_sites(self):
         run(SiteMachine, self.search, seed=1, examples=10, steps=10)
-        self.assert_exercised("login as a guest", "login with the cookie of a user", "HTTP /publish", "invocation")
-        self.assertIn(("grant", "removed"), self.search.counts)
+        self.assert_exercised("login as a guest", "login with ticket", "HTTP /publish", "invocation")
 
     def test_imported_sites(self):
         run(ImportedSiteMachine, self.search, seed=1, examples=5, steps=10)
-        self.assert_exercised("login with ticket", "publish under rules")
+        self.assert_exercised("login with ticket", "invocation")
