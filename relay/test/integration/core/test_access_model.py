@@ -26,7 +26,7 @@ class AccessModelTests(ModelCase):
     create_nodes = ChannelNodes
 
     def test_without_hooks(self):
-        run(AccessMachine, self.search, NO_HOOKS, seed=1, examples=10, steps=25)
+        run(AccessMachine, self.search, NO_HOOKS, seed=2, examples=10, steps=25)
         self.assert_exercised("login with token", "subscribe", "publish")
 
     def test_with_hooks(self):

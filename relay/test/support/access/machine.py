@@ -218,7 +218,8 @@ class AccessMachine(Comparison):
         token = self.issue(token, api_role="operate")
         session = Session(self.model.authenticate(token), token.user)
         text = f"{token.realm}-{next(serial_numbers)}"
-        may_publish = self.model.is_permitted_to_publish(session, channel)
+        has_role = self.model.policy.role_claim == "api_role"
+        may_publish = has_role and self.model.is_permitted_to_publish(session, channel)
         if may_publish:
             self.announce(token.realm, "message", [channel], text)
 
@@ -231,7 +232,8 @@ class AccessMachine(Comparison):
 
             check("publish", may_publish, channel=channel, body={"text": text})
             for what in ("history", "presence"):
-                check(f"channel.{what}", self.model.is_permitted_to_read(session, what, channel), channel=channel)
+                may_read = has_role and self.model.is_permitted_to_read(session, what, channel)
+                check(f"channel.{what}", may_read, channel=channel)
             self.remove(actor)
             self.await_everybody(text)
 

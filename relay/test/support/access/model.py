@@ -47,6 +47,7 @@ class Policy:
         approval: The subscribe hook's response to everybody else.
         roles: The role that is configured for each authenticator's users, if any.
         authorized_roles: The roles that the authorizer is asked about.
+        role_claim: The claim from which the HTTP API takes a token's role. Tokens have it in ``api_role``.
     """
 
     admits_guests: bool
@@ -56,6 +57,7 @@ class Policy:
     approval: dict
     roles: dict
     authorized_roles: tuple
+    role_claim: str
 
     def hook_approves(self, user, channel):
         return user != self.refused_user and (channel != "room.staff" or user == "ann")

@@ -60,7 +60,7 @@ def auth_settings(model, url):
         "jwt": {
             "algorithms": ["HS256"],
             "secret": token_key(configuration.key),
-            "role_claim": "api_role",
+            "role_claim": model.policy.role_claim,
             "guest_permissions": guest if configuration.guest_tokens else None,
         },
         "http": {"url": f"{url}/login", "cookies": ["sessionid"], "timeout_s": TIMEOUT_S, "guest_permissions": guest},

@@ -79,6 +79,7 @@ def policies(is_legacy):
         roles=st.just({}) if is_legacy else roles,
         methods=st.none() if is_legacy else methods,
         authorized_roles=choice((), (PROCEDURE_ROLE, "staff"), ("anonymous",)),
+        role_claim=mostly("api_role", "another_claim"),
     )
 
 
