@@ -8,13 +8,13 @@ from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, Listener, Proxies, Store
-from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous
+from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous, Permit
 from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
 from relay.core.auth.chain import allows_anonymous
 from relay.node.checks.warnings import anonymous_name_warnings, log_config_notes
 
-TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
+TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32, permissions=Permit()),)
 NAMELESS = Anonymous(names=False)
 PUBLIC_LISTENERS = (Listener(name="web", address="tcp:8080", protocols=("http", "websocket")),)
 
@@ -75,7 +75,7 @@ class AdviceTests(SynchronousTestCase):
             self.assertEqual(self.warnings_for(listeners=PUBLIC_LISTENERS, auth=auth), [])
 
     def test_redis_users_count_as_credentials(self):
-        for users, count in ((RedisUsers(), 0), (RedisUsers(auth_prefix="auth:"), 1)):
+        for users, count in ((RedisUsers(), 0), (RedisUsers(auth_prefix="auth:", permissions=Permit()), 1)):
             lines = self.warnings_for(
                 listeners=PUBLIC_LISTENERS, redis=Redis(users=users, api="permitted"), store=Store(kind="redis")
             )
