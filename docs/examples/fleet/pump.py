@@ -1,0 +1,23 @@
+"""A pump that reports by MQTT, and obeys commands: python pump.py NAME PASSWORD [PORT]"""
+
+import itertools
+import json
+import sys
+import time
+
+from paho.mqtt.client import CallbackAPIVersion, Client
+
+name, password = sys.argv[1:3]
+port = int(sys.argv[3]) if len(sys.argv) > 3 else 8000
+state = {"speed": 0}
+
+client = Client(CallbackAPIVersion.VERSION2, client_id=name)
+client.username_pw_set(name, password)
+client.on_connect = lambda *_: client.subscribe(f"fleet/{name}/commands", qos=1)
+client.on_message = lambda client, userdata, message: state.update(json.loads(message.payload))
+client.connect("127.0.0.1", port)
+client.loop_start()
+
+for battery in itertools.cycle(range(100, 0, -1)):
+    client.publish(f"fleet/{name}/telemetry", json.dumps({**state, "battery": battery}), qos=1, retain=True)
+    time.sleep(1)

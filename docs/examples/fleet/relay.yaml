@@ -1,0 +1,41 @@
+# The passwords are in README.md. Replace them before other machines can reach this node.
+listeners:
+  - name: web
+    address: tcp:8080:interface=127.0.0.1
+    protocols: [http, websocket, wamp]
+    http:
+      files: ./web
+      directories: [{path: /registry, directory: ./registry}]    # stands in for your own HTTP service
+  - name: stream
+    address: tcp:8000:interface=127.0.0.1
+    protocols: [mqtt, relay]
+
+auth:
+  order: [static, jwt]
+  static:
+    - name: ann
+      password_scrypt: "scrypt$32768$8$3$/6vVCYTukrbemseOaKwidg==$OfJXyYn2zKKCPhsbMInmXtlA+aJkttJgcFyrymuCy/I="
+      permissions:
+        subscribe: ["fleet.*.telemetry", fleet.summary]
+        call: [fleet.commands.send, wamp.subscription.get_events]
+    - name: pump-1
+      password_scrypt: "sha256$69e12edce4a0d00b1f671f4c3e46e996c4891ad8a387f36d773fc1484550122a"
+      permissions: &device
+        publish: ["fleet.{user}.telemetry"]
+        subscribe: ["fleet.{user}.commands"]
+    - name: pump-2
+      password_scrypt: "sha256$8f6966caab6c3f1e3e99a8f55ee2cda9d858b9e5cfd74a9cb1afc12b79e8a3c9"
+      permissions: *device
+
+channels:
+  - {pattern: "fleet.*.telemetry", history: {kind: durable, messages_max: 1000}}
+
+queues:
+  - {pattern: commands, backoff_s_max: 10}
+
+handlers:
+  plugins: ["fleet:Fleet"]
+
+plugin_settings:
+  fleet:
+    registry_url: http://127.0.0.1:8080/registry
