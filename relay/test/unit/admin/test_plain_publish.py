@@ -54,6 +54,14 @@ class ShortcutTestCase(ApiCase):
         return [(event.name, event.body, event.codec, event.fields) for event in self.subscriber.receive(kinds.EVENT)]
 
 
+class TracedPublicationTests(ShortcutTestCase):
+    def test_idempotency_key_still_applies(self):
+        body = b'{"channel": "kept.news", "body": 1, "idempotency_key": "k"}'
+        for _ in range(2):
+            self.post("v1/publish", body, traceparent=TRACEPARENT)
+        self.assertEqual(len(self.events()), 1)
+
+
 class EquivalenceTests(ShortcutTestCase):
     def assert_same_twice(self, path, body, *, takes_shortcut, **headers):
         results = []

@@ -1,9 +1,12 @@
 """Tests that what a permission, subscription, token or approval allows extends no further than intended."""
 
+from typing import ClassVar
+
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.core.auth.passwords import generate_password
 from relay.core.permissions import user_segment
+from relay.errors import ConfigError
 from relay.test.support.fixtures.authorizer import AUTHORIZED, Authorizer
 from relay.test.support.fixtures.channel_access import HOOK, ChannelAccessCase
 from relay.test.support.fixtures.core import Core
@@ -96,6 +99,12 @@ class HookTests(ChannelAccessCase):
         ann.send(kinds.SUBSCRIBE, "private.1")
         self.assertEqual(self.node.last_request()["address"], "192.0.2.7")
 
+    def test_hook_can_decide_by_the_transport(self):
+        ann = self.connect("ann")
+        ann.peer.transport = "wss"
+        ann.send(kinds.SUBSCRIBE, "private.1")
+        self.assertEqual(self.node.last_request()["transport"], "wss")
+
     def test_replaced_payload_does_not_stay_in_the_metadata(self):
         self.start(http_hooks=[HOOK | {"event": "publish"}], channels=[])
         bob = self.connect("bob")
@@ -125,3 +134,16 @@ class AuthProcedureTests(SynchronousTestCase):
         self.assertTrue(succeeds(ann, kinds.REGISTER, "login"))
         self.assertTrue(succeeds(ann, kinds.REFRESH, token=token("ann")))
         self.assertFalse(ann.connection.session.registrations)
+
+
+class MalformedPermissionTests(SynchronousTestCase):
+    """A ``deny`` pattern that cannot match anything must not pass for a restriction."""
+
+    permissions: ClassVar = {"publish": ["**"], "deny": {"publish": ["secret.**.plans"]}}
+
+    def test_of_a_token_issuer(self):
+        self.assertRaises(ConfigError, LoginNode, self.mktemp(), jwt=[JWT | {"permissions": self.permissions}])
+
+    def test_of_a_user_with_a_public_key(self):
+        user = {"name": "ann", "key": "A" * 43 + "=", "permissions": self.permissions}
+        self.assertRaises(ConfigError, LoginNode, self.mktemp(), keys=[user])

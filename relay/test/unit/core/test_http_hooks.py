@@ -204,6 +204,10 @@ class RefreshTests(HookCase):
         self.core.pass_time(7)
         self.assertEqual(self.bob.receive(kinds.GOODBYE), [])
 
+    def test_response_replaces_the_meta(self):
+        self.node.respond(expires_in_s=100, meta={"plan": "free"})
+        self.assertEqual(self.bob.connection.session.identity.meta, {"plan": "free"})
+
     def test_rejected_session_expires(self):
         self.node.respond(403)
         self.core.pass_time(7)
@@ -317,3 +321,11 @@ class ConnectProxyTests(SynchronousTestCase):
         FakeClient(node.core).send(kinds.HELLO, "", {"realm": "other"}, seq=0)
         _, _, headers, _ = node.agent.seen[-1]
         self.assertEqual(headers.getRawHeaders("X-Relay-Realm"), ["acme"])
+
+    def test_response_without_a_result_admits_nobody(self):
+        webhook = {"url": "http://127.0.0.1:1/", "format": "centrifugo"}
+        node = ConfiguredCore(msgspec.convert({"auth": {"http": [webhook]}}, Config))
+        client = FakeClient(node.core)
+        client.send(kinds.HELLO, "", {}, seq=0)
+        node.respond()
+        self.assertEqual(client.goodbye().reason, kinds.UNAUTHORIZED)

@@ -119,6 +119,16 @@ class RecordedReasonTests(RestartCase):
         self.log_in()
         self.assert_continues_with("private/1")
 
+    def test_shortened_approval_survives(self):
+        self.store_session("private/1", expires_in_s=100)
+        (session,) = self.core.hub.sessions.values()
+        self.core.router.channels.grants.set(session, "private.1", SubscriptionGrant.approved(session, 10))
+        self.mqtt.turn()
+        self.restart(at=11)
+        self.publish("private/1")
+        self.log_in()
+        self.assert_continues_with()
+
     def test_approval_expires_while_the_node_is_down(self):
         self.store_session("private/1", expires_in_s=100)
         self.restart(at=101)

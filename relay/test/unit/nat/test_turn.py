@@ -199,6 +199,12 @@ class QuotaTests(SynchronousTestCase):
         harness = TurnHarness(port_min=50_000, port_max=50_000)
         self.assertEqual([TurnClient(harness).allocate() for _ in range(2)], [0, INSUFFICIENT_CAPACITY])
 
+    def test_reload_applies_a_lower_quota(self):
+        harness = TurnHarness()
+        allocated(harness)
+        harness.server.reconfigure(Turn(addresses=(OWN,), allocations_per_user_max=1), SECRET)
+        self.assertEqual(TurnClient(harness).allocate(), QUOTA_REACHED)
+
     def test_bandwidth_is_shared_by_user_and_realm(self):
         harness = TurnHarness(bytes_per_s_per_user_max=10_000, bytes_per_s_per_realm_max=15_000)
         users = [allocated(harness, name) for name in ("ann", "ann", "bob")]

@@ -1,6 +1,7 @@
 """Tests for what an in-process session may do, and for what others cannot do to it."""
 
 from twisted.internet.protocol import Protocol
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.client.options import ClientOptions
@@ -9,9 +10,11 @@ from relay.core.sessions.in_process import in_process_identity
 from relay.dialects.relay_v1 import BinaryStream
 from relay.node.admission import AdmissionService
 from relay.protocols.in_process import connect_in_process
+from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.wire import handshake, kinds
 from relay.wire.binary import BinaryDecoder, encode_stream
+from relay.wire.message import Message
 
 GUESTS = {"allow_anonymous": True, "anonymous": {"enabled": True, "names": True}}
 NO_GUESTS = {"wamp": [{"name": "ann", "ticket": "t" * 20}], "anonymous": {"enabled": False}}
@@ -46,6 +49,9 @@ class PermissionTests(InProcessCase):
         client = self.connect(user="ann", permissions={"publish": ["news.{user}"]})
         self.wait(client.publish("news.ann", "hello"))
         self.assertRaises(errors.Denied, self.wait, client.publish("news.bob", "hello"))
+
+    def test_invalid_user_name_is_refused(self):
+        self.assertRaises(errors.BadName, in_process_identity, "default", "ann\n")
 
     def test_empty_permissions_allow_nothing(self):
         self.start()
@@ -204,3 +210,25 @@ class SocketTests(InProcessCase):
         self.assertFalse(session.is_in_process)
         self.wait(self.node.operate("token.revoke", {"user": "fleet"}))
         self.assertTrue(session.ended)
+
+
+class StartupTests(SynchronousTestCase):
+    def test_publication_waits_until_the_other_nodes_are_known(self):
+        cluster = MessageCluster(2)
+        core = cluster.cores[1]
+        subscriber = cluster.connect(2, "bob")
+        subscriber.send(kinds.SUBSCRIBE, "news")
+        cluster.settle()
+        missing_nodes = [3]
+        core.hub.remote_nodes.startup.begin(lambda: missing_nodes, within_s=60)
+
+        inside = Welcomed(handshake.Hello())
+        connect_in_process(core.gate, in_process_identity("default"), lambda _: BinaryStream(preface=True), inside)
+        cluster.settle()
+        inside.transport.write(encode_stream(Message(kinds.PUBLISH, "news", b"hello")))
+        cluster.settle(1)
+        self.assertEqual(subscriber.receive(kinds.EVENT), [])
+
+        missing_nodes.clear()
+        cluster.settle(1)
+        self.assertEqual([event.body for event in subscriber.receive(kinds.EVENT)], [b"hello"])

@@ -138,6 +138,10 @@ class RevocationTests(DamageTests, SideFileCase):
             contents = revocation_file.decode_lines((int.from_bytes(line) ^ 1 << bit).to_bytes(len(line)))
             self.assertTrue(contents.damaged_lines or contents.entries == revoked("t"), bit)
 
+    def test_damage_to_the_checksums_name_does_not_hide_damage_to_the_token(self):
+        line = encode_lines(revoked("stolen")).replace(b"crc32c", b"crc32b").replace(*self.change)
+        self.assertEqual(list(revocation_file.decode_lines(line).damaged_lines), [1])
+
     def test_torn_write_is_not_damage_even_after_the_next_write(self):
         line = encode_lines(revoked("torn"))
         for size in range(1, len(line) - 1, 7):

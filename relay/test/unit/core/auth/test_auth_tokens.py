@@ -20,6 +20,7 @@ from relay.compat.centrifuge.protocol.dialect import CentrifugeJson
 from relay.config.auth import Jwt, Permit
 from relay.core.auth.jwt import jwt_authenticator
 from relay.core.auth.jwt_keys import pem_key
+from relay.core.auth.token_issuer import find_issuer
 from relay.core.identity import Identity
 from relay.errors import ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator
@@ -319,3 +320,9 @@ class ConfigurationTests(TokenTestCase):
         builder = x509.CertificateBuilder(name, name, key.public_key(), 1, day, day + datetime.timedelta(1))
         certificate = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
         self.assertEqual(pem_key(certificate, "x"), pem_key(pem(key), "x"))
+
+
+class SigningTests(TokenTestCase):
+    def test_login_token_is_not_signed_with_the_key_of_subscription_tokens(self):
+        entry = Jwt(algorithms=("HS256",), secret=SECRET, token_kind="subscription")
+        self.assertRaises(ConfigError, find_issuer, [entry], "")

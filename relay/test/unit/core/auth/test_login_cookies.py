@@ -1,5 +1,6 @@
 """Tests that a login cookie ends with the credential from which it was derived."""
 
+from relay.core.auth import cookies
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, WEBHOOK
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
@@ -42,6 +43,27 @@ class RememberedLoginTests(WampLoginCase):
     def test_guest_with_a_name(self):
         self.start(COOKIES, allow_anonymous=True)
         self.assertIsNone(self.come_back(self.log_in("ticket", "ann")))
+
+
+class CookieLimitTests(WampLoginCase):
+    def setUp(self):
+        self.start(COOKIES, wamp_users=[{"name": name, "ticket": "right"} for name in ("ann", "bob")])
+        self.ann = self.log_in("ticket", "ann", "right")
+
+    def test_cookie_does_not_answer_a_login_as_another_user(self):
+        self.assertIsNone(self.log_in("cookie", "bob", cookie=self.ann.cookie))
+
+    def test_cookie_does_not_answer_a_login_to_another_realm(self):
+        self.assertIsNone(self.come_back(self.ann, realm="tenant"))
+
+    def test_logout_ends_the_cookie(self):
+        self.cookies.log_out(*self.node.core.hub.realms["default"].users["ann"])
+        self.assertIsNone(self.come_back(self.ann))
+
+    def test_oldest_cookie_makes_room_for_a_new_one(self):
+        self.patch(cookies, "COOKIES_MAX", 1)
+        self.log_in("ticket", "bob", "right")
+        self.assertIsNone(self.come_back(self.ann))
 
 
 class ListenerTests(WampLoginCase):

@@ -14,6 +14,7 @@ from relay.admin.fanout.merge import merge_replies
 from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.monitoring.rejection_log import REVOKED_HINT, WRONG_REALM_HINT, suggest_fix
 from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
+from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.auth import Permit
 from relay.core.auth import revocation_entries, revocation_file, revocations
 from relay.core.auth.revocation_entries import Revocation
@@ -25,8 +26,9 @@ from relay.core.permissions import Permissions
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.errors import BadBody, ConfigError, Denied, LimitExceeded, NotFound, Unauthenticated, Unavailable
 from relay.interfaces.problems import Problem
+from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import FakeClient
-from relay.test.support.fixtures.credentials import Credentials, issuer, token
+from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer, token
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 
@@ -321,6 +323,19 @@ class RetentionTests(LogoutCase):
         self.revocations.apply(Revocation.of_user("default", "ann", self.now()))
         self.assertEqual(self.refusal_of("ann", iat=self.now() - 30), kinds.UNAUTHORIZED)
 
+    def test_later_logout_with_the_same_cutoff_applies_to_a_user_who_is_in_a_bucket(self):
+        cutoff = self.now() - 60
+        earlier = Revocation.of_user("default", "ann", cutoff, revoked_at=cutoff)
+        self.revocations.apply(Revocation.of_bucket(earlier.key.bucket_key(), [earlier]))
+        login = self.begin_cookie_login("ann")
+        self.revocations.apply(Revocation.of_user("default", "ann", cutoff, revoked_at=self.now() + 1))
+        self.assertRaises(Unauthenticated, self.revocations.check, login)
+
+    def test_bucket_with_an_incomplete_record_is_rejected(self):
+        entry = Revocation.of_user("default", "ann", self.now())
+        bucket = Revocation.of_bucket(entry.key.bucket_key(), [entry])
+        self.assertRaises(ValueError, Revocation, realm="default", bucket=bucket.bucket, packed=bucket.packed[:-1])
+
     def test_full_list_expires_nothing_by_an_untrusted_clock(self):
         self.credentials.reload(revocations_max=1)
         self.credentials.revoke(token="one", expires_at=int(self.now()) + 60)
@@ -362,3 +377,20 @@ class ConfirmationTests(LogoutCase):
         self.core.hub.peer_requests = SimpleNamespace(peers=responses.keys, call=lambda peer, *args: responses[peer])
         missing = self.credentials.revocation_sync.confirm(Revocation(realm="default", token="one"))
         self.assertEqual(self.successResultOf(missing), {3: "no link"})
+
+    def test_process_that_confirms_has_applied_the_revocation(self):
+        cluster = MessageCluster(2, CONFIG)
+        sender, receiver = (Credentials(self.mktemp(), cluster.cores[node]) for node in (1, 2))
+        requests = {node: PeerRpc(cluster.messages[node], cluster.cores[node].hub.wheel) for node in (1, 2)}
+        sender.core.hub.peer_requests = requests[1]
+        receiver.revocation_sync.serve(requests[2])
+        ann = FakeClient(receiver.core)
+        ann.send(kinds.HELLO, "", {"token": token("ann", jti="one")}, seq=0)
+        cluster.settle()
+
+        revocation = Revocation(realm="default", token="one")
+        confirming = Deferred.fromCoroutine(sender.revocation_sync.confirm(revocation))
+        cluster.settle()
+        self.assertEqual(self.successResultOf(confirming), {})
+        self.assertEqual(ann.goodbye().reason, kinds.REVOKED)
+        self.assertEqual(list(receiver.revocations), [revocation])

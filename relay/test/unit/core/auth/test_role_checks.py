@@ -1,6 +1,10 @@
 """Tests for the authorizers and rules of roles: what they are told, and how long their answers apply."""
 
-from relay.config.auth import EVERYTHING
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.auth import EVERYTHING, Auth
+from relay.core.auth.dynamic import has_authorizer
 from relay.core.authorization import authorize_async
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -51,6 +55,20 @@ class AuthorizerArgumentTests(WampLoginCase):
     def test_crossbar_listener_gives_the_address(self):
         self.start_with("crossbar")
         self.assertEqual(self.details_of(self.log_in("anonymous"))["transport"]["peer"], "tcp4:192.0.2.7:0")
+
+
+class InstallationTests(SynchronousTestCase):
+    def test_authorizer_of_a_single_role_is_enough_to_check_requests(self):
+        procedures = {"roles": [{"name": "staff", "authorizer": "app.may"}]}
+        self.assertTrue(has_authorizer(msgspec.convert({"procedures": procedures}, Auth)))
+
+
+class GuestTests(WampLoginCase):
+    def test_guest_that_a_procedure_admits_does_not_get_the_name_that_it_claims(self):
+        procedures = {"authenticator": "app.decide", "methods": ["anonymous"]}
+        self.start(wamp_users=service_in("default"), allow_anonymous=True, procedures=procedures)
+        self.provide("app.decide", lambda *_: "guest")
+        self.assertNotEqual(self.log_in("anonymous", "boss").welcome["authid"], "boss")
 
 
 class ProviderTests(WampLoginCase):
