@@ -16,10 +16,13 @@ import socket
 from contextlib import suppress
 from typing import Any, Final
 
+from twisted.internet.abstract import FileDescriptor
 from twisted.protocols.policies import ProtocolWrapper
 
 _OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
 """The socket option TCP_NOTSENT_LOWAT, which is available on Linux and macOS."""
+TWISTED_BUFFER_BYTES: Final = 4096
+"""Twisted's transports pause the producer above this size. They also read this much at once, so it cannot be 0."""
 
 
 def shrink_send_buffer(io: Any, unsent_bytes_max: int) -> None:
@@ -30,9 +33,10 @@ def shrink_send_buffer(io: Any, unsent_bytes_max: int) -> None:
     io = getattr(io, "below", io)
     while isinstance(io, ProtocolWrapper):
         io = io.transport
-    if hasattr(io, "bufferSize"):
-        # Twisted's transports pause the producer above this size. relay's pause it when the kernel is full.
-        io.bufferSize = 0
+    if isinstance(io, FileDescriptor):
+        io.bufferSize = TWISTED_BUFFER_BYTES
+    elif hasattr(io, "bufferSize"):
+        io.bufferSize = 0  # relay's transports then pause the producer when the kernel is full.
     handle = getattr(io, "getHandle", None)
     if _OPTION is not None and handle is not None:
         # This fails for a closed socket, and for a Unix socket, which buffers unread rather than unsent data.
