@@ -31,6 +31,7 @@ from relay.core.channels.histories import HistoryManager
 from relay.core.channels.history_requests import HistoryRequestHandler
 from relay.core.channels.last_value_requests import LastValueRequestHandler
 from relay.core.channels.presence import Presence
+from relay.core.channels.purging import HistoryPurger
 from relay.core.channels.recovery import RecoveryLimiter
 from relay.core.frame_order import HISTORY, LAST_VALUES, QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FIELDS, FORWARDED_FLAGS
@@ -72,6 +73,7 @@ class Router:
         self.procedures = ProcedureRouter(hub, random)
         self.takeover = RemoteTakeover(hub, self.procedures)
         self.queues = Queues(hub, self.channels.publish_in_realm, self.sequencer)
+        self.purger = HistoryPurger(hub, self.histories)
         self._store_backlogs = self.sequencer.backlogs
         self.subscribe_with_token: Callable[[Session, Message, str], None] | None = None
         """Handles a subscribe request that carries its own token. Set by admission control."""

@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Any
 
 import msgspec
-from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers._retained import RetainedValues
@@ -37,7 +36,7 @@ from relay.admin.schema.channels import (
 )
 from relay.core.authorization import is_allowed, require
 from relay.core.sessions.internal_session import SEQ
-from relay.errors import Denied, RelayError, Unsupported
+from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import HistoryEnd, HistoryOptions, Members, PresenceOptions, read, write
 from relay.wire.message import Message
@@ -198,21 +197,7 @@ class ChannelOperations:
     async def _purge(self, request: PurgeHistory, caller: Caller) -> HistoryPurged:
         name = request.channel
         require(caller.name_permissions, "manage", "channel", name)
-        histories = self._router.histories
-        plan = histories.policy_for(name)
-        if plan is None:
-            raise Unsupported(f"channel {name} keeps no history; set `history` in its rule in `channels`")
-
-        purged: Deferred[None] = Deferred()
-
-        def done(error: RelayError | None) -> None:
-            if error is None:
-                purged.callback(None)
-            else:
-                purged.errback(error)
-
-        histories.store_for(plan).purge(caller.realm or "default", name, done)
-        await purged
+        await self._router.purger.purge(caller.realm or "default", name)
         return HistoryPurged()
 
     def _describe_message(self, message: Message) -> MessageShown:

@@ -224,7 +224,7 @@ HISTORY: Final = Operation(
 )
 PURGE: Final = Operation(
     name="channel.purge",
-    about="Delete all publications from a channel's history.",
+    about="Delete all publications from a channel's history, and its last value.",
     request=PurgeHistory,
     reply=HistoryPurged,
     permission="operate",

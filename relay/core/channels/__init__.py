@@ -11,6 +11,7 @@ memberships                             subscriptions that apply to all sessions
 histories, publish_batch                storing publications before delivery
 plain_events                            decoding the events of shared histories quickly
 history_requests, recovery              reading history, and replaying missed events on subscribe
+purging                                 deleting a history and its last value
 continuity                              keeping events of a cluster-wide history in order and without gaps
 recent_channels                         the cluster-wide histories that had publications recently
 last_values, last_value_requests        storing and reading last values

@@ -148,7 +148,7 @@ class LastValueCache:
                 "(cluster.proposal_bytes_max)"
             )
         elif not event.body:
-            self._remove(realm, event.name)
+            self.remove(realm, event.name)
         else:
             error = self._set(realm, event, now_ms, expires_ms)
             if error:
@@ -180,7 +180,7 @@ class LastValueCache:
         if error and self._log_throttle.check("full") is not None:
             log.warn("this node has no space for a last value that is stored elsewhere: {refused}", refused=error)
         if error or not event.body:
-            self._remove(realm, event.name)
+            self.remove(realm, event.name)
 
     def load(
         self,
@@ -226,7 +226,7 @@ class LastValueCache:
 
         has_expired = 0 < value.expires_ms <= now_ms
         if not value.frame:
-            self._remove(value.realm, value.channel)
+            self.remove(value.realm, value.channel)
         elif not has_expired or not self._time_trusted():
             self.cache(value.realm, _decode_event(value), value.at_ms, value.expires_ms)
         elif not value.epoch:
@@ -278,7 +278,8 @@ class LastValueCache:
             return f"all last values take {self.bytes} of {limits.bytes_max} bytes (last_values.bytes_max)"
         return ""
 
-    def _remove(self, realm: str, name: str) -> None:
+    def remove(self, realm: str, name: str) -> None:
+        """Remove a channel's value from the table, but not from the store."""
         table = self._realms.get(realm)
         value = None if table is None else table.remove(name)
         if table is None or value is None:
@@ -305,7 +306,7 @@ class LastValueCache:
                 continue
 
             is_in_store = self.store is not None and value.event.get(kinds.EPOCH) is None
-            self._remove(value.realm, value.name)
+            self.remove(value.realm, value.name)
             if is_in_store:
                 # If this value was never written, the store has an older one that may not have expired.
                 expires_ms = 0 if (value.realm, value.name) in self._unwritten else value.expires_ms

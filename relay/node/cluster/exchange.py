@@ -77,6 +77,7 @@ class NodeConnector:
 
         self._requests = PeerRpc(self.exchange, hub.wheel)
         core.sessions.memberships.serve(self._requests)
+        core.router.purger.serve(self._requests)
         core.router.channels.journal.filters.serve(self._requests)
         SubjectFinder(hub, core.router.presence).serve(self._requests)
         self._session_counts = RemoteSessionCounts(hub, self._requests, self.exchange.announcer.hold_user)

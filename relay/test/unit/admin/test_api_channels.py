@@ -82,6 +82,11 @@ class ChannelTests(ApiCase):
         self.assertEqual(self.json("publish/kept.1", b"two")["offset"], 1)
         self.assertIn("no history", self.problem(409, "channel.purge", b'{"channel":"a"}')["detail"])
 
+    def test_purge_deletes_the_last_value(self):
+        self.json("publish", b'{"channel":"kept.1","text":"one","retained":true}')
+        self.json("channel.purge", b'{"channel":"kept.1"}')
+        self.assertEqual(self.core.router.last_values.find("default", "kept.*"), [])
+
     def test_user_can_be_added_and_removed_as_member(self):
         client = self.core.connect("ann")
         request = b'{"channel":"room.1","user":"ann"}'
