@@ -1,7 +1,8 @@
 """Finds the histories that have expired publications, even if nobody uses their channels any more.
 
 Each partition has an index of its channels by their next expiry. Versions up to 0.4 do not maintain it, and Redis may
-evict it, so a slow scan of all keys adds the channels that it lacks. Any number of processes may do this at once.
+evict it, so a slow scan of all keys adds the channels that it lacks. The scan also removes the key expiries that
+versions up to 0.5 set. Any number of processes may do this at once.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ The scripts use these keys, in which NUL stands for a zero byte:
   - ``d``: the channel's score in ``due``.
   - ``tm``, ``td``, ``tl``: the latest time of any publication, the most by which a publication's time is before that of
     an earlier one, and the offset up to which both were measured.
+  - ``ku``: when its last idempotency key expires. Earlier versions do not update it.
   - ``tt``: the latest time of any publication that the limits have removed. Earlier versions do not update it.
 
 - The channel's key followed by ``NUL s`` is a stream of the publications, with their offsets as IDs. Each entry has the

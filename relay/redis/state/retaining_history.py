@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
@@ -60,12 +61,33 @@ class RetainingHistory:
     async def _copy_last_values(self, batch: Sequence[HistoryAppend]) -> Sequence[HistoryAppend]:
         retained = [append for append in batch if append.retained and append.error is None]
         try:
-            await self._last_values.write([_last_value_of(append) for append in retained])
+            # Nothing may be awaited before this write, or the copies of a later batch could overtake it.
+            await self._last_values.write([_last_value_of(append) for append in retained if not append.repeated])
+            for append in retained:
+                if append.repeated:
+                    await self._copy_original(append)
         except RelayError as error:
             error.outcome = "unknown"
             for append in retained:
                 append.error = error
         return batch
+
+    async def _copy_original(self, repeat: HistoryAppend) -> None:
+        """Copy the publication that ``repeat`` repeats, if it is still the last value. Raises ``RelayError``.
+
+        The first attempt may have failed between the two writes. The repeat itself must not be copied: it has a later
+        expiry, and the value may have been replaced or cleared since.
+        """
+        reading: Deferred[HistoryResult] = Deferred()
+        self._history.read(HistoryQuery(repeat.realm, repeat.channel, limit=0), reading.callback)
+        page = await reading
+        if page.error is not None:
+            raise page.error
+
+        current = page.retained
+        if current is not None and (page.epoch, current.offset) == (repeat.epoch, repeat.offset):
+            original = replace(repeat, frame=current.frame, at_ms=current.at_ms, expires_ms=current.expires_ms)
+            await self._last_values.write([_last_value_of(original)])
 
 
 def _last_value_of(append: HistoryAppend) -> LastValue:

@@ -10,17 +10,16 @@ local is_cluster, entries = ARGV[3] == '', {}
 
 -- Each channel is loaded, trimmed and saved once, however many publications the batch has for it.
 local states = {}
--- The keys' expiry is renewed only once in each step, so it is longer by one step.
-local expiry_step = math.max(1, math.min(idle, 60000))
 local function open(name, now, slot)
   local state = load(name)
   if state and now - state.u > idle then state = find(name, now, idle, slot) end
   if not state then
     -- A stream without its hash was left by an eviction: its offsets mean nothing any more.
     delete_keys(name)
-    state = {e = new_epoch, l = 0, b = 0, tm = 0, td = 0, tt = 0, count = 0, name = name, stream = name .. '\0s'}
+    state = {e = new_epoch, l = 0, b = 0, tm = 0, td = 0, tt = 0, ku = 0, count = 0, name = name,
+      stream = name .. '\0s'}
   end
-  state.needs_expiry = state.count == 0 or math.floor(now / expiry_step) ~= math.floor(state.u / expiry_step)
+  state.needs_schedule = state.count == 0
   states[name] = state
   return state
 end
@@ -28,31 +27,26 @@ local function set_limits(state, now, cm, bm, am)
   if state.count > 0 then trim(state, now) end
   state.cm, state.bm, state.am = cm, bm, am
   redis.call('HSET', state.name, 'e', state.e, 'cm', text(cm), 'bm', text(bm), 'am', text(am))
-  redis.call('PERSIST', state.name)
-  redis.call('PERSIST', state.stream)
-  state.needs_expiry = true
+  state.needs_schedule = true
 end
 -- Readers trim before they read, so a writer may leave a few small entries above the limit, and delete them together.
 local function may_skip_trim(state)
   local EXCESS_MAX, EXCESS_BYTES_MAX = 16, 16384
-  -- `needs_expiry` covers new channels and new limits, for which the sweeper has yet to be scheduled.
-  if state.needs_expiry or (state.d or math.huge) <= state.u or (state.bm > 0 and state.b > state.bm) then
+  -- `needs_schedule` covers new channels and new limits, for which the sweeper has yet to be scheduled.
+  if state.needs_schedule or (state.d or math.huge) <= state.u or (state.bm > 0 and state.b > state.bm) then
     return false
   end
   local excess = state.cm > 0 and state.count - state.cm or 0
   return excess <= math.min(state.cm / 4, EXCESS_MAX, EXCESS_BYTES_MAX * state.count / state.b)
 end
 local function save(state)
+  if cancel_key_expiry(state) then state.needs_schedule = true end
   if may_skip_trim(state) then state.trim_at = math.huge else trim(state, state.u) end
   expire_last_value(state, state.u)
   redis.call('HSET', state.name, 'l', text(state.l), 'b', text(state.b), 'u', text(state.u),
-    'tm', text(state.tm), 'td', text(state.td), 'tl', text(state.l), 'tt', text(state.tt))
+    'tm', text(state.tm), 'td', text(state.td), 'tl', text(state.l), 'tt', text(state.tt), 'ku', text(state.ku))
   schedule_sweep(state, idle)
   if state.written then redis.call('HINCRBY', state.name, 'w', text(state.written)) end
-  if state.am > 0 and state.needs_expiry then
-    redis.call('PEXPIRE', state.name, text(state.am + idle + expiry_step))
-    redis.call('PEXPIRE', state.stream, text(state.am + idle + expiry_step))
-  end
 end
 
 local has_previous_failed = false
@@ -117,6 +111,7 @@ local function append(realm, channel, first, last, now, expires, cm, bm, am, slo
   if key then
     local value = text(state.l) .. ' ' .. digest .. ' ' .. text(key_until)
     redis.call('SET', key, value, 'PX', text(math.max(1, key_until - now)))
+    state.ku = math.max(state.ku, key_until)
   end
   return first_offset, epoch, STORED
 end

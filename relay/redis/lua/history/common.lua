@@ -101,13 +101,13 @@ end
 -- Return the channel's state as it is stored, or nil if it does not exist.
 local function load(name)
   local ASSUMED_DISORDER_MS = 10000
-  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'd', 'tm', 'td', 'tl', 'tt')
+  local rows = redis.call('HMGET', name, 'e', 'l', 'b', 'u', 'cm', 'bm', 'am', 'rx', 'd', 'tm', 'td', 'tl', 'tt', 'ku')
   if not rows[1] then return nil end
   local stream = name .. '\0s'
   local state = {e = rows[1], l = number(rows[2]), b = number(rows[3]), u = number(rows[4]),
     cm = number(rows[5]), bm = number(rows[6]), am = number(rows[7]), rx = tonumber(rows[8]),
     d = tonumber(rows[9]), tm = number(rows[10]), td = number(rows[11]), tt = number(rows[13]),
-    name = name, stream = stream, count = redis.call('XLEN', stream)}
+    ku = number(rows[14]), name = name, stream = stream, count = redis.call('XLEN', stream)}
   if state.count == 0 then
     -- The stored size is wrong if Redis has evicted the stream.
     state.b, state.tm, state.td = 0, 0, 0
@@ -117,15 +117,35 @@ local function load(name)
   end
   return state
 end
+-- Only the sweeper's rules delete a channel. Versions up to 0.5 also give its keys an expiry, which would delete a live
+-- last value, and they may still be running. Remove that expiry, and return whether there was one.
+local function cancel_key_expiry(state)
+  -- This fails if Redis refuses all writes, which must not prevent reading.
+  if redis.pcall('PERSIST', state.name) ~= 1 then return false end
+  redis.call('PERSIST', state.stream)
+  return true
+end
+-- Return whether a channel has neither publications nor a last value. A frame without a body has cleared the value.
+local function is_empty(state)
+  local HEADER_BYTES, NAME_LENGTH_POSITION = 12, 9
+  if state.count > 0 then return false end
+  local frame = state.rx and redis.call('HGET', state.name, 'rf')
+  if not frame then return true end
+  if #frame < HEADER_BYTES then return false end
+  local name_bytes, _, field_bytes = struct.unpack('>BBH', frame, NAME_LENGTH_POSITION)
+  return #frame == HEADER_BYTES + name_bytes + field_bytes
+end
+-- Return the time from which an empty channel is deleted. Its idempotency keys would be lost with it.
+local function idle_end(state, idle) return math.max(state.u + idle + 1, state.ku) end
 -- Have the sweeper visit a trimmed channel when something in it expires, unless it comes earlier anyway.
 local function schedule_sweep(state, idle)
   local due = state.trim_at
   if state.rx and state.rx > 0 then due = math.min(due, state.rx) end
-  -- With an age limit, Redis itself expires the key of an empty channel.
-  if state.count == 0 and not state.rx and state.am == 0 then due = state.u + idle + 1 end
+  if is_empty(state) then due = idle_end(state, idle) end
   if due < (state.d or math.huge) then
     redis.call('ZADD', due_channels, text(due), state.name)
     redis.call('HSET', state.name, 'd', text(due))
+    state.d = due
   end
 end
 local function expire_last_value(state, now)
@@ -142,9 +162,10 @@ local function find(name, now, idle, slot)
   trim(state, now)
   if state.b ~= bytes_before then redis.call('HSET', name, 'b', text(state.b), 'tt', text(state.tt)) end
   expire_last_value(state, now)
-  if state.count == 0 and not state.rx and now - state.u > idle then
+  if now >= idle_end(state, idle) and is_empty(state) then
     delete_channel(name, slot)
     return nil
   end
+  if cancel_key_expiry(state) then schedule_sweep(state, idle) end
   return state
 end

@@ -8,19 +8,25 @@ from types import SimpleNamespace
 
 from twisted.internet import reactor
 
+from relay.config import LastValues
 from relay.interfaces.records import Retention
 from relay.redis.clock import RedisClock
 from relay.redis.history import RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.history_expiry import GROUPS, HistoryExpiry
 from relay.redis.shard_subscriber import ShardSubscriber
+from relay.redis.state.last_values import RedisLastValues
+from relay.redis.state.retaining_history import RetainingHistory
 from relay.redis.sweeper import Sweeper
 from relay.test.support.fixtures.redis import RedisTestCase
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, LOGIN
 from relay.test.support.models.store_contract import Contract
 from relay.test.support.paths import DATA
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
 
 WITHOUT_INFO = "relay on >PASSWORD ~* &* +@all -@dangerous"
 HOUR_S = 3600
@@ -29,6 +35,10 @@ MINUTE_MS = 60_000
 MINUTE = Retention(age_ms_max=MINUTE_MS)
 CHANNEL_KEY = "relay:0:h:r\0c"
 STREAM_KEY = f"{CHANNEL_KEY}\0s"
+
+
+def frame_with(body):
+    return encode_frame(Message(kinds.EVENT, "c", body, fields={kinds.PRIORITY: 1}))
 
 
 class ClockTests(RedisTestCase):
@@ -162,6 +172,117 @@ class SweepTests(HistoryCase):
         for _ in range(GROUPS):
             await self.expiry.sweep_due_channels()
         self.assertEqual([server.call("KEYS", "*\0s") for server in cluster.primaries], [[], []])
+
+
+class KeyExpiryTests(HistoryCase):
+    """Only the sweeper deletes a channel, although versions up to 0.5 give its keys an expiry."""
+
+    OLD_KEYS = "relay:0:h:default\0rooms.blue", "relay:0:h:default\0rooms.blue\0s"
+
+    async def open_old_data(self):
+        """Restore a channel with a last value. The dump lacks the expiries, which ``expire_keys`` sets."""
+        store = await self.open(ACL_0_5)
+        for key, value in json.loads((DATA / "format5/redis.json").read_text("utf-8"))["keys"].items():
+            self.redis.call("RESTORE", key.encode("latin-1"), 0, base64.b64decode(value))
+        self.now_ms = int(self.redis.call("HGET", self.OLD_KEYS[0], "u"))
+        self.expire_keys()
+        return store
+
+    def expire_keys(self):
+        for key in self.OLD_KEYS:
+            self.redis.call("EXPIRE", key, HOUR_S)
+
+    def expiring_keys(self, keys=OLD_KEYS):
+        return [key for key in keys if self.redis.call("TTL", key) > 0]
+
+    async def test_publication_sets_no_expiry(self):
+        await self.fill(await self.open(), 1, retention=MINUTE, retained=True)
+        self.assertEqual(self.expiring_keys([CHANNEL_KEY, STREAM_KEY]), [])
+
+    async def test_scan_removes_the_expiry(self):
+        await self.open_old_data()
+        await self.expiry.scan_keys()
+        self.assertEqual(self.expiring_keys(), [])
+
+    async def test_read_removes_the_expiry(self):
+        store = await self.open_old_data()
+        await self.page(store, "rooms.blue", "default")
+        self.assertEqual(self.expiring_keys(), [])
+
+    async def test_publication_removes_the_expiry_that_an_old_node_has_set_again(self):
+        store = await self.open_old_data()
+        for _ in range(2):
+            self.expire_keys()
+            await self.fill(store, 1, realm="default", channel="rooms.blue")
+            self.assertEqual(self.expiring_keys(), [])
+
+    async def test_last_value_outlives_the_idle_time(self):
+        store = await self.open_old_data()
+        await self.sweep_after(2 * IDLE_MS)
+        self.assertEqual(self.expiring_keys(), [])
+        self.assertEqual((await self.page(store, "rooms.blue", "default")).retained.offset, 2)
+
+    async def test_empty_channel_is_deleted_after_a_read_has_removed_its_expiry(self):
+        store = await self.open()
+        await self.fill(store, 1, retention=MINUTE)
+        await self.sweep_after(2 * MINUTE_MS)
+        # This is how an old node's sweeper leaves it.
+        self.redis.call("DEL", "relay:0:due")
+        self.redis.call("HDEL", CHANNEL_KEY, "d")
+        self.redis.call("EXPIRE", CHANNEL_KEY, HOUR_S)
+
+        await self.page(store)
+        await self.sweep_after(IDLE_MS)
+        self.assertEqual(self.redis.call("EXISTS", CHANNEL_KEY), 0)
+
+    async def test_channel_whose_last_value_was_cleared_is_deleted(self):
+        store = await self.open()
+        await self.append(store, self.publication(frame_with(b""), retention=MINUTE, retained=True))
+        await self.sweep_after(2 * MINUTE_MS)
+        await self.sweep_after(IDLE_MS)
+        self.assertEqual(self.redis.call("EXISTS", CHANNEL_KEY), 0)
+
+
+class RepeatedLastValueTests(HistoryCase):
+    """A repeated publication must not change the copy of the last value, in which patterns find it."""
+
+    async def open(self):
+        self.plain = await super().open()
+        self.copies = RedisLastValues(self.client, "relay:0", LastValues, lambda: self.now_ms)
+        return SimpleNamespace(history=RetainingHistory(self.plain.history, self.copies))
+
+    async def retain(self, store, body, key="", **fields):
+        until_ms = self.now_ms + MINUTE_MS
+        await self.append(
+            store, self.publication(frame_with(body), retained=True, key=key, key_until_ms=until_ms, **fields)
+        )
+
+    async def copied(self):
+        return (await self.copies.read_page("r", "*")).values
+
+    async def test_cleared_value_does_not_return(self):
+        store = await self.open()
+        for body, key in ((b"old", "k"), (b"", ""), (b"old", "k")):
+            await self.retain(store, body, key)
+        self.assertEqual(list(await self.copied()), [])
+
+    async def test_newer_value_is_not_cleared(self):
+        store = await self.open()
+        for body, key in ((b"", "k"), (b"new", ""), (b"", "k")):
+            await self.retain(store, body, key)
+        self.assertEqual([value.frame for value in await self.copied()], [frame_with(b"new")])
+
+    async def test_lifetime_is_not_extended(self):
+        store = await self.open()
+        for lifetime_ms in (1000, 2000):
+            await self.retain(store, b"value", "k", expires_ms=self.now_ms + lifetime_ms)
+        self.assertEqual([value.expires_ms for value in await self.copied()], [self.now_ms + 1000])
+
+    async def test_copy_that_the_first_attempt_did_not_write_is_made(self):
+        store = await self.open()
+        await self.retain(self.plain, b"value", "k")
+        await self.retain(store, b"value", "k")
+        self.assertEqual([value.frame for value in await self.copied()], [frame_with(b"value")])
 
 
 class BoundTests(HistoryCase):

@@ -95,19 +95,6 @@ class RedisTests(LogContract, OrderContract, PresenceContract, RedisTestCase):
         page = await self.ask(store, store.history.read, HistoryQuery("r", "c", limit=10))
         self.assertEqual([(row.offset, row.frame) for row in page.publications], [(299, b"299"), (300, b"300")])
 
-    async def test_later_publication_renews_the_expiry(self):
-        store = self.store(channel_idle_s=1000)
-        retention = Retention(age_ms_max=500_000)
-        keys = ("test:h:r\0c", "test:h:r\0c\0s")
-        await self.append(store, self.publication(retention=retention))
-        for key in keys:
-            await self.connection.execute("EXPIRE", key, 100)
-
-        self.now_ms += 60_000
-        await self.append(store, self.publication(retention=retention))
-        for key in keys:
-            self.assertGreaterEqual(await self.connection.execute("TTL", key), 1500)
-
     async def test_damaged_channel_does_not_damage_others_in_its_batch(self):
         store = self.store()
         await self.connection.execute("SET", "test:h:r\0damaged", "not a hash")
