@@ -110,6 +110,7 @@ class ChannelLog:
         "epoch",
         "header_bytes",
         "is_evictable",
+        "keys_until_ms",
         "last_offset",
         "name",
         "next_expiry_ms",
@@ -140,6 +141,7 @@ class ChannelLog:
         self.retained: Publication | None = None
         self.next_expiry_ms = 0  # earliest expiry time, or 0 if nothing expires
         self.used_ms = 0
+        self.keys_until_ms = 0  # when the last of its idempotency keys expires
         self.is_evictable = False  # whether ``EvictingQuota`` is tracking the channel
 
     @property
@@ -297,6 +299,7 @@ class MemoryHistory:
         self._channel_count = 0
         self._next_number = 1
         self._keys = IdempotencyCache(options.keys_max, age_clock)
+        self._imported_keys_until_ms = 0  # stands in for ``keys_until_ms`` of imported channels
         self._sweep_cursor: Iterator[ChannelLog] = iter(())
         self._purge_counters = [0] * PURGE_COUNTERS
 
@@ -503,7 +506,9 @@ class MemoryHistory:
             if retained is not None and 0 < retained.expires_ms <= now_ms:
                 self._set_last_value(channel, None)
 
-            if not channel.count and channel.retained is None and channel.used_ms < idle_ms:
+            is_empty = not channel.count and channel.retained is None
+            has_keys = max(channel.keys_until_ms, self._imported_keys_until_ms) > now_ms
+            if is_empty and not has_keys and channel.used_ms < idle_ms:
                 self._delete_channel(channel)
             if scan_budget <= 0:
                 return
@@ -588,6 +593,7 @@ class MemoryHistory:
             channel.next_expiry_ms = expires_ms
         if append.key:
             self._keys.add(channel.number, append.key, publication.offset, append.key_until_ms, append.digest)
+            channel.keys_until_ms = max(channel.keys_until_ms, append.key_until_ms)
         if append.retained:
             self._set_last_value(channel, publication)
 

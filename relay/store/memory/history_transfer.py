@@ -136,6 +136,7 @@ class TransferableHistory(MemoryHistory):
                 self._importing = self._import_channel(record)
             elif type(record) is KeyRecord:
                 self._keys.add(record.owner, record.key, record.place, record.until_ms, record.digest)
+                self._imported_keys_until_ms = max(self._imported_keys_until_ms, record.until_ms)
             elif type(record) is CountersRecord:
                 self._next_number = record.next_number
                 self._purge_counters = record.forgotten

@@ -72,7 +72,10 @@ _STATES: Final = (
 )
 _IDLE: Final = (
     "SELECT r.name, n.name, c.last FROM channels c JOIN channel_names n USING (realm, channel)"
-    " JOIN realms r ON r.id = c.realm WHERE c.kept = 0 AND c.retained_bytes = 0 AND c.used_ms < ? LIMIT ?"
+    " JOIN realms r ON r.id = c.realm WHERE c.kept = 0 AND c.retained_bytes = 0 AND c.used_ms < ?"
+    # In a replica, ``until_ms`` is a log index, and ``log_place.keys`` is the index up to which keys have expired.
+    " AND NOT EXISTS (SELECT 1 FROM keys k WHERE k.realm = c.realm AND k.owner = c.channel"
+    " AND k.until_ms > (SELECT keys FROM log_place)) LIMIT ?"
 )
 _STORED: Final = (
     "SELECT n.name, iif(c.messages_max, min(c.kept, c.messages_max), c.kept) AS count FROM realms r"
@@ -242,7 +245,10 @@ class SqliteReader:
         return msgspec.json.decode(text, type=dict[str, int])
 
     def find_idle_channels(self, before_ms: int, limit: int) -> list[tuple[str, str, int]]:
-        """Return (realm, name, last offset) for empty channels that have been idle since ``before_ms``."""
+        """Return (realm, name, last offset) for empty channels that have been idle since ``before_ms``.
+
+        A channel is in use for as long as it has idempotency keys. This works only for a replica's file.
+        """
         return self._connection.execute(_IDLE, (before_ms, limit)).fetchall()
 
     def in_snapshot(self, query: Callable[[sqlite3.Connection], object]) -> object:

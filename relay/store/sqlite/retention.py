@@ -70,7 +70,9 @@ _SWEEP: Final = (
     " FROM channels c WHERE (realm, channel) > (?1, ?2) ORDER BY realm, channel LIMIT ?3)"
     " SELECT max((realm << 40) + channel), group_concat(CASE WHEN too_old"
     " OR (messages_max > 0 AND kept > messages_max) OR (bytes_max > 0 AND bytes > bytes_max)"
-    " OR (kept = 0 AND retained_bytes = 0 AND used_ms < ?5) THEN realm || ',' || channel || ',' || too_old END)"
+    " OR (kept = 0 AND retained_bytes = 0 AND used_ms < ?5 AND NOT EXISTS"
+    " (SELECT 1 FROM keys k WHERE k.realm = page.realm AND k.owner = page.channel AND k.until_ms > ?4))"
+    " THEN realm || ',' || channel || ',' || too_old END)"
     " FROM page"
 )
 _REALM_SHIFT: Final = 40

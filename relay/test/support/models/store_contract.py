@@ -291,6 +291,20 @@ class LogContract(Contract):
         await self.append(store, self.publication())
         self.assertNotEqual((await self.page(store)).epoch, epoch)
 
+    async def test_idle_channel_outlives_its_idempotency_keys(self) -> None:
+        store = self.store(channel_idle_s=100.0)
+        fields = {"retention": Retention(age_ms_max=10), "key": "k", "key_until_ms": self.now_ms + 200_000}
+        await self.append(store, self.publication(**fields))
+        for _ in range(3):
+            self.now_ms += 60_000
+            await self.trimmed(store)
+        self.assertEqual((await self.page(store)).last, 1)
+
+        self.now_ms += 60_000
+        await self.trimmed(store)
+        await self.trimmed(store)
+        self.assertEqual((await self.page(store)).epoch, "")
+
     async def test_expired_publication_is_skipped(self) -> None:
         store = self.store()
         batch = [self.publication(expires_ms=(self.now_ms + 100) * (n in (0, 2, 3))) for n in range(5)]

@@ -255,6 +255,20 @@ class SlotTests(SynchronousTestCase):
         self.assertEqual(second.offset, 1)
         self.assertNotEqual(second.epoch, first.epoch)
 
+    def test_idle_channel_outlives_its_idempotency_keys(self):
+        cluster = self.cluster
+        for node in cluster.nodes.values():
+            node.slots.set_idempotency_window(120)
+        cluster.publish(1, "c", b"1", expires_ms=NOW_MS + 1000, key="k")
+
+        cluster.ahead_s = 4000.0
+        for node in cluster.nodes.values():
+            for view in node.views:
+                view.tick()
+        cluster.groups.run(62)
+        (second,) = cluster.publish(2, "c", b"1", key="k")
+        self.assertTrue(second.repeated)
+
     def test_lagging_node_receives_snapshot(self):
         cluster = self.cluster
         absent = next(node for node in (1, 2, 3) if node != cluster.leader("c"))
