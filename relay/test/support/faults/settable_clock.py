@@ -37,11 +37,35 @@ int gettimeofday(struct timeval *result, void *zone) {
 """
 
 
+_SHARED_GETTIMEOFDAY = """
+#include <fcntl.h>
+#include <sys/mman.h>
+#include <sys/select.h>
+int gettimeofday(struct timeval *result, void *zone) {
+    static volatile long long *shared_us;
+    if (!shared_us) shared_us = mmap(0, sizeof *shared_us, PROT_READ, MAP_SHARED, open(FILE_NAME, O_RDONLY), 0);
+    long long now_us = *shared_us;
+    result->tv_sec = now_us / 1000000;
+    result->tv_usec = now_us % 1000000;
+    return 0;
+}
+"""
+
+
 def shift_gettimeofday(folder, ahead_s):
     """Return an environment that shifts a C program's clock. libfaketime cannot do it for Redis, which has jemalloc."""
+    return _preload(folder, _GETTIMEOFDAY, f"AHEAD_S={round(ahead_s)}")
+
+
+def share_gettimeofday(folder, file):
+    """Return an environment in which a C program reads its clock from ``file``, in microseconds as a native int64."""
+    return _preload(folder, _SHARED_GETTIMEOFDAY, f'FILE_NAME="{file}"')
+
+
+def _preload(folder, source, definition):
     library = str(folder / "clock.so")
-    command = [require("cc"), "-shared", "-fPIC", f"-DAHEAD_S={round(ahead_s)}", "-o", library, "-x", "c", "-"]
-    subprocess.run(command, input=_GETTIMEOFDAY, text=True, check=True)
+    command = [require("cc"), "-shared", "-fPIC", f"-D{definition}", "-o", library, "-x", "c", "-"]
+    subprocess.run(command, input=source, text=True, check=True)
     return os.environ | {"LD_PRELOAD": library}
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import hiredis
 
-from relay.test.support.faults.settable_clock import shift_gettimeofday
+from relay.test.support.faults.settable_clock import share_gettimeofday, shift_gettimeofday
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
@@ -36,6 +36,10 @@ class RedisProcess(ServerProcess):
     def shift_clock(self, ahead_s: float) -> None:
         """Set the server's clock ahead of the system's, from its next start."""
         self._environment = shift_gettimeofday(self.folder, ahead_s)
+
+    def share_clock(self, file: str) -> None:
+        """Let the server take its time from ``file``, from its next start. See ``share_gettimeofday``."""
+        self._environment = share_gettimeofday(self.folder, file)
 
     @property
     def address(self) -> str:

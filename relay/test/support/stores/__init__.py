@@ -1,0 +1,1 @@
+"""The model of the stores, and the state machine that compares real nodes with it."""
