@@ -18,6 +18,8 @@ from relay.store.wal.writer import GroupWrite, LogOptions
 from relay.test.campaigns.faults.canaries import differences
 from relay.test.campaigns.faults.command import create_parser
 from relay.test.campaigns.faults.data_faults import flip_bit, revert_pages
+from relay.test.campaigns.faults.job_ledger import Attempt, Cancellation, Job, find_problems
+from relay.test.campaigns.faults.jobs import FAILURE, compare_failure
 from relay.test.campaigns.faults.key_record import Record
 from relay.test.campaigns.faults.ledger import Ledger
 from relay.test.campaigns.faults.mqtt import MqttLedger
@@ -25,7 +27,9 @@ from relay.test.campaigns.faults.presence import BackEnd, compare_facts
 from relay.test.campaigns.faults.producers import Load
 from relay.test.campaigns.faults.raft_cluster import RaftCluster
 from relay.test.campaigns.faults.raft_logs import GROUP, log_differences
+from relay.test.campaigns.faults.retained import compare_values
 from relay.test.campaigns.faults.session_faults import revocation_problems
+from relay.test.campaigns.faults.settings import JOB_LEASE_S
 from relay.test.campaigns.faults.subscriptions import PatternSubscriber
 
 OPTIONS = LogOptions(
@@ -265,6 +269,64 @@ class RetryTests(SynchronousTestCase):
         self.assertEqual(load.compare("a", [0, 1, 2]), [])
         for stored in ([0, 1], [0, 1, 1, 2], [0, 2, 1]):
             self.assertEqual(len(load.compare("a", stored)), 1, stored)
+
+
+class JobTests(SynchronousTestCase):
+    def problems(self, attempts=(), answers=(), due_s=0, **options):
+        """Check a job. Each cancellation begins at time 9, and gets its answer at 10."""
+        cancellations = [Cancellation(9, 10, outcome) for outcome in answers]
+        problems = find_problems(Job("q", due_s, 1, list(attempts), cancellations), **options)
+        return [problem.removeprefix("job 1 of q ") for problem in problems]
+
+    def test_delivery_after_the_answer_is_found(self):
+        problems = self.problems([Attempt(12, 13)], ["cancelled"])
+        self.assertEqual(problems, ["was delivered 2.0 s after the answer `cancelled`"])
+
+    def test_cancellation_of_a_running_job_is_found(self):
+        problems = self.problems([Attempt(5, 11)], ["cancelled"])
+        self.assertEqual(problems, ["was reported as cancelled while a worker had it"])
+
+    def test_job_may_be_cancelled_after_its_worker_has_lost_it(self):
+        self.assertEqual(self.problems([Attempt(5, 8)], ["cancelled"]), [])
+
+    def test_job_may_be_cancelled_after_its_lease(self):
+        self.assertEqual(self.problems([Attempt(10 - JOB_LEASE_S)], ["cancelled"], due_s=-JOB_LEASE_S), [])
+
+    def test_second_cancellation_is_found(self):
+        self.assertEqual(self.problems(answers=["cancelled", "cancelled"]), ["was cancelled twice"])
+
+    def test_false_gone_is_found(self):
+        self.assertEqual(self.problems([Attempt(12, 13)], ["gone"]), ["was reported as gone while it was waiting"])
+
+    def test_job_may_be_gone_after_an_unknown_outcome(self):
+        self.assertEqual(self.problems(answers=["unknown", "gone"]), [])
+
+    def test_job_that_a_refused_cancellation_has_deleted_is_found(self):
+        self.assertEqual(self.problems(answers=["not_done"]), ["is neither cancelled nor delivered"])
+
+    def test_early_delivery_is_found(self):
+        self.assertEqual(self.problems([Attempt(5, 6)], due_s=7), ["was delivered before it was due"])
+
+    def test_wrong_clock_excuses_an_early_delivery(self):
+        self.assertEqual(self.problems([Attempt(5, 6)], due_s=7, clocks_were_right=False), [])
+
+    def test_lost_failure_is_found(self):
+        shown = ({"deliveries": 1, "last_error": FAILURE}, {"deliveries": 1}, {"last_error": FAILURE})
+        self.assertEqual([len(compare_failure(Job("q", 0), job)) for job in shown], [0, 1, 1])
+
+
+class RetainedValueTests(SynchronousTestCase):
+    def test_equal_values_have_no_problems(self):
+        self.assertEqual(compare_values("site 0", {"a": "new"}, {"a": "new"}), [])
+
+    def test_missing_value_is_found(self):
+        self.assertEqual(len(compare_values("site 0", {"a": "new"}, {})), 1)
+
+    def test_outdated_value_is_found(self):
+        self.assertEqual(len(compare_values("site 0", {"a": "new"}, {"a": "old"})), 1)
+
+    def test_deleted_value_that_is_still_there_is_found(self):
+        self.assertEqual(len(compare_values("site 0", {}, {"a": "old"})), 1)
 
 
 class WebhookTests(SynchronousTestCase):

@@ -36,9 +36,8 @@ from relay.test.campaigns.faults.node import FaultNode
 from relay.test.campaigns.faults.raft_cluster import GROUPS, RaftCluster
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.session_faults import Token, revocation_problems
+from relay.test.campaigns.faults.settings import BALLAST_CHANNELS
 
-BALLAST_CHANNELS: Final = ("ballast.0", "ballast.3", "ballast.6")
-"""One in each Raft group that stores channels."""
 BALLAST_BYTES: Final = 1 << 17
 BALLAST_MESSAGES: Final = 32
 """Together enough for several snapshots of a group, after which its log no longer reaches back to a stopped node."""

@@ -135,8 +135,11 @@ class Campaign:
 
     async def _run_round(self, tag: str, fault: Fault, deployment: Deployment) -> None:
         begun_s = time.monotonic()
+        if fault.prepare is not None:
+            await fault.prepare(deployment)
         await self._for_all(lambda workload: workload.begin(tag))
         deployment.epochs_may_change = False
+        deployment.clocks_may_be_wrong = False
         scene = Scene(deployment, self.workloads, self.dice, await deployment.leader())
         await scene.before()
         try:

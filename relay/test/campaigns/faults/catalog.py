@@ -11,6 +11,7 @@ import attrs
 from relay.test.campaigns.faults import (
     data_faults,
     disk_faults,
+    log_faults,
     member_faults,
     network_faults,
     process_faults,
@@ -18,14 +19,16 @@ from relay.test.campaigns.faults import (
     session_faults,
 )
 from relay.test.campaigns.faults.data_faults import TARGETS
-from relay.test.campaigns.faults.deployment import SingleNode, Workers
+from relay.test.campaigns.faults.deployment import Deployment, SingleNode, Workers
+from relay.test.campaigns.faults.jobs import Jobs
 from relay.test.campaigns.faults.keys import Keys
 from relay.test.campaigns.faults.locks import Locks
 from relay.test.campaigns.faults.messages import Messages
 from relay.test.campaigns.faults.mqtt import MqttDevices
 from relay.test.campaigns.faults.presence import Presence
-from relay.test.campaigns.faults.raft_cluster import RaftCluster
+from relay.test.campaigns.faults.raft_cluster import RaftCluster, SmallLog
 from relay.test.campaigns.faults.redis_deployments import RedisCluster, RedisHistories, Sentinel, SingleRedis
+from relay.test.campaigns.faults.retained import RetainedValues
 from relay.test.campaigns.faults.retries import Retries
 from relay.test.campaigns.faults.rollbacks import Rollbacks
 from relay.test.campaigns.faults.scene import Scene
@@ -40,6 +43,7 @@ DEPLOYMENTS: Final = {
     "single": SingleNode,
     "workers": Workers,
     "cluster": RaftCluster,
+    "small-log": SmallLog,
     "redis": SingleRedis,
     "sentinel": Sentinel,
     "redis-cluster": RedisCluster,
@@ -56,6 +60,8 @@ WORKLOADS: Final = {
     "presence": Presence,
     "patterns": Patterns,
     "broadcasts": Broadcasts,
+    "jobs": Jobs,
+    "retained": RetainedValues,
     "terms": Terms,
 }
 
@@ -68,12 +74,14 @@ class Fault:
         run: Injects the fault, and repairs it.
         target: The part that a deployment must have.
         needs: The facility (network, strace or mount) without which the fault is skipped.
+        prepare: Runs before the round's clients start.
     """
 
     name: str
     run: Callable[[Scene], Awaitable[None]]
     target: str = "node"
     needs: str = ""
+    prepare: Callable[[Deployment], Awaitable[None]] | None = None
 
 
 def _of_both(name: str, run: Callable[..., Awaitable[None]], target: str, needs: str = "") -> list[Fault]:
@@ -90,6 +98,7 @@ _FAULTS: Final = (
     *_of_both("stop", process_faults.pause, "node"),
     *_of_both("term", process_faults.terminate, "node"),
     Fault("kill-all", process_faults.kill_all, "peers"),
+    Fault("stop-long", process_faults.pause_long, "peers"),
     Fault("stop-all", process_faults.pause_all, "peers"),
     Fault("kill-worker", process_faults.kill_worker, "workers"),
     Fault("stop-worker", process_faults.pause_worker, "workers"),
@@ -115,6 +124,7 @@ _FAULTS: Final = (
     *(Fault(f"lost-write-{kind}", partial(data_faults.lost_write, names=TARGETS[kind]), "raft") for kind in TARGETS),
     Fault("lost-writes", data_faults.lost_writes, "raft"),
     *_of_both("full", disk_faults.fill_disk, "disk", "mount"),
+    Fault("full-log", log_faults.keep_filling_log, "small log", prepare=log_faults.overfill_log),
     Fault("full-redis", redis_faults.fill_memory, "redis store"),
     *_of_both("sync-fails", disk_faults.fail_syncs, "raft", "strace"),
     *_of_both("sync-slow", disk_faults.slow_syncs, "disk", "strace"),
@@ -141,6 +151,7 @@ FAULTS: Final = {fault.name: fault for fault in _FAULTS}
 COMMON_FAULTS: Final = (
     "kill-leader",
     "stop-leader",
+    "stop-long",
     "kill-worker",
     "cut-leader",
     "cut-link",
@@ -149,6 +160,7 @@ COMMON_FAULTS: Final = (
     "clock-ahead",
     "clock-step",
     "full-leader",
+    "full-log",
     "full-redis",
     "sync-slow-leader",
     "sync-slow-redis",

@@ -30,6 +30,7 @@ async def wrong_clock(scene: Scene, offsets_s: Sequence[float]) -> None:
     node = scene.leader
     canaries = Canaries()
     await canaries.store(scene.follower)
+    scene.deployment.clocks_may_be_wrong = True
     clock = SteppedClock(node.folder)
     clock.set(offsets_s[0])
     await scene.restart(node, {"PYTHONPATH": str(node.folder)})

@@ -38,10 +38,23 @@ class Deployment:
         takeover_s: How long a node must be silent before the others have certainly taken over its work.
         error_words: What no node may log.
         epochs_may_change: Whether this round's fault is one after which durable histories get new epochs.
+        clocks_may_be_wrong: Whether this round's fault sets a node's clock.
     """
 
     parts: ClassVar[set[str]]
-    workloads = ("keys", "messages", "mqtt", "retries", "schedules", "locks", "presence", "patterns", "broadcasts")
+    workloads = (
+        "keys",
+        "messages",
+        "mqtt",
+        "retries",
+        "schedules",
+        "locks",
+        "presence",
+        "patterns",
+        "broadcasts",
+        "jobs",
+        "retained",
+    )
     size = 3
     takeover_s = 0.0
     memory_channels: tuple[str, ...] = MEMORY_CHANNELS
@@ -55,6 +68,7 @@ class Deployment:
         self.retired: list[FaultNode] = []
         self.workload_settings: list[dict[str, Any]] = []
         self.epochs_may_change = False
+        self.clocks_may_be_wrong = False
         self._services: dict[int, Callable[..., Awaitable[None]]] = {}
         self._listeners: list[asyncio.Server] = []
 

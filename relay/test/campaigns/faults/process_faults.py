@@ -9,6 +9,7 @@ import signal
 from collections.abc import Iterator
 from functools import partial
 
+from relay.test.campaigns.faults.jobs import DELAY_S_MAX
 from relay.test.campaigns.faults.scene import Scene
 
 
@@ -52,6 +53,13 @@ async def pause(scene: Scene, role: str) -> None:
     server = scene.victim(role)
     with _paused(scene, [server.pid, *server.child_pids()]):
         await scene.hold()
+
+
+async def pause_long(scene: Scene) -> None:
+    """Pause a node until the delayed jobs have become due that were cancelled in its absence."""
+    node = scene.leader
+    with _paused(scene, node.pids()):
+        await scene.hold(hold_s=DELAY_S_MAX)
 
 
 async def pause_worker(scene: Scene) -> None:

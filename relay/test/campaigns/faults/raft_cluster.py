@@ -16,6 +16,8 @@ GROUPS: Final = (1, 2, 3, 4)
 """The Raft groups. The first stores the keys, and the others store channels and queues."""
 SNAPSHOT_LOG_BYTES: Final = 1 << 20
 """Small enough for snapshots and log compaction to occur within one round under a heavy load."""
+SMALL_LOG_BYTES: Final = 256 << 20
+"""The lowest ``cluster.log_bytes_max`` that a node accepts."""
 
 
 class RaftCluster(NetworkedDeployment):
@@ -108,3 +110,14 @@ class RaftCluster(NetworkedDeployment):
             if time.monotonic() > until:
                 raise TimeoutError(f"no leader: {statuses}")
             await asyncio.sleep(POLL_S)
+
+
+class SmallLog(RaftCluster):
+    """A cluster with the smallest log. Its groups take snapshots as rarely as they do when they hold gigabytes."""
+
+    parts: ClassVar = {"small log"}
+
+    def settings_for(self, node: FaultNode) -> dict[str, Any]:
+        settings = super().settings_for(node)
+        settings["cluster"] |= {"log_bytes_max": SMALL_LOG_BYTES, "snapshot_log_bytes": SMALL_LOG_BYTES // 4}
+        return settings

@@ -8,26 +8,33 @@ CHANNELS: Final = ("kept.0", "kept.1", "kept.2")
 QUEUES: Final = ("jobs.1", "jobs.2", "jobs.3")
 """The names hash to slots in different Raft groups, so that each group has one channel and one queue."""
 MEMORY_CHANNELS: Final = ("recent.0", "recent.1", "recent.2")
+BALLAST_CHANNELS: Final = ("ballast.0", "ballast.3", "ballast.6")
+"""One in each Raft group that stores channels. They keep only their latest message."""
 KEPT_MAX: Final = 100_000
 """More messages than a channel gets in one round."""
 DAY_S: Final = 86_400
+JOB_LEASE_S: Final = 60
+"""The lease of the slow workers. It outlasts most faults, so their jobs must not be cancelled meanwhile."""
 JWT_SECRET: Final = "the secret that signs the fault campaign's tokens"
 UNLIMITED: Final = {"messages_max": 0, "bytes_max": 0}
 _KEPT: Final = {"messages_max": KEPT_MAX, "bytes_max": 0, "age_s_max": DAY_S}
 _QUEUE: Final = {"lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_max": 1000, "ttl_s": DAY_S}
-_ALLOWED: Final = {name: ["**"] for name in ("publish", "subscribe", "push", "consume")}
+_ALLOWED: Final = {name: ["**"] for name in ("publish", "subscribe", "push", "consume", "manage")}
 RULES: Final = {
     "channels": [
         *(
             {"pattern": f"{prefix}.*", "history": {"kind": "durable", **_KEPT}}
-            for prefix in ("kept", "still", "devices", "fresh")
+            for prefix in ("kept", "still", "devices", "fresh", "meters")
         ),
         {"pattern": "stream.*", "history": {"kind": "durable", **UNLIMITED}},
         {"pattern": "ballast.*", "history": {"kind": "durable", "messages_max": 1}},
         {"pattern": "recent.*", "history": {"kind": "memory", **_KEPT}},
     ],
     "history": {"recovery_messages_max": KEPT_MAX},
-    "queues": [{"pattern": f"{prefix}.*", **_QUEUE} for prefix in ("jobs", "parked", "tasks")],
+    "queues": [
+        *({"pattern": f"{prefix}.*", **_QUEUE} for prefix in ("jobs", "parked", "tasks")),
+        {"pattern": "chores.*", **_QUEUE, "lease_s": JOB_LEASE_S, "ttl_s": 0},
+    ],
     "auth": {
         "order": ["jwt", "anonymous"],
         "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],

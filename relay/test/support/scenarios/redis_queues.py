@@ -151,6 +151,15 @@ class RedisQueueScenarios(QueueContract):
         self.assertEqual(await self.count_queues_after(store, 60_000), 1)
         self.assertEqual(await self.count_queues_after(store, 10_000), 0)
 
+    async def test_ownership_is_confirmed_only_to_the_current_owner(self):
+        former = self.store()
+        current = self.store()
+        await former.partition.acquire()
+        await current.partition.acquire()
+        await current.partition.confirm_ownership()
+        with self.assertRaises(Unavailable):
+            await former.partition.confirm_ownership()
+
     async def test_former_owner_cannot_write(self):
         former = self.store()
         current = self.store()

@@ -1,5 +1,7 @@
 """Tests that the answers to a cancellation stay true while nodes are paused, cut off or replaced."""
 
+from functools import partial
+
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
@@ -161,6 +163,19 @@ class FreshnessTests(FaultCase):
         self.cluster.settle(FRESH_S + 1)
         self.assertEqual(self.received(worker), [])
 
+    def test_late_reply_to_a_write_is_no_proof(self):
+        worker = self.start_worker(1)
+        store = self.cluster.cores[1].queue_store
+        put = store.put
+        self.patch(
+            store, "put", lambda batch, done: put(batch, partial(self.cluster.clock.callLater, FRESH_S + 1, done))
+        )
+        self.cluster.connect(1).send(kinds.PUSH, "job", b"x", queue="jobs")
+        self.cluster.settle()
+        self.cluster.leader = 2
+        self.cluster.settle(FRESH_S + 2)
+        self.assertEqual(self.received(worker), [])
+
     def test_idle_leader_delivers_after_a_confirmation(self):
         worker = self.start_worker(1)
         offset = self.enqueue(delay_s=5)
@@ -269,6 +284,14 @@ class MissingNodeTests(FaultCase):
 
     def test_job_that_fell_due_just_after_the_takeover_may_be_running(self):
         offset = self.enqueue(delay_s=2)
+        self.cluster.partition(1)
+        self.cluster.elect(2, unaware=[1])
+        self.assertEqual(self.cancel(offset), "refused")
+
+    def test_retrying_job_may_be_with_a_worker_whose_lease_had_expired(self):
+        self.start_worker(1, lease_ms=1000)
+        offset = self.enqueue()
+        self.cluster.settle(2)
         self.cluster.partition(1)
         self.cluster.elect(2, unaware=[1])
         self.assertEqual(self.cancel(offset), "refused")
