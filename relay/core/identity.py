@@ -47,6 +47,8 @@ class Identity:
         wamp_listener: The label of the listener on which it did so.
         has_guest_realm: Whether it is a guest that no authenticator has assigned to its realm.
         is_from_cookie: Whether a cookie has repeated that login.
+        configured_subscriptions: Those of ``subscriptions`` that came only from a token issuer's or webhook's settings,
+            and so change with them.
     """
 
     user: str
@@ -79,6 +81,7 @@ class Identity:
     wamp_listener: str = ""
     has_guest_realm: bool = False
     is_from_cookie: bool = False
+    configured_subscriptions: tuple[str, ...] = ()
 
     @property
     def source_kind(self) -> str:

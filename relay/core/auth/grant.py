@@ -125,9 +125,8 @@ def identity_of(
             check_user(text, label)
     if grant.permissions is not None:
         permit = _shared_permit(grant.permissions)
-    subscriptions = grant.subscriptions
-    if user and user_subscriptions:
-        subscriptions += tuple(own_pattern(pattern, user) for pattern in user_subscriptions)
+    configured = further_subscriptions(grant.subscriptions, user_subscriptions, user)
+    subscriptions = grant.subscriptions + configured
     _check_patterns(subscriptions, SUBSCRIPTIONS_MAX)
 
     return Identity(
@@ -146,7 +145,16 @@ def identity_of(
         meta=grant.meta,
         authrole=grant.authrole or authrole,
         has_configured_authrole=bool(authrole) and not grant.authrole,
+        configured_subscriptions=configured,
     )
+
+
+def further_subscriptions(own: tuple[str, ...], patterns: tuple[str, ...], user: str) -> tuple[str, ...]:
+    """Return the channels that an issuer's or webhook's ``subscriptions`` add to those of a user's credential."""
+    if not user or not patterns:
+        return ()
+    channels = (own_pattern(pattern, user) for pattern in patterns)
+    return tuple(channel for channel in channels if channel not in own)
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)

@@ -23,7 +23,7 @@ from relay.config.auth import EVERYTHING, Auth, Permit
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator
 from relay.core.auth.dynamic import GuestAuthenticator, ProcedureAuthenticator, has_authenticator_for
-from relay.core.auth.grant import KeyReplaced
+from relay.core.auth.grant import KeyReplaced, further_subscriptions
 from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.static import StaticAuthenticator
@@ -57,6 +57,7 @@ class Entry:
     """The permissions, subscriptions and role that a configuration entry gives its sessions.
 
     ``subscriptions`` is None if the subscriptions come from the client's credential instead.
+    ``user_subscriptions`` are then added to those.
     """
 
     permit: Permit
@@ -64,6 +65,7 @@ class Entry:
     guest_permit: Permit | None = None
     authrole: str = ""
     guest_authrole: str = ""
+    user_subscriptions: tuple[str, ...] = ()
 
 
 @implementer(IAuthenticator)
@@ -140,14 +142,16 @@ class CredentialSources:
             permit = entry.guest_permit or permit
         if identity.own_permissions:
             permit = previous.permit
-        subscriptions = identity.subscriptions if entry.subscriptions is None else entry.subscriptions
+        subscriptions, configured = _current_subscriptions(identity, entry)
         if (permit is previous.permit or permit == previous.permit) and subscriptions == identity.subscriptions:
             return identity
 
         if _may_bind(previous.permit, identity) and not _may_bind(permit, identity):
             raise Unauthenticated(f"the permission `bind` for user {identity.user} was removed from the configuration")
         permissions = permissions_for(permit, identity.user).in_rooms(previous.rooms)
-        return attrs.evolve(identity, permissions=permissions, subscriptions=subscriptions)
+        return attrs.evolve(
+            identity, permissions=permissions, subscriptions=subscriptions, configured_subscriptions=configured
+        )
 
     def _resolve_unlisted_source(self, identity: Identity) -> Entry:
         """Return the entry for a source that is not in the table, or raise ``Unauthenticated``."""
@@ -195,11 +199,21 @@ class CredentialSources:
             self._add_authenticator(
                 authenticator,
                 source,
-                Entry(issuer.permissions, guest_permit=issuer.guest_permissions, authrole=issuer.authrole),
+                Entry(
+                    issuer.permissions,
+                    guest_permit=issuer.guest_permissions,
+                    authrole=issuer.authrole,
+                    user_subscriptions=issuer.subscriptions,
+                ),
             )
         elif isinstance(authenticator, CallOutAuthenticator):
             webhook = next(webhook for webhook in config.http if webhook.name == name)
-            entry = Entry(webhook.permissions, guest_permit=webhook.guest_permissions, authrole=webhook.authrole)
+            entry = Entry(
+                webhook.permissions,
+                guest_permit=webhook.guest_permissions,
+                authrole=webhook.authrole,
+                user_subscriptions=webhook.subscriptions,
+            )
             self._add_authenticator(authenticator, f"http:{name}", entry)
         elif isinstance(authenticator, StaticAuthenticator):
             for user in config.static:
@@ -241,6 +255,17 @@ def _with_current_role(identity: Identity, entry: Entry) -> Identity:
     if has_own_role or authrole == identity.authrole:
         return identity
     return attrs.evolve(identity, authrole=authrole, has_configured_authrole=True)
+
+
+def _current_subscriptions(identity: Identity, entry: Entry) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the identity's ``subscriptions`` and ``configured_subscriptions`` under the entry's settings."""
+    if entry.subscriptions is not None:
+        return entry.subscriptions, ()
+    own = identity.subscriptions
+    if identity.configured_subscriptions:
+        own = tuple(channel for channel in own if channel not in identity.configured_subscriptions)
+    configured = further_subscriptions(own, entry.user_subscriptions, identity.owner)
+    return own + configured, configured
 
 
 def _may_bind(permit: Permit, identity: Identity) -> bool:

@@ -308,7 +308,7 @@ def is_grant(path, value, parent):
     match path:
         case ("auth", "static" | "wamp" | "jwt", _) | (*_, "wamp", "cookie") | (*_, "http_bridges", _):
             return True
-        case (*_, "permissions", _, _) | (*_, "rules", _, "allow", _):
+        case (*_, "permissions", _, _) | (*_, "subscriptions", _) | (*_, "rules", _, "allow", _):
             return True
         case ("listeners", _) | (*_, "wamp", "realms" | "methods", _):
             return len(parent) > 1

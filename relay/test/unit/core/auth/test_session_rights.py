@@ -23,6 +23,7 @@ from relay.config.direct import Direct, Turn
 from relay.core.collaborators import HubCollaborators
 from relay.core.permissions import Permissions
 from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.persistence import CORE_PART, decode_core_state
 from relay.core.system_topics import NAME as SYSTEM
 from relay.core.system_topics import SystemTopics
@@ -227,6 +228,25 @@ class ReloadTests(RightsCase):
         self.succeeds(guest, kinds.PUBLISH, "a.1")
         # The C fast path compares this object with the one that it last saw allowed.
         self.assertIsNot(guest.connection.session.identity.permissions, before)
+
+    def test_subscriptions_of_the_issuer_are_replaced(self):
+        self.node.reload(jwt=issuer(subscriptions=["staff"]))
+        guest = self.core.connect(token=token("ann", {}))
+        self.node.reload(jwt=issuer(subscriptions=["user.{user}"]))
+        self.assertEqual(list(guest.connection.session.subscriptions), ["user.ann"])
+
+    def test_subscriptions_in_the_token_stay(self):
+        self.node.reload(jwt=issuer(subscriptions=["staff"]))
+        guest = self.core.connect(token=token("ann", {}, subscriptions=["staff"]))
+        self.node.reload(jwt=issuer())
+        self.assertEqual(list(guest.connection.session.subscriptions), ["staff"])
+
+    def test_stored_identity_knows_which_subscriptions_were_configured(self):
+        self.node.reload(jwt=issuer(subscriptions=["staff"]))
+        identity = self.core.connect(token=token("ann", {})).connection.session.identity
+        record = msgspec.msgpack.decode(msgspec.msgpack.encode(IdentityRecord.of(identity)), type=IdentityRecord)
+        self.node.reload(jwt=issuer())
+        self.assertEqual(self.core.sessions.rights.revalidate(record.identity()).subscriptions, ())
 
     def test_permissions_in_the_token_are_not_replaced(self):
         guest = self.core.connect(token=token("ann", {"publish": ["b.*"]}))
