@@ -45,8 +45,8 @@ class SiteComparison(Comparison):
         for resource in filter(None, (self.outputs, *self._connections.values())):
             resource.close()
 
-    def ask(self, actor, question, subject, expected, actual, key=None):
-        self.answers[question, key or f"{subject} by {actor.client.name}"] = actual
+    def ask(self, actor, question, subject, expected, actual):
+        self.answers[question, repr(subject)] = actual
         self.compare(actor, question, subject, expected, actual)
 
     def judge(self, actor, action, name, actual):
@@ -106,7 +106,10 @@ class SiteComparison(Comparison):
         is_accepted = actor.client.log_in(address, self._as_sent(attempt, address.web))
         self.check_tenants(attempt)
         login = self.model.log_in(attempt)
-        self.ask(actor, _describe(attempt), attempt, login is not None, is_accepted, key=id(attempt))
+        # A configured user's name is closed to guests, so removing the user opens it.
+        is_named_guest = attempt.user and not attempt.has_credential
+        check = self.compare if is_named_guest else self.ask
+        check(actor, _describe(attempt), attempt, login is not None, is_accepted)
         if login is None:
             self.remove(actor)
         return login
@@ -207,7 +210,7 @@ class SiteComparison(Comparison):
             is_allowed = actor.client.provide(name)
             if is_allowed:
                 actor.client.withdraw_last()
-            self.ask(
+            self.compare(
                 actor, "register auth procedure", name, self.model.may(actor.session, "register", name), is_allowed
             )
 
@@ -242,7 +245,7 @@ class SiteComparison(Comparison):
         self.actors.append(Actor(client))
         with self.acting(self.actors[-1]) as actor:
             is_served = client.send(request, text, self.model.now)
-            self.ask(actor, f"HTTP {request.path}", request, realm is not None, is_served, key=id(request))
+            self.ask(actor, f"HTTP {request.path}", request, realm is not None, is_served)
             self.remove(actor)
         self.await_everybody(text)
 

@@ -291,7 +291,7 @@ class SiteMachine(SiteComparison):
             self.search.counts["grant", "removed"] += 1
             for question, is_allowed in after.items():
                 if is_allowed and before.get(question) is False:
-                    self.report(f"removing a grant allowed more: {question[0]}", str(question[1]))
+                    self.report(f"removing a grant allowed more: {question[0]}", question[1])
 
 
 class ImportedSiteMachine(SiteMachine):

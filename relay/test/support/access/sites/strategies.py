@@ -302,8 +302,8 @@ PARTS = (
 def is_grant(path, value, parent):
     """Return whether the value at ``path`` only grants access, so that removing it must not allow anything more.
 
-    The manual says that an empty list of realms, methods or roles has another meaning, that a webhook also refuses the
-    logins that later authenticators would accept, and that an authenticator for guests restricts anonymous access.
+    The manual says that an empty list of realms, methods or roles has another meaning, and that a webhook or procedure
+    also refuses the logins that later authenticators would accept.
     """
     match path:
         case ("auth", "static" | "wamp" | "jwt", _) | (*_, "wamp", "cookie") | (*_, "http_bridges", _):
@@ -312,8 +312,6 @@ def is_grant(path, value, parent):
             return True
         case ("listeners", _) | (*_, "wamp", "realms" | "methods", _):
             return len(parent) > 1
-        case (*_, "authenticators", _):
-            return len(parent) > 1 and value["method"] != "anonymous"
         case (*_, "roles", _):
             return len(parent) > 1 and not {"rules", "authorizer"} & set(value)
     return False

@@ -64,7 +64,8 @@ class Token(Record):
     text: str = field(default="", compare=False)
 
     def __repr__(self):
-        return f"Token({self.key[0]}, { ({name: str(value)[:80] for name, value in self.claims.items()}) })"
+        claims = {name: str(value)[:80] for name, value in self.claims.items()}
+        return f"Token({self.key[0]}, {self.text[-8:]}, {claims})"
 
 
 @dataclass(frozen=True, repr=False)
@@ -152,7 +153,7 @@ class Cookie:
 
     def __repr__(self):
         identity = self.login.identity
-        return f"{self.name} of {identity.user!r} in {identity.realm} by {identity.source} on {identity.listener}"
+        return f"{self.name}={self.value[:8]} of {identity.user!r} in {identity.realm}, by {identity.source}"
 
 
 @dataclass(frozen=True, repr=False)
