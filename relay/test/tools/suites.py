@@ -56,6 +56,7 @@ EXTENDED_MODULES = frozenset(
         "test_service_manager",
         "test_slot_nodes",
         "test_start",
+        "test_stored_operations",
         "test_subscription_tokens",
         "test_testing",
         "test_tracing_process",
