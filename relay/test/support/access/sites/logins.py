@@ -112,8 +112,12 @@ class Logins:
     def _listener_admits(self, identity):
         """Apply ``wamp.methods`` and ``wamp.realms``. A guest's method is ``anonymous``, whichever it offered."""
         attempt = identity.attempt
-        if attempt.protocol != "wamp" or identity.listener not in self.listeners:
+        if identity.listener not in self.listeners:
             return True
+        if attempt.protocol != "wamp":
+            wamp = self.listeners[identity.listener].get("wamp", {})
+            is_held = identity.source == "anonymous" and wamp.get("conventions") == "crossbar" and "realms" in wamp
+            return not is_held or identity.realm in wamp["realms"]
         if not identity.is_guest and attempt.method != "anonymous":
             return self._accepts_method(identity.listener, attempt.method)
         is_assigned = not identity.is_guest and attempt.realm not in (identity.realm, "realm1")
