@@ -90,6 +90,7 @@ class Jobs(Workload):
             await self._enqueue(site, queue)
             for _ in range(2):
                 await self._enqueue(site, queue, self._dice.uniform(0, DELAY_S_MAX))
+            await self._enqueue(site, queue, DAY_S)  # This one can be cancelled even while a node is missing.
 
         await asyncio.gather(*(fill(f"{prefix}-{number}") for number in range(QUEUES_PER_SITE)))
 

@@ -56,8 +56,9 @@ async def pause(scene: Scene, role: str) -> None:
 
 
 async def pause_long(scene: Scene) -> None:
-    """Pause a node until the delayed jobs have become due that were cancelled in its absence."""
+    """Pause the leader of the queues until the delayed jobs that were cancelled meanwhile have become due."""
     node = scene.leader
+    await scene.deployment.lead(node)
     with _paused(scene, node.pids()):
         await scene.hold(hold_s=DELAY_S_MAX)
 
