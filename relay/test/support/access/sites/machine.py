@@ -117,6 +117,13 @@ class SiteMachine(SiteComparison):
         identity = cookie.login.identity
         return Attempt(identity.attempt.visit, method="cookie", realm=identity.realm, cookie=cookie)
 
+    def repeatable_attempts(self):
+        """Yield the latest attempts, except for ``realm1`` where that is no longer the listener's own realm."""
+        for attempt in self.attempts[-REPEATED_MAX:]:
+            listener = self.model.logins.listeners.get(attempt.visit.listener, {})
+            if attempt.realm != "realm1" or "realms" not in listener.get("wamp", {}):
+                yield attempt
+
     def try_cookies(self, node):
         for cookie in self.cookies[-REPEATED_MAX:]:
             self.try_login(self._attempt_with(cookie), node)
@@ -223,7 +230,7 @@ class SiteMachine(SiteComparison):
         self.nodes.set_clock(self.model.now)
         self.clients_get_exactly_what_they_may_read()
         self.try_cookies(node)
-        for attempt in self.attempts[-REPEATED_MAX:]:
+        for attempt in self.repeatable_attempts():
             if attempt.token:
                 self.try_login(attempt, node)
 
@@ -249,7 +256,7 @@ class SiteMachine(SiteComparison):
     def survey(self):
         """Repeat the latest logins and requests, and let every session try everything. Return the answers."""
         self.answers = {}
-        for attempt in self.attempts[-REPEATED_MAX:]:
+        for attempt in self.repeatable_attempts():
             self.try_login(attempt, 0)
         self.try_cookies(0)
         for request, node in self.http_requests[-REPEATED_MAX:]:
