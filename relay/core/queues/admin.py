@@ -164,11 +164,11 @@ class QueueAdmin:
         paused = command.op == "pause"
         queue = self._registry.get(session.realm.name, name)
         was_paused = queue.paused
-        queue.paused = paused
+        queue.set_paused(paused)
 
         def stored(error: errors.RelayError | None) -> None:
             if error is not None:
-                queue.paused = was_paused
+                queue.set_paused(was_paused)
                 self._hub.send_error(session, message, error)
             else:
                 self._reply(session, message, {"paused": paused})

@@ -7,7 +7,8 @@ holds the whole queue, there is nothing else to do. Otherwise, there are up to t
 - A *scan* fills the window's ``PriorityIndex``. New messages are added to that as they are stored.
 - A read of *candidates* loads the messages that the index has found.
 
-Surveys and scans happen only when the window needs nothing else. A new window waits for them for up to ``WAIT_S_MAX``.
+Surveys and scans happen only when the window needs nothing else. A new window waits for them for up to ``WAIT_S_MAX``,
+and so does that of a resumed queue, which has read nothing during its pause.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Lookahead:
             return True
         if not priority or not self._needs_search(queue, window):
             return False
-        return self._registry.clock.seconds() < window.created_at + WAIT_S_MAX
+        return self._registry.clock.seconds() < window.started_at + WAIT_S_MAX
 
     def note_put(self, queue: Queue, put: QueuePut) -> None:
         """Record a new message, after it has been offered to the window."""

@@ -226,6 +226,12 @@ class Queue:
         registry = self.registry
         return QueueWindow(self.rule.window, self.rule.window_bytes, registry.memory, registry.clock.seconds())
 
+    def set_paused(self, paused: bool) -> None:
+        """Pause or resume the queue in memory. Call ``run`` afterwards."""
+        if self.paused and not paused and self.window is not None:
+            self.window.started_at = self.registry.clock.seconds()
+        self.paused = paused
+
     def leave(self, consumer: Consumer, reason: str) -> None:
         """Remove a consumer, and requeue the messages that it holds."""
         consumer.stopped = True

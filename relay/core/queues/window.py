@@ -173,7 +173,6 @@ class QueueWindow:
         "bytes_max",
         "caught_up",
         "counts",
-        "created_at",
         "cursor",
         "delayed",
         "drained_keys",
@@ -193,12 +192,13 @@ class QueueWindow:
         "skipped_delays",
         "skipped_keys",
         "stale",
+        "started_at",
         "total_bytes",
     )
 
-    def __init__(self, size: int, bytes_max: int, memory: MemoryUsage, created_at: float) -> None:
+    def __init__(self, size: int, bytes_max: int, memory: MemoryUsage, started_at: float) -> None:
         self.size = size
-        self.created_at = created_at
+        self.started_at = started_at  # when the window was created, or its queue last resumed
         self.priority_index: PriorityIndex | None = None
         self.memory = memory
         self.total_bytes = 0
@@ -499,6 +499,15 @@ class QueueWindow:
         self.cursor = min(self.cursor, number - 1)
         self.caught_up = False
 
+    def _unblock(self, entry: WindowEntry) -> None:
+        # A message that has failed can be loaded behind an earlier one that was delayed or dead at the time.
+        registry = entry.queue.registry
+        if entry.deliveries and entry.due_ms > registry.now_ms():
+            self.move(entry, RETRYING)
+            registry.loader.set_timer(entry, registry.now_ms())
+        else:
+            self.make_ready(entry)
+
     def _leave_key_queue(self, entry: WindowEntry) -> WindowEntry | None:
         key = entry.key
         key_queue = self.key_queues.get(key)
@@ -513,7 +522,7 @@ class QueueWindow:
         if key_queue.others:
             key_queue.first = first = heapq.heappop(key_queue.others)
             if first.state == BLOCKED:
-                self.make_ready(first)
+                self._unblock(first)
             return first
 
         del self.key_queues[key]

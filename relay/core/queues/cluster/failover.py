@@ -78,7 +78,7 @@ class QueueFailover:
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Pause or resume a queue because of a command that the previous leader submitted to the Raft log."""
         target = self._queues.registry.get(realm, queue)
-        target.paused = paused
+        target.set_paused(paused)
         target.run()
 
     def on_late_settlement(self, settle: QueueSettlement) -> None:

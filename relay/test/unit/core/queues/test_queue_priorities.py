@@ -64,6 +64,15 @@ class OrderTests(PriorityCase):
         self.start_worker()
         self.assertEqual(self.work(len(expected)), expected)
 
+    def test_urgent_job_that_arrived_during_a_pause_comes_first(self):
+        self.start_worker()
+        self.core.command(self.producer, "pause")
+        self.put_backlog()
+        urgent = self.put(0, "a")
+        self.core.clock.advance(2 * lookahead.WAIT_S_MAX)
+        self.core.command(self.producer, "resume")
+        self.assertEqual(self.work(1), [urgent])
+
     def test_order_is_the_same_after_a_restart(self):
         expected = self.put_mixture()
         self.restart()
@@ -114,6 +123,22 @@ class OrderTests(PriorityCase):
 
 
 class OrderingKeyTests(PriorityCase):
+    def test_retry_keeps_its_backoff_behind_a_delayed_job_that_has_become_due(self):
+        delayed = self.put(1, "a", deliver_at=self.time_after(10))
+        failing = self.put(1, "a")
+        self.start_worker()
+        self.worker.send(kinds.NACK, "jobs", {"delay_ms": 60_000}, offset=failing)
+        self.core.turn()
+        self.core.clock.advance(20)
+        self.restart()
+        self.core.clock.advance(20)
+
+        self.start_worker()
+        self.assertEqual(self.work(1), [delayed])
+        self.assertEqual(self.core.deliveries(self.worker), [])
+        self.core.clock.advance(60)
+        self.assertEqual(self.work(1), [failing])
+
     def test_job_overtakes_those_with_other_keys(self):
         for number in range(BACKLOG):
             self.put(1, f"user{number}")
