@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from relay.wire.handshake import Hello, WampHello
 
 NAME: Final = "cookie"
+DEFAULT_NAME: Final = "cbtid"
 TOKEN_PREFIX: Final = "cookie:"
 LOOK_UP: Final = "cookies.look_up"
 FORGET: Final = "cookies.forget"
@@ -121,7 +122,8 @@ class CookieLogins:
         if len(self._previous_keys) >= COOKIES_MAX:
             del self._previous_keys[next(iter(self._previous_keys))]
         expires_at = self._hub.unix_time() + settings.lifetime_s
-        self._previous_keys[_key_of(new_cookie, listener)] = _Replaced(_key_of(previous, listener), expires_at)
+        replaced = _Replaced(_key_of(previous, listener, settings), expires_at)
+        self._previous_keys[_key_of(new_cookie, listener, settings)] = replaced
 
     def log_out(self, session: Session) -> None:
         """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
@@ -197,7 +199,8 @@ class CookieLogins:
         if not cookie:
             return None
         forget_count = self._forget_count
-        identity = await self._find_login(_key_of(cookie, peer.listener), _key_of(_issued_cookie(peer), peer.listener))
+        new_key = _key_of(_issued_cookie(peer), peer.listener, settings)
+        identity = await self._find_login(_key_of(cookie, peer.listener, settings), new_key)
         if identity is None:
             return None
         if self._forget_count != forget_count:
@@ -251,7 +254,7 @@ class CookieLogins:
         cookie = _issued_cookie(peer)
         if not cookie:
             return identity
-        key = _key_of(cookie, peer.listener)
+        key = _key_of(cookie, peer.listener, settings)
         if identity.user:  # Whoever has logged in now, the previous user must not come back.
             self._previous_keys.pop(key, None)
         if not identity.is_from_cookie:
@@ -348,6 +351,11 @@ def _find_cookie(header: bytes, name: str) -> str:
     return ""
 
 
-def _key_of(cookie: str, listener: str) -> str:
-    """Return the key of a cookie on the client's listener. It does not reveal the cookie to other processes."""
-    return hashlib.sha256(repr((listener, cookie)).encode()).hexdigest()
+def _key_of(cookie: str, listener: str, settings: LoginCookie) -> str:
+    """Return the key of a cookie on the client's listener. It does not reveal the cookie to other processes.
+
+    A value is valid only under the name with which it was issued. Under a former name, it is forwarded like any other
+    cookie. The default name is left out, so that the key stays the one that nodes of version 0.5 use.
+    """
+    parts = (listener, cookie) if settings.name == DEFAULT_NAME else (listener, settings.name, cookie)
+    return hashlib.sha256(repr(parts).encode()).hexdigest()

@@ -121,3 +121,8 @@ class EndedLoginTests(WampLoginCase):
     def test_method_that_the_listener_no_longer_accepts(self):
         self.reload_listener(methods=["wampcra"], **COOKIES)
         self.assertEqual(self.valid_cookies(), [False, True])
+
+    def test_value_from_before_the_cookie_was_renamed(self):
+        self.reload_listener(cookie={"name": "login"})
+        self.assertIsNone(self.log_in("cookie", cookie=self.ann.cookie.replace("cbtid=", "login=")))
+        self.assertIsNotNone(self.come_back(self.log_in("ticket", "ann", "right")))
