@@ -18,6 +18,7 @@ from relay.store.wal.writer import GroupWrite, LogOptions
 from relay.test.campaigns.faults.canaries import differences
 from relay.test.campaigns.faults.command import create_parser
 from relay.test.campaigns.faults.data_faults import flip_bit, revert_pages
+from relay.test.campaigns.faults.holder_ledger import LOCK, FencedResource, Write, check_takeover
 from relay.test.campaigns.faults.job_ledger import Attempt, Cancellation, Job, find_problems
 from relay.test.campaigns.faults.jobs import FAILURE, compare_failure
 from relay.test.campaigns.faults.key_record import Record
@@ -313,6 +314,55 @@ class JobTests(SynchronousTestCase):
     def test_lost_failure_is_found(self):
         shown = ({"deliveries": 1, "last_error": FAILURE}, {"deliveries": 1}, {"last_error": FAILURE})
         self.assertEqual([len(compare_failure(Job("q", 0), job)) for job in shown], [0, 1, 1])
+
+
+class HolderTests(SynchronousTestCase):
+    def setUp(self):
+        self.resource = FencedResource()
+        self.write(1, (1, 5), at_s=1)
+
+    def write(self, node, token, at_s, is_certain=False):
+        self.resource.write(Write(LOCK, f"holder {node}", node, token, at_s, is_certain))
+
+    def assert_found(self, *texts):
+        problems = self.resource.take_problems()
+        self.assertEqual(len(problems), len(texts), problems)
+        for text, problem in zip(texts, problems, strict=True):
+            self.assertIn(text, problem)
+
+    def test_late_write_of_a_paused_holder_is_only_rejected(self):
+        self.write(2, (2, 1), at_s=8)
+        self.write(1, (1, 5), at_s=2, is_certain=True)
+        self.write(1, (1, 5), at_s=9)
+        self.assert_found()
+        self.assertEqual(self.resource.rejected, 2)
+
+    def test_repeated_token_is_found(self):
+        self.write(2, (1, 5), at_s=8)
+        self.assert_found("follows one with (1, 5)")
+
+    def test_accepted_former_holder_is_found(self):
+        self.write(2, (1, 4), at_s=8)
+        self.write(1, (1, 5), at_s=9)
+        self.assert_found("follows one with (1, 5)", "was accepted after its successor")
+
+    def test_two_holders_at_once_are_found(self):
+        self.write(2, (1, 6), at_s=8)
+        self.write(1, (1, 5), at_s=9, is_certain=True)
+        self.assert_found("still held it")
+
+    def test_successor_is_on_another_node_and_begins_after_the_fault(self):
+        self.write(2, (1, 6), at_s=8)
+        self.assertEqual(self.resource.successor(1, since_s=0).node, 2)
+        self.assertIsNone(self.resource.successor(2, since_s=2))
+
+    def test_late_successor_is_found(self):
+        successor = Write(LOCK, "holder", 2, (1, 6), 10)
+        self.assertEqual(len(check_takeover(successor, struck_s=2, led_s=2.5, allowed_s=7)), 1)
+
+    def test_time_without_a_leader_does_not_count(self):
+        successor = Write(LOCK, "holder", 2, (1, 6), 10)
+        self.assertEqual(check_takeover(successor, struck_s=2, led_s=3.5, allowed_s=7), [])
 
 
 class RetainedValueTests(SynchronousTestCase):

@@ -11,20 +11,22 @@ from relay.test.campaigns.faults.command import create_parser
 
 class SampleTests(SynchronousTestCase):
     def run_campaign(self, deployment, *arguments):
-        options = create_parser().parse_args(["--hold=0", *arguments])
+        # A busy machine delays a successor, so only the full campaign holds it to the promised time.
+        options = create_parser().parse_args(["--hold=0", "--grace=30", *arguments])
         figures = asyncio.run(Campaign(options, deployment).run())
         self.assertEqual(figures["problems"], [])
         self.assertTrue(figures["ok"])
         return figures
 
     def test_cluster_survives_the_loss_of_its_leader(self):
-        figures = self.run_campaign("cluster", "--how=kill-leader,cut-leader", "--rate=50")
+        figures = self.run_campaign("cluster", "--how=kill-leader,cut-leader,stop-holder", "--rate=50")
 
         self.assertGreater(figures["terms"]["seen"], 1, "no fault had an effect")
         self.assertGreater(figures["keys"]["acknowledged"], 0)
         self.assertGreater(figures["mqtt"]["acknowledged"], 0)
         self.assertGreater(figures["jobs"]["cancelled"], 0)
         self.assertGreater(figures["retained"]["publications"], 0)
+        self.assertGreater(figures["holders"]["task_holders"], 1)
         for kind in ("publications", "puts", "in_memory", "reads"):
             self.assertGreater(figures["messages"][kind], 0)
 

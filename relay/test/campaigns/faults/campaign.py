@@ -21,6 +21,7 @@ from relay.errors import RelayError
 from relay.test.campaigns.faults.catalog import DEPLOYMENTS, FAULTS, WORKLOADS, Fault
 from relay.test.campaigns.faults.clients import WAIT_S, cancel
 from relay.test.campaigns.faults.deployment import Deployment
+from relay.test.campaigns.faults.holders import has_plugin
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.workload import Workload
 from relay.test.support.requirements import missing
@@ -99,7 +100,7 @@ class Campaign:
         """Return the fault of each round, leaving out those that the deployment or this machine does not permit."""
         parts = DEPLOYMENTS[self.name].parts
         applicable = [FAULTS[name] for name in self.options.how if FAULTS[name].target in parts]
-        reasons = {need: self._why_missing(need) for need in {fault.needs for fault in applicable} if need}
+        reasons = {needs: self._why_any_missing(needs) for needs in {fault.needs for fault in applicable}}
         self.skipped = {fault.name: reasons[fault.needs] for fault in applicable if reasons.get(fault.needs)}
         possible = [fault for fault in applicable if fault.name not in self.skipped]
 
@@ -120,14 +121,20 @@ class Campaign:
         while self.acknowledged < self.options.acknowledged:
             yield filler
 
+    def _why_any_missing(self, needs: str) -> str | None:
+        return next(filter(None, map(self._why_missing, needs.split())), None)
+
     def _why_missing(self, need: str) -> str | None:
+        if need == "plugin":
+            return None if has_plugin(self.options.nodes_python) else "the installation of --python lacks the plugin"
         if need != "network":
             return missing(need)
         return "--no-namespaces" if self.options.no_namespaces else missing("namespaces")
 
     async def _start(self, deployment: Deployment) -> None:
         await deployment.prepare()
-        self.workloads = {name: WORKLOADS[name](deployment) for name in deployment.workloads}
+        names = [name for name in deployment.workloads if name != "holders" or not self._why_missing("plugin")]
+        self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()
         await deployment.healthy()

@@ -11,6 +11,7 @@ import attrs
 from relay.test.campaigns.faults import (
     data_faults,
     disk_faults,
+    holder_faults,
     log_faults,
     member_faults,
     network_faults,
@@ -20,6 +21,7 @@ from relay.test.campaigns.faults import (
 )
 from relay.test.campaigns.faults.data_faults import TARGETS
 from relay.test.campaigns.faults.deployment import Deployment, SingleNode, Workers
+from relay.test.campaigns.faults.holders import Holders
 from relay.test.campaigns.faults.jobs import Jobs
 from relay.test.campaigns.faults.keys import Keys
 from relay.test.campaigns.faults.locks import Locks
@@ -57,6 +59,7 @@ WORKLOADS: Final = {
     "rollbacks": Rollbacks,
     "schedules": Schedules,
     "locks": Locks,
+    "holders": Holders,
     "presence": Presence,
     "patterns": Patterns,
     "broadcasts": Broadcasts,
@@ -73,7 +76,7 @@ class Fault:
     Attributes:
         run: Injects the fault, and repairs it.
         target: The part that a deployment must have.
-        needs: The facility (network, strace or mount) without which the fault is skipped.
+        needs: The facilities (network, strace, mount or plugin) without which the fault is skipped, with spaces.
         prepare: Runs before the round's clients start.
     """
 
@@ -107,6 +110,9 @@ _FAULTS: Final = (
     *_of_both("mute", partial(network_faults.cut, ways="out"), "peers", "network"),
     Fault("cut-link", network_faults.cut_half, "peers", "network"),
     Fault("cut-long", network_faults.cut_until_unready, "peers", "network"),
+    Fault("kill-holder", holder_faults.kill, "peers", "plugin"),
+    Fault("stop-holder", holder_faults.pause, "peers", "plugin"),
+    Fault("cut-holder", holder_faults.cut, "peers", "plugin network"),
     Fault("loss", network_faults.lose_packets, "peers", "network"),
     *_of_both("narrow", network_faults.narrow, "raft", "network"),
     Fault("flood-leader", network_faults.flood, "raft"),
@@ -152,6 +158,7 @@ COMMON_FAULTS: Final = (
     "kill-leader",
     "stop-leader",
     "stop-long",
+    "stop-holder",
     "kill-worker",
     "cut-leader",
     "cut-link",

@@ -72,6 +72,7 @@ def add_load_options(parser: argparse.ArgumentParser) -> None:
     add("--seconds", type=float, default=0.0, help="begin no round after so many")
     add("--hold", type=float, default=1.0, help="seconds that faults last at most after the next write")
     add("--patience", type=float, default=WAIT_S, help="seconds within which beliefs must converge after a repair")
+    add("--grace", type=float, default=2.0, help="seconds beyond the lease within which a successor must start")
     add("--workers", type=_parse_count, default=1, help="clients of each node that write and read keys")
     add("--rate", type=float, default=20.0, help="single publications and puts a second, in all")
     add("--batched-rate", type=float, default=0.0, help="further publications a second, in batches")

@@ -49,6 +49,7 @@ class Deployment:
         "retries",
         "schedules",
         "locks",
+        "holders",
         "presence",
         "patterns",
         "broadcasts",

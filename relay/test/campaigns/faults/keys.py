@@ -284,7 +284,7 @@ class Watcher:
 
     def _take(self, answer: dict[str, Any]) -> None:
         for event in answer["events"]:
-            if event["type"] == "put":
+            if event["type"] == "put" and not event["key"].startswith("$election/"):
                 self.events.append((event["revision"], event["key"], event["value"].rstrip(PADDING)))
         self.revision = answer["revision"]
         self._told.set()

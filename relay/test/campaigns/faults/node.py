@@ -114,7 +114,7 @@ class FaultNode(ServerProcess):
         argv = twistd_command(file, self.python)
         if self.deployment.network is not None:
             argv = self.deployment.network.inside(self.node, argv)
-        environment = inherited()
+        environment = inherited() | {"FAULT_NODE": str(self.node)}
         if self.outdated:  # neither import this version's code, nor write to the other installation
             environment |= {"PYTHONPATH": "", "PYTHONDONTWRITEBYTECODE": "1"}
         self.spawn(argv, environment | self.environment)

@@ -51,7 +51,7 @@ async def kill_worker(scene: Scene) -> None:
 
 async def pause(scene: Scene, role: str) -> None:
     server = scene.victim(role)
-    with _paused(scene, [server.pid, *server.child_pids()]):
+    with paused(scene, [server.pid, *server.child_pids()]):
         await scene.hold()
 
 
@@ -59,23 +59,25 @@ async def pause_long(scene: Scene) -> None:
     """Pause the leader of the queues until the delayed jobs that were cancelled meanwhile have become due."""
     node = scene.leader
     await scene.deployment.lead(node)
-    with _paused(scene, node.pids()):
+    with paused(scene, node.pids()):
         await scene.hold(hold_s=DELAY_S_MAX)
 
 
 async def pause_worker(scene: Scene) -> None:
-    with _paused(scene, scene.leader.pids()[1:]):
+    with paused(scene, scene.leader.pids()[1:]):
         await scene.hold()
 
 
 async def pause_all(scene: Scene) -> None:
-    with _paused(scene, [pid for node in scene.deployment.nodes.values() for pid in node.pids()]):
+    with paused(scene, [pid for node in scene.deployment.nodes.values() for pid in node.pids()]):
         await asyncio.sleep(scene.deployment.takeover_s + scene.dice.uniform(0.5, 1.5))
     await scene.hold()
 
 
 @contextlib.contextmanager
-def _paused(scene: Scene, pids: list[int]) -> Iterator[None]:
+def paused(scene: Scene, pids: list[int]) -> Iterator[None]:
+    """Suspend processes for the duration of the ``with`` block."""
+
     def send(number: int) -> None:
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):

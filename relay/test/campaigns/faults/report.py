@@ -9,7 +9,7 @@ from typing import Any, Final
 from relay.test.campaigns.faults.campaign import OUTSIDE_ROUNDS
 from relay.test.campaigns.faults.catalog import DEPLOYMENTS, FAULTS
 
-TIMES: Final = ("write", "publish", "back")
+TIMES: Final = ("write", "publish", "back", "takeover")
 
 
 def print_details(figures: dict[str, Any]) -> None:

@@ -98,6 +98,7 @@ class Scene:
         self.began_s = 0.0
         self.struck_s = 0.0
         self.injected = 0
+        self.takeovers_s: list[float] = []
         self.cleanups: list[Callable[[], Awaitable[None]]] = []
         """Called after the round's checks."""
 
@@ -151,13 +152,14 @@ class Scene:
         return all(workload.recovered_s(self.struck_s) is not None for workload in self.workloads.values())
 
     def recovery_times_s(self) -> dict[str, list[float]]:
-        """Return the times until a write, a publication to every channel, and each subscriber's recovery."""
+        """Return the times until a write, a publication to every channel, each recovery and each takeover."""
         if self.keys is None or self.messages is None or not self.has_recovered():
             return {}
         return {
             "write": [self.keys.recovered_s(self.struck_s) - self.began_s],
             "publish": [self.messages.recovered_s(self.struck_s) - self.began_s],
             "back": [seconds for follower in self.messages.followers for seconds in follower.back_s],
+            "takeover": self.takeovers_s,
         }
 
     @contextlib.contextmanager
