@@ -41,6 +41,7 @@ from relay.interfaces import INode, IPeer
 from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.plugin_runner import EAGER, PluginRunner, asyncio_advice, runner_for
+from relay.util.start_gate import NO_GATES, StartGate, StartGates
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import matches
@@ -75,7 +76,7 @@ Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 class PluginHook:
     """Wraps one hook of one plugin to time it, count its errors and convert them to ``RelayError``."""
 
-    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "label", "sees_in_process")
+    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "label", "sees_in_process", "start_gate")
 
     def __init__(
         self,
@@ -89,6 +90,8 @@ class PluginHook:
         self.label = label
         self.sees_in_process = False
         """Whether the hook also runs for in-process sessions."""
+        self.start_gate: StartGate | None = None
+        """The gate that holds the hook until its plugin has started, if any."""
         self._is_awaited = awaited
         self._function = runner.adapt(function)
         self._timer = operations
@@ -102,6 +105,8 @@ class PluginHook:
         # The first argument is the session, except in ``accept`` and ``tick``.
         if args and getattr(args[0], "is_in_process", False) and not self.sees_in_process:
             return None
+        if self.start_gate is not None and not self.start_gate.is_open:
+            return Deferred.fromCoroutine(self._call_once_started(self.start_gate, args))
         timer = self._timer
         started_at = timer.now()
         try:
@@ -120,6 +125,11 @@ class PluginHook:
                 timer.on_hook(self.label, args, result, spent_s)
             return result
         return Deferred.fromCoroutine(self._await_result(result, started_at, args))
+
+    async def _call_once_started(self, gate: StartGate, args: tuple[Any, ...]) -> Result:
+        await gate.wait(may_time_out=self._is_awaited)
+        result = self(*args)
+        return await result if isinstance(result, Deferred) else result
 
     async def _await_result(self, result: Any, started_at: float, args: tuple[Any, ...]) -> Result:
         timer = self._timer
@@ -212,9 +222,16 @@ class Hooks:
 
     __slots__ = ("__dict__", "__weakref__", *MESSAGE_HOOKS)  # the fast path reads these slots
 
-    def __init__(self, clock: IReactorTime, slow_operation_ms: int = 100, plugins: Iterable[Any] = ()) -> None:
+    def __init__(
+        self,
+        clock: IReactorTime,
+        slow_operation_ms: int = 100,
+        plugins: Iterable[Any] = (),
+        start_gates: StartGates = NO_GATES,
+    ) -> None:
         # Plugins are typed as Any because all their hooks are optional (see IRelayPlugin).
         self._clock = clock
+        self._start_gates = start_gates
         self._timer = CallTimer(clock, slow_operation_ms)
         self._tick_loops: list[LoopingCall] = []
         self._built_in_ids: set[int] = set()
@@ -285,6 +302,8 @@ class Hooks:
                 await self._stop_plugins(self._plugins[:number])
                 advice = asyncio_advice(error)
                 raise ConfigError(f"the plugin {plugin.name} failed to start: {error}{advice}") from error
+            if id(plugin) in self._start_gates:
+                self._start_gates[id(plugin)].open()
 
         for plugin in self._plugins:
             tick = self._combine_ticks(self._collect_steps("tick", [plugin])) if hasattr(plugin, "tick_s") else None
@@ -298,6 +317,8 @@ class Hooks:
     async def stop(self) -> None:
         """Cancel running hooks, then stop all plugins in reverse order."""
         self._timer.stop()
+        for gate in self._start_gates.values():
+            gate.abandon()
         for tick_loop in self._tick_loops:
             tick_loop.stop()
         self._tick_loops = []
@@ -339,6 +360,7 @@ class Hooks:
             else:
                 steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns, runner))
             steps[-1].sees_in_process = id(plugin) in self._built_in_ids
+            steps[-1].start_gate = self._start_gates.get(id(plugin))
         return steps
 
     @staticmethod
@@ -381,7 +403,8 @@ class Hooks:
 
         def tick(now_s: float) -> None:
             for step in steps:
-                if step not in self._ticking:
+                has_started = step.start_gate is None or step.start_gate.is_open
+                if has_started and step not in self._ticking:
                     deferred = self._start_notification(step, (now_s,))
                     if deferred is not None:
                         self._ticking.add(step)

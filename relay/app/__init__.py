@@ -48,6 +48,7 @@ from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.plugin_runner import EAGER, PluginRunner, runner_for
 from relay.util.plugin_runner import use_asyncio as use_asyncio
+from relay.util.start_gate import NO_GATES, StartGate, StartGates
 from relay.wire import kinds
 from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
 from relay.wire.message import Message
@@ -157,10 +158,17 @@ catch ``GeneratorExit`` too.
 class Method:
     """A handler method together with the decoder for its arguments."""
 
-    __slots__ = ("arguments", "function", "label", "start", "stream", "takes_context", "where")
+    __slots__ = ("arguments", "function", "label", "start", "start_gate", "stream", "takes_context", "where")
 
-    def __init__(self, found: RouteSpec, built_in: bool = False, runner: PluginRunner = EAGER) -> None:
+    def __init__(
+        self,
+        found: RouteSpec,
+        built_in: bool = False,
+        runner: PluginRunner = EAGER,
+        start_gate: StartGate | None = None,
+    ) -> None:
         self.start = runner.start
+        self.start_gate = start_gate
         self.label = found.names[0] or "**"
         self.where = found.where
         self.function = runner.adapt(found.function)
@@ -192,7 +200,18 @@ class Route:
         method = self.puller
         if method is None or method.takes_context:
             return None
-        return _build_fast_handler(self._application, method, bytes_max)
+        handler = _build_fast_handler(self._application, method, bytes_max)
+        gate = method.start_gate
+        if gate is None or gate.is_open:
+            return handler
+
+        def handle_once_started(body: bytes, codec: int) -> object:
+            if gate.is_open:
+                return handler(body, codec)
+            message = Message(kinds.PULL, self._name, body, codec)
+            return lambda session, answer: self.pull(session, message, answer)
+
+        return handle_once_started
 
     def push(self, session: Session, message: Message) -> None:
         method = self.pusher or self._application.unknown_method(self._name, "pusher")
@@ -254,7 +273,7 @@ class Application:
 
     # --- registration -------------------------------------------------------------------------------------------------
 
-    def use(self, plugins: Iterable[Any]) -> None:
+    def use(self, plugins: Iterable[Any], start_gates: StartGates = NO_GATES) -> None:
         """Register the handler objects that each plugin's ``routes()`` returns.
 
         If an object has a ``prefix`` attribute, it is used as the prefix of the object's route names.
@@ -265,7 +284,7 @@ class Application:
                 plugin_name = getattr(plugin, "name", type(plugin).__name__)
                 for instance in plugin.routes():
                     for spec in routes_of(instance, getattr(instance, "prefix", "")):
-                        self._add_route(spec, runner=runner)
+                        self._add_route(spec, runner=runner, start_gate=start_gates.get(id(plugin)))
                         if spec.pull and not spec.unknown:
                             self.plugin_by_procedure |= dict.fromkeys(spec.names, plugin_name)
 
@@ -292,8 +311,10 @@ class Application:
         spec = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
         self._add_route(spec, built_in=True)
 
-    def _add_route(self, spec: RouteSpec, built_in: bool = False, runner: PluginRunner = EAGER) -> None:
-        method = Method(spec, built_in, runner)
+    def _add_route(
+        self, spec: RouteSpec, built_in: bool = False, runner: PluginRunner = EAGER, start_gate: StartGate | None = None
+    ) -> None:
+        method = Method(spec, built_in, runner, start_gate)
         table = self._unknown_routes if spec.unknown else self._routes
         for name in spec.names:
             if name not in table:
@@ -350,6 +371,9 @@ class Application:
 
     def pull(self, method: Method, session: Session, message: Message, answer: IResponder) -> None:
         """Handle a call with ``method``, and send its result or error as the response. Never raises."""
+        if method.start_gate is not None and _must_wait(method.start_gate, session):
+            self._hold_call(method.start_gate, partial(self.pull, method, session, message, answer), answer)
+            return
         timer = self._timer
         started_at = timer.now()
         try:
@@ -365,6 +389,23 @@ class Application:
             answer.fail(self._error_for_caller(method, error, answer))
             return
         self._reply_when_ready(method, result, message.codec, started_at, session, answer)
+
+    def _hold_call(self, gate: StartGate, handle: Callable[[], None], answer: IResponder) -> None:
+        """Call ``handle`` once the plugin has started, or else fail the call."""
+        if self._stopping or len(self._running) >= self._running_max:
+            answer.fail(_unavailable_error(self))
+            return
+        held = self._track(gate.wait())
+        answer.on_cancel = held.cancel
+        held.addCallbacks(lambda _: handle(), lambda _: answer.fail(gate.error()))
+
+    def _hold_push(self, gate: StartGate, method: Method, session: Session, message: Message) -> None:
+        """Handle a push once the plugin has started. It counts as accepted, so it does not time out."""
+        if self._stopping or len(self._running) >= self._running_max:
+            raise _unavailable_error(self)
+        held = self._track(gate.wait(may_time_out=False))
+        held.addCallback(lambda _: self.push(method, session, message))
+        held.addErrback(self._handle_failure, method, None)
 
     def _reply_when_ready(
         self, method: Method, result: Any, codec: int, started_at: float, session: Session, answer: IResponder
@@ -400,6 +441,9 @@ class Application:
 
     def push(self, method: Method, session: Session, message: Message) -> None:
         """Handle a push with ``method``. Raises ``RelayError`` if it fails before it first suspends."""
+        if method.start_gate is not None and _must_wait(method.start_gate, session):
+            self._hold_push(method.start_gate, method, session, message)
+            return
         started_at = self._timer.now()
         try:
             context = self._begin_call(method, session, message)
@@ -544,6 +588,11 @@ def _build_fast_handler(application: Application, method: Method, bytes_max: int
         return partial(application._reply_when_ready, method, result, codec, timer.now() - elapsed_s)
 
     return direct
+
+
+def _must_wait(gate: StartGate, session: Session) -> bool:
+    # An in-process client may be calling from the ``start`` of this plugin, or of one that starts before it.
+    return not gate.is_open and not session.is_in_process
 
 
 def _unavailable_error(application: Application) -> Unavailable:

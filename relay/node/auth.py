@@ -219,6 +219,7 @@ class AuthService(NodeService):
             factories=[integration.authenticators for integration in BUILTIN_INTEGRATIONS],
             hook_format=hook_format,
             login_time=self.revocations.login_time,
+            start_gates=core.start_gates,
         )
 
 

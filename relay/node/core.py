@@ -43,6 +43,7 @@ from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
 from relay.util.platforms import runnable_seconds
 from relay.util.scheduler import Scheduler
+from relay.util.start_gate import create_start_gates
 from relay.util.version import installed_version
 
 if TYPE_CHECKING:
@@ -80,7 +81,8 @@ class CoreService(NodeService):
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers, node.host_plugins)
         self.plugin_settings = SettingsDistributor(self.plugins, config, reactor)
-        self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins)
+        self.start_gates = create_start_gates(self.plugins, reactor)
+        self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins, self.start_gates)
         self._flush_scheduler = Scheduler(reactor)  # Sending does not share its time with the hub's bulk work.
         self.flusher = Flusher(
             iteration_end_scheduler(reactor),
@@ -106,7 +108,7 @@ class CoreService(NodeService):
         connect = partial(_connect_in_process, node)
         self.node_api = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name, connect)
         self.application = Application(self.node_api, config.handlers, reactor, hub.metrics)
-        self.application.use(self.plugins)
+        self.application.use(self.plugins, self.start_gates)
         hub.add_local_providers(self.application.providers(), self.application.unknown())
         self._wamp_meta = meta_api.add_procedures(hub, self.router)
 

@@ -53,12 +53,13 @@ from relay.core.auth.sources import ConfiguredAuthenticator, CredentialSources
 from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
-from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated
+from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.log_throttle import LogThrottle
 from relay.util.plugin_runner import asyncio_advice, runner_for, uses_asyncio
 from relay.util.reactor_interface import IReactor
+from relay.util.start_gate import NO_GATES, StartGate, StartGates
 from relay.wire._http_hooks import HookFormat
 from relay.wire.handshake import Hello
 
@@ -189,6 +190,7 @@ class AuthenticatorChain:
         factories: Iterable[Callable[[Auth, Callable[[], float]], Iterable[ConfiguredAuthenticator]]] = (),
         hook_format: Callable[[str], HookFormat] | None = None,
         login_time: Callable[[], float] | None = None,
+        start_gates: StartGates = NO_GATES,
     ) -> None:
         self._pending_max = config.pending_max
         self._login_time = login_time or unix_time
@@ -198,7 +200,9 @@ class AuthenticatorChain:
         self.failures = 0
 
         self._chain: list[IAuthenticator] = [
-            _plugin_authenticator(plugin, reactor) for plugin in plugins if getattr(plugin, "authenticate", None)
+            _plugin_authenticator(plugin, reactor, start_gates.get(id(plugin)))
+            for plugin in plugins
+            if getattr(plugin, "authenticate", None)
         ]
         self._plugin_count = len(self._chain)
         has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
@@ -417,18 +421,24 @@ class AuthenticatorChain:
 class _AsyncioAuthenticator:
     """Runs the ``authenticate`` hook of a plugin that has ``@use_asyncio``."""
 
-    def __init__(self, plugin: Any, reactor: IReactor) -> None:
+    def __init__(self, plugin: Any, reactor: IReactor, start_gate: StartGate | None) -> None:
         self.name: str = plugin.name
         self._plugin = plugin
         self._runner = runner_for(plugin, reactor)
+        self._start_gate = start_gate
 
     async def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
+        if self._start_gate is not None:
+            try:
+                await self._start_gate.wait()
+            except Unavailable as error:
+                raise AuthUnavailable(str(error)) from error
         identity: Identity | None = await self._runner.call(self._plugin.authenticate, hello, peer)
         return identity
 
 
-def _plugin_authenticator(plugin: Any, reactor: IReactor) -> Any:
-    return _AsyncioAuthenticator(plugin, reactor) if uses_asyncio(plugin) else plugin
+def _plugin_authenticator(plugin: Any, reactor: IReactor, start_gate: StartGate | None) -> Any:
+    return _AsyncioAuthenticator(plugin, reactor, start_gate) if uses_asyncio(plugin) else plugin
 
 
 def _enables_anonymous(listener: Listener) -> bool:
