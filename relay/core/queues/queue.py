@@ -202,6 +202,9 @@ class Queue:
         self.occupied_until_ms = UNKNOWN_MS
         self.dead -= 1
         self.waiting += 1
+        # Its priority may be one that no other waiting message has.
+        if self.survey_cursor is None or self.survey_cursor >= number:
+            self.survey_cursor = number - 1
         if self.window is not None:
             self.window.missed = True
             self.window.rescan(number)

@@ -73,6 +73,16 @@ class OrderTests(PriorityCase):
         self.core.command(self.producer, "resume")
         self.assertEqual(self.work(1), [urgent])
 
+    def test_requeued_job_keeps_its_priority(self):
+        urgent = self.put(0)
+        self.start_worker()
+        self.core.deliveries(self.worker)
+        self.worker.send(kinds.NACK, "jobs", {"dead": True}, offset=urgent)
+        self.core.turn()
+        first, *_ = self.put_backlog()
+        self.core.command(self.producer, "requeue")
+        self.assertEqual(self.work(2), [first, urgent])
+
     def test_order_is_the_same_after_a_restart(self):
         expected = self.put_mixture()
         self.restart()
