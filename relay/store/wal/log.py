@@ -199,6 +199,8 @@ class WriteAheadLog:
 
         self._writer = LogWriter(active, preallocator, self.table.logs(), preallocator.oldest_sequence)
         self._completed_end = active, active.end
+        if self._room_after(active, active.end) < self.options.largest_batch_bytes:
+            preallocator.prepare()  # Otherwise the first entries could be refused before ``maintain`` has run.
         self._hint = SyncedHint(self._files, self.directory, active)
         self.counters.segments = preallocator.next_sequence - preallocator.oldest_sequence
 
