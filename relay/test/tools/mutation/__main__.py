@@ -50,7 +50,8 @@ def copy_checkout(copy):
     """Copy the sources, and return a Python that imports them, as do the nodes that it starts."""
     for name in ("relay", "twisted", "docs"):
         shutil.copytree(ROOT / name, copy / name)
-    shutil.copy(ROOT / "pyproject.toml", copy)
+    for name in ("pyproject.toml", "setup.py"):  # The tests with servers are skipped outside a checkout.
+        shutil.copy(ROOT / name, copy)
     environment = copy / ".venv"
     venv.create(environment, symlinks=True)
     packages = Path(sysconfig.get_path("purelib", vars={"base": environment}))

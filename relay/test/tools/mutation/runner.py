@@ -75,6 +75,8 @@ def _passes(test):
     signal.alarm(TIMEOUT_S)
     result = TestResult()
     unittest.TestSuite([test]).run(result)
+    for skipped, reason in result.skips:
+        print(f"{skipped.id()} is skipped: {reason}", file=sys.stderr)
     return result.wasSuccessful()
 
 

@@ -59,7 +59,10 @@ EXCLUDED_TESTS = re.compile("model|garbage|fastpath|storms|grpc_schema")
 SERVER_TESTS = (
     "test_crossbar_node",
     "test_redis_expiry_nodes",
+    "test_redis_membership",
+    "test_redis_move",
     "test_redis_nodes",
+    "test_redis_peers",
     "test_redis_rejoin",
     "test_redis_requirements",
     "test_redis_store_nodes",
