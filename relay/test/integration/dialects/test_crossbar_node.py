@@ -496,6 +496,13 @@ class HttpBridgeTests(NodeCase):
         _, result = self.post("/publish", topic="com.posted", args=[1], kwargs={"a": 2})
         self.assertEqual(subscriber.receive()[2:], [result["id"], {}, [1], {"a": 2}])
 
+    def test_publication_reaches_only_its_audience(self):
+        subscriber = self.user("service")
+        subscriber.ask(SUBSCRIBE, {}, "com.private")
+        for authid in ("ann", "service"):
+            self.post("/publish", topic="com.private", args=[authid], options={"eligible_authid": [authid]})
+        self.assertEqual(subscriber.receive()[4], ["service"])
+
     def test_call(self):
         provider = self.provide("com.add")
         connection = self.request("POST", "/call", json.dumps({"procedure": "com.add", "args": [1, 2]}))
@@ -515,6 +522,10 @@ class HttpBridgeTests(NodeCase):
 
     def test_malformed_body(self):
         self.assertEqual(self.post("/publish", topic="com.x", args=1)[0], 400)
+
+    def test_arguments_that_are_not_utf8(self):
+        response = self.request("POST", "/publish", b'{"topic": "com.x", "args": ["\xff"]}').getresponse()
+        self.assertEqual(response.status, 400)
 
     def test_signed_request(self):
         self.assertEqual(self.post_signed(), 200)

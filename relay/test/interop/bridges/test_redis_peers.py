@@ -3,20 +3,25 @@
 import os
 from functools import partial
 
+from msgspec import structs
 from twisted.internet.defer import Deferred
 
 from relay.cluster.routing.interest import PROCESS_KEY, UNLISTED
 from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.config import ChannelHistory, ChannelRule
 from relay.core.internode.lookups import process_id_of
 from relay.core.lifecycle_subjects import Subject, SubjectFinder
 from relay.errors import Unavailable
+from relay.node.redis.history_interest import HistoryInterest
+from relay.redis.history_feed import HistoryFeed
+from relay.redis.history_subscriber import RedisHistorySubscriber
 from relay.redis.state.name_table import RedisNameTable
 from relay.redis.transport import RedisTransport
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.peers_contract import PeersContract
 from relay.test.support.fixtures.core import FakeClient
-from relay.test.support.fixtures.redis import RedisTestCase
+from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.wire import kinds
 
 
@@ -186,3 +191,40 @@ class ReconciliationTests(LookupTestCase):
         self.isolate_from_running_peers()
         with self.assertRaisesRegex(Unavailable, "running node"):
             await SubjectFinder(core.hub, core.router.presence).find_absent({Subject("default", user="bob")})
+
+
+class HistoryInterestTests(LookupTestCase):
+    """A client that was told of its subscription before Redis had it would miss the publications in between."""
+
+    async def setUp(self):
+        self.cluster = await self.create_cluster()
+        hub = self.cluster.cores[1].hub
+        hub.reconfigure(
+            structs.replace(hub.config, channels=(ChannelRule(pattern="kept.*", history=ChannelHistory()),))
+        )
+        history = self.history(self.cluster.client)
+        subscriber = RedisHistorySubscriber(history, lambda *_: None, list, hub.clock, now_ms)
+        feed = HistoryFeed(self.cluster.client, history, subscriber, hub.clock)
+        feed.receives_all = False
+        self.subscribed_in_redis = Deferred()
+        self.patch(feed.shards, "flush", lambda: self.subscribed_in_redis)
+
+        self.cluster.settle(1.1)
+        self.ann, self.bob = (FakeClient(self.cluster.cores[node]) for node in (1, 2))
+        for client in (self.ann, self.bob):
+            client.send(kinds.HELLO, "", {}, seq=0)
+        await self.settle()
+        # Without this, the other processes' lack of the same rules would already be a reason to receive everything.
+        self.patch(HistoryInterest, "_review_peers", lambda interest: None)
+        HistoryInterest(hub, self.cluster.messages[1], feed).review()
+
+    async def test_pattern_is_confirmed_only_when_redis_sends_all_publications(self):
+        self.ann.send(kinds.SUBSCRIBE, "kept.*")
+        self.cluster.settle()
+        for channel in ("first", "second"):
+            self.bob.send(kinds.SUBSCRIBE, channel)
+            await self.until(lambda: self.cluster.settle() or self.bob.receive(kinds.REPLY))
+        self.assertEqual(self.ann.receive(kinds.REPLY), [])
+
+        self.subscribed_in_redis.callback(None)
+        await self.until(lambda: self.cluster.settle() or self.ann.receive(kinds.REPLY))

@@ -43,26 +43,31 @@ class RejoinTests(SynchronousTestCase):
         self.addCleanup(server.close)
         return server.start()
 
+    def create_node(self, number, settings):
+        """Return a node that has an ACL user of its own, named after its number."""
+        (acl,) = re.findall(r"^ACL SETUSER relay (.*)$", (DOCS / "integrations/redis.md").read_text(), re.MULTILINE)
+        self.on_all_servers("ACL", "SETUSER", f"n{number}", *acl.split())
+        login = {"redis": {"address": self.servers[0].address, "username": f"n{number}"}}
+        node = NodeProcess(merged(merged(SETTINGS, login), settings))
+        self.addCleanup(node.close)
+        return node
+
+    async def connect_to(self, node, cleanup):
+        endpoint = Endpoint(node, cleanup)
+        endpoint.port = node.stream
+        await until(lambda: is_ready(endpoint))
+        return endpoint
+
     def run_checks(self, servers, checks, *node_settings):
         """Run the checks with one node for each of ``node_settings``. The ACL user of the first is "n0"."""
         self.servers = servers
-        (acl,) = re.findall(r"^ACL SETUSER relay (.*)$", (DOCS / "integrations/redis.md").read_text(), re.MULTILINE)
-        nodes = []
-        for number, settings in enumerate(node_settings):
-            self.on_all_servers("ACL", "SETUSER", f"n{number}", *acl.split())
-            login = {"redis": {"address": servers[0].address, "username": f"n{number}"}}
-            nodes.append(NodeProcess(merged(merged(SETTINGS, login), settings)))
-            self.addCleanup(nodes[-1].close)
+        nodes = [self.create_node(number, settings) for number, settings in enumerate(node_settings)]
 
         async def run():
             await asyncio.gather(*(asyncio.to_thread(node.start) for node in nodes))
             for check in checks:
                 async with contextlib.AsyncExitStack() as cleanup:
-                    endpoints = [Endpoint(node, cleanup) for node in nodes]
-                    for endpoint in endpoints:
-                        endpoint.port = endpoint.node.stream
-                        await until(lambda endpoint=endpoint: is_ready(endpoint))
-                    await check(*endpoints)
+                    await check(*[await self.connect_to(node, cleanup) for node in nodes])
 
         asyncio.run(run())
         for node in nodes:
@@ -90,6 +95,9 @@ class RejoinTests(SynchronousTestCase):
             self.check_node_without_links_gives_up_its_queues,
         )
         self.run_checks([self.start_server()], checks, {}, {})
+
+    def test_node_that_starts_during_the_outage(self):
+        self.run_checks([self.start_server()], [self.check_watcher_learns_of_its_channels], {})
 
     def test_limits_of_a_new_channel(self):
         checks = (
@@ -188,6 +196,18 @@ class RejoinTests(SynchronousTestCase):
         with self.cut_off():
             await healthy.subscribe("room.1", user)
         await until(lambda: {("occupied", f"$user.{user}"), ("occupied", "room.1")} <= events)
+
+    async def check_watcher_learns_of_its_channels(self, victim):
+        events = set()
+        watcher = await when_available(victim.client)
+        await watcher.subscribe("room.*", lambda event: events.add((event.kind, event.name)), presence=True)
+
+        node = self.create_node(1, {})
+        with self.cut_off():
+            await asyncio.to_thread(node.start)
+            newcomer = await self.connect_to(node, victim.cleanup)
+            await newcomer.subscribe("room.1", new_user())
+        await until(lambda: ("occupied", "room.1") in events)
 
     async def check_logins_are_refused_but_sessions_stay(self, victim, healthy):
         states = []

@@ -1,0 +1,143 @@
+"""Tests for the details that ``relay store move-to-redis`` must carry over."""
+
+import asyncio
+import atexit
+import functools
+import json
+import subprocess
+import sys
+import urllib.request
+
+import msgspec
+from twisted.internet import reactor
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.aio import connect
+from relay.config import Config
+from relay.core.auth.revocation_entries import Revocation
+from relay.errors import RelayError
+from relay.interfaces.records import HistoryAppend, Retention
+from relay.node.redis.local_data import LocalData
+from relay.node.redis.move import DataMove
+from relay.test.support.fixtures.redis import RedisTestCase, now_ms
+from relay.test.support.polling import until
+from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.test.support.servers.redis_process import RedisProcess
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
+
+SETTINGS = {
+    "store": {"kind": "sqlite"},
+    "api": {"this_machine": "admin"},
+    "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 2}}],
+}
+
+
+def api(node, operation, **body):
+    with urllib.request.urlopen(f"{node.page}api/v1/{operation}", json.dumps(body).encode(), timeout=60) as response:
+        return json.load(response)
+
+
+async def create_state(node):
+    async with await connect(node.tcp) as client:
+        await client.call("$raft.put", {"key": "colour", "value": "blue"})
+        await client.publish("kept.door", "closed", flags=["retained"])
+        for value in ("knock", "ring"):
+            await client.publish("kept.door", value)
+        await client.publish("kept.chat", "hello")
+        await client.enqueue("once", "first", idempotency_key="order-1")
+        await client.enqueue("paused", "waiting")
+        api(node, "queue.pause", queue="paused")
+
+        await client.enqueue("failing", "poison")
+        await client.consume("failing", lambda job: job.nack(dead=True, reason="unreadable"))
+        await until(lambda: api(node, "queue.peek", queue="failing", dead=True)["messages"])
+
+
+@functools.cache
+def moved_node():
+    """Return a node on Redis, to which the data of its earlier run on SQLite has been moved."""
+    redis = RedisProcess()
+    atexit.register(redis.close)
+    node = NodeProcess(SETTINGS)
+    atexit.register(node.close)
+    asyncio.run(create_state(node.start()))
+    node.stop()
+
+    node.config |= {"store": {"kind": "redis"}, "redis": {"address": redis.start().address}}
+    node.write_config()
+    command = [sys.executable, "-m", "relay", "store", "move-to-redis", "--config", node.file, node.config["data"]]
+    subprocess.run(command, check=True, capture_output=True, timeout=120, env=inherited())
+    return node.start()
+
+
+class MovedDataTests(SynchronousTestCase):
+    def setUp(self):
+        self.node = moved_node()
+
+    def with_client(self, request):
+        async def run():
+            async with await connect(self.node.tcp) as client:
+                return await request(client)
+
+        return asyncio.run(run())
+
+    def peek(self, queue, **options):
+        return api(self.node, "queue.peek", queue=queue, **options)["messages"]
+
+    def test_key_keeps_its_value(self):
+        reply = self.with_client(lambda client: client.call("$raft.get", {"key": "colour"}))
+        self.assertEqual(reply.value["value"], "blue")
+
+    def test_retained_value_outlasts_the_history_that_it_was_part_of(self):
+        async def read_retained(client):
+            values = []
+            await client.subscribe("kept.door", lambda event: values.append(event.value), retained=True)
+            await client.publish("kept.door", "later")
+            return await until(lambda: values)
+
+        self.assertEqual(self.with_client(read_retained)[0], "closed")
+
+    def test_history_keeps_its_publications(self):
+        page = self.with_client(lambda client: client.history("kept.chat"))
+        self.assertEqual([event.value for event in page.events], ["hello"])
+
+    def test_idempotency_key_of_a_job_still_applies(self):
+        self.with_client(lambda client: client.enqueue("once", "first", idempotency_key="order-1"))
+        self.assertEqual(len(self.peek("once")), 1)
+
+    def test_paused_queue_stays_paused(self):
+        queues = api(self.node, "queue.list")["queues"]
+        self.assertEqual([queue["queue"] for queue in queues if queue["paused"]], ["paused"])
+
+    def test_dead_letter_stays_dead(self):
+        (letter,) = self.peek("failing", dead=True)
+        self.assertEqual((letter["text"], letter["reason"]), ("poison", "unreadable"))
+        self.assertEqual(self.peek("failing"), [])
+
+
+class DataMoveTests(RedisTestCase):
+    def setUp(self):
+        self.redis = self.server()
+        self.config = msgspec.convert({"store": {"kind": "redis"}, "redis": {"address": self.redis.address}}, Config)
+
+    async def test_older_revocation_of_a_user_does_not_replace_a_newer_one(self):
+        written = []
+        for cutoff in (2000, 1000, 2000):
+            data = LocalData()
+            data.revocations.append(Revocation.of_user("default", "eve", cutoff))
+            counts = await DataMove(self.config, data, reactor).run()
+            written.append(counts["revocations"])
+        self.assertEqual(written, [1, 0, 0])
+
+    async def test_history_that_redis_rejects_fails_the_move(self):
+        """Otherwise the command would retire the only copy."""
+        data = LocalData()
+        frame = encode_frame(Message(kinds.EVENT, "news", b"hello"))
+        data.histories["default", "news"]["node"] = {1: HistoryAppend("default", "news", frame, now_ms(), Retention())}
+        await DataMove(self.config, data, reactor).run()
+        for key in self.redis.call("KEYS", "*news*"):
+            self.redis.call("SET", key, "of the wrong type")
+        with self.assertRaises(RelayError):
+            await DataMove(self.config, data, reactor).run()
