@@ -30,6 +30,8 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Compare, Delete, Event, Put, Txn
 from relay.config.loader.parsers import parse_json, parse_yaml
 from relay.core.authorization import consult_authorizer, require
+from relay.core.sessions.session import Session
+from relay.node.workers.forwarded_caller import ForwardedCaller
 from relay.wire.names import check_name
 
 PREFIX: Final = "$config"
@@ -229,9 +231,17 @@ def _wake(waiters: set[Deferred[None]]) -> None:
             waiter.callback(None)
 
 
+async def check_channel(session: Session, action: Literal["publish", "subscribe"], channel: str) -> None:
+    """Raise ``RelayError`` unless the permissions and the authorizer of ``session`` allow ``action`` on ``channel``."""
+    if isinstance(session, ForwardedCaller):
+        await session.check_channel(action, channel)
+        return
+    require(session.identity.permissions, action, "channel", channel)
+    await consult_authorizer(session, action, "channel", channel)
+
+
 async def _authorized_key(ctx: app.Context, name: str, action: Literal["publish", "subscribe"]) -> str:
     """Return the storage key for ``name``. Raise ``BadName`` if it is invalid, or ``Denied`` without permission."""
     check_name(f"config.{name}")
-    require(ctx.session.identity.permissions, action, "channel", f"config.{name}")
-    await consult_authorizer(ctx.session, action, "channel", f"config.{name}")
+    await check_channel(ctx.session, action, f"config.{name}")
     return f"{KEYS}{quote(ctx.session.realm.name, safe='')}/{name}"

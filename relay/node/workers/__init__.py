@@ -30,5 +30,6 @@ Modules:
     shared_tables: Memberships and revoked tokens, replicated to all workers.
     keys, wills: The key-value store and the wills, which the primary worker keeps for all.
     cluster, procedures: Access to the cluster and its procedures through the primary worker.
+    forwarded_caller: Stands in for the session of a forwarded call.
     connection_counts, metrics: Node-wide totals.
 """

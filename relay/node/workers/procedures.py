@@ -1,14 +1,17 @@
 """Forwards ``$raft.…``, ``$config.…`` and ``$backup.…`` calls from secondary workers to worker 0.
 
-Access is checked in the worker to which the client is connected.
+Access is checked in the worker to which the client is connected. If a procedure finds a further target in its
+arguments, worker 0 asks that worker about it, because only the real session has a role and a connection.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
@@ -21,18 +24,20 @@ from relay.config.auth import Permit
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.core.realm import LocalDirectory, Realm
 from relay.core.rpc.local_access import create_guard
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.session import Session
 from relay.interfaces import ILocalProvider, IResponder
-from relay.node.cluster.app_config import AppConfig
+from relay.node.cluster.app_config import AppConfig, check_channel
 from relay.node.cluster.backup import BackupProcedures
+from relay.node.workers.forwarded_caller import ForwardedCaller
 from relay.wire import kinds
 from relay.wire.message import Message
 
 ForwardedCall = tuple[int, str, bytes, int, str, str, Permit]
 """A forwarded call: its ID, name, body and codec, and the caller's realm, user and permissions."""
+ChannelCheck = tuple[int, Literal["publish", "subscribe"], str]
+"""The ID of a forwarded call, and an action and channel that its caller needs."""
 ReplyBody = tuple[bytes, int]
 CLUSTER_CLASSES = (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProcedures)
 
@@ -48,7 +53,7 @@ class ProcedureProxy:
         self, hub: Hub, rpc: InternalRpc, access: LocalAccess, classes: tuple[type, ...] = CLUSTER_CLASSES
     ) -> None:
         self._rpc = rpc
-        self._pending_calls: dict[int, IResponder] = {}
+        self._pending_calls: dict[int, tuple[Session, IResponder]] = {}
         self._last_call_id = 0
         for procedures_class in classes:
             routes = routes_of(object.__new__(procedures_class), prefix="", own=True)  # for the names only
@@ -57,16 +62,18 @@ class ProcedureProxy:
             hub.system_procedure_guards.setdefault(prefix, create_guard(hub, prefix, access))
             hub.add_local_providers(dict.fromkeys(names, self))
         rpc.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
+        rpc.register("check channel", ChannelCheck, self._check_channel)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to worker 0 and pass its replies to ``answer``."""
         self._last_call_id += 1
         number = self._last_call_id
-        self._pending_calls[number] = answer
+        self._pending_calls[number] = session, answer
         answer.on_cancel = partial(self._rpc.notify, 0, "raft no more", number)
 
         def done(body: ReplyBody | None, error: errors.RelayError | None) -> None:
-            self._reply(self._pending_calls.pop(number), error or body, False)
+            del self._pending_calls[number]
+            self._reply(answer, error or body, False)
 
         caller = session.realm.name, session.user, session.identity.permissions.permit
         self._rpc.request(0, "raft", (number, message.name, message.body, message.codec, *caller), ReplyBody, done)
@@ -78,7 +85,24 @@ class ProcedureProxy:
     def _partial_reply(self, worker: int, content: tuple[int, ReplyBody], answer: Answer) -> None:
         number, body = content
         if number in self._pending_calls:
-            self._reply(self._pending_calls[number], body, more=True)
+            _, responder = self._pending_calls[number]
+            self._reply(responder, body, more=True)
+
+    def _check_channel(self, worker: int, request: ChannelCheck, answer: Answer) -> None:
+        number, action, channel = request
+        if number not in self._pending_calls:
+            raise errors.Cancelled
+        session, _ = self._pending_calls[number]
+
+        def refuse(failure: Failure) -> Failure | None:
+            if isinstance(failure.value, errors.RelayError):
+                answer(None, failure.value)
+                return None
+            answer(None, errors.InternalError())
+            return failure
+
+        checked = Deferred.fromCoroutine(check_channel(session, action, channel))
+        checked.addCallbacks(lambda _: answer(None, None), refuse)
 
     @staticmethod
     def _reply(answer: IResponder, body: ReplyBody | errors.RelayError | None, more: bool) -> None:
@@ -153,13 +177,17 @@ class ProcedureServer:
         responder = _RemoteResponder(lambda body: self._rpc.notify(worker, "raft goes on", (number, body)), end)
         self._pending_calls[worker, number] = responder
         identity = Identity(user, realm, permissions_for(permit, user), "worker")
-        caller = Session(
-            self._hub,
-            FORWARDED_CALLER_ID,
-            identity,
-            Realm(realm, LocalDirectory()),
-            device="",
-            started_at=0.0,
-            end=lambda *_: None,
-        )
+        caller = ForwardedCaller(self._hub, FORWARDED_CALLER_ID, identity, partial(self._check_channel, worker, number))
         self._hub.local_providers[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), responder)
+
+    def _check_channel(self, worker: int, number: int, action: str, channel: str) -> Deferred[None]:
+        checked: Deferred[None] = Deferred()  # If it is cancelled, it ignores the late answer.
+
+        def done(_: None, error: errors.RelayError | None) -> None:
+            if error is None:
+                checked.callback(None)
+            else:
+                checked.errback(error)
+
+        self._rpc.request(worker, "check channel", (number, action, channel), None, done)
+        return checked
