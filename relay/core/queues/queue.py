@@ -174,8 +174,10 @@ class Queue:
 
     def _offer_put(self, window: QueueWindow, put: QueuePut) -> None:
         now_ms = self.registry.now_ms()
-        # A top-priority message without an ordering key need not wait for a scan to reach it.
-        urgent = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms and self._is_unindexed(window)
+        # A top-priority message without an ordering key need not wait for a scan to reach it. During a pause there is
+        # no scan, so it would overtake all earlier messages of its own priority.
+        is_top = put.priority == 0 and not put.ordering_key and put.due_ms <= now_ms
+        urgent = is_top and not self.paused and self._is_unindexed(window)
         if (
             (window.caught_up or urgent)
             and window.has_capacity(urgent)

@@ -73,6 +73,15 @@ class OrderTests(PriorityCase):
         self.core.command(self.producer, "resume")
         self.assertEqual(self.work(1), [urgent])
 
+    def test_urgent_jobs_keep_their_order_during_a_pause(self):
+        self.core.command(self.producer, "pause")
+        first = self.put(0)
+        self.start_worker()
+        self.put(2)
+        second = self.put(0)
+        self.core.command(self.producer, "resume")
+        self.assertEqual(self.work(2), [first, second])
+
     def test_requeued_job_keeps_its_priority(self):
         urgent = self.put(0)
         self.start_worker()
