@@ -93,9 +93,13 @@ class RecordedNode(SingleNode):
 
     async def add(self, number):
         node = await super().add(number)
-        node.change["handlers"] = {"plugins": [f"{recorder.__name__}:Recorder"]}
         node.environment[recorder.FILE_VARIABLE] = str(self._file)
         return node
+
+    def settings_for(self, node):
+        handlers = [settings.get("handlers", {}) for settings in self.workload_settings]
+        plugins = [plugin for section in handlers for plugin in section.get("plugins", ())]
+        return {"handlers": {"plugins": [*plugins, f"{recorder.__name__}:Recorder"]}}
 
 
 @functools.cache
