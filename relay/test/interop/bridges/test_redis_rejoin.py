@@ -87,6 +87,7 @@ class RejoinTests(SynchronousTestCase):
 
     def test_single_server(self):
         checks = (
+            self.check_pattern_catches_up_on_a_known_channel,
             self.check_pattern_gets_a_new_channel,
             self.check_pattern_subscriber_is_told_of_a_loss,
             self.check_stored_session_is_told_of_a_loss,
@@ -128,6 +129,14 @@ class RejoinTests(SynchronousTestCase):
         self.replica.follow(primary)
         checks = self.check_unconfirmed_entry_is_not_delivered, self.check_unconfirmed_publication_is_not_delivered
         self.run_checks([primary], checks, {"redis": {"wait_replicas": 1}})
+
+    async def check_pattern_catches_up_on_a_known_channel(self, victim, healthy):
+        values = await victim.subscribe("d.kept.*")
+        await healthy.publish("d.kept.known", 1)
+        await assert_receives(values, [1])
+        with self.cut_off():
+            await healthy.publish("d.kept.known", 2)
+        await assert_receives(values, [1, 2])
 
     async def check_pattern_gets_a_new_channel(self, victim, healthy):
         await healthy.publish("a.kept.old", "before the subscription")
