@@ -154,6 +154,8 @@ class Consumers:
 
     def release_all(self, now: float) -> None:
         """Stop deliveries because the client is closing. Running handlers continue."""
+        if self._is_suspended:
+            return  # They have been stopped already, so the server would log a rejected request.
         for entry in self._entries.values():
             self._send_unconsume(entry, now)
 

@@ -89,6 +89,7 @@ class NodesCase(SynchronousTestCase):
         await until(lambda: not is_listening(node.stream))
         (node.folder / application.JOB_MAY_END).touch()
         self.assertEqual(node.process.wait(TIMEOUT_S), 0)
+        self.assertNotIn("unconsume rejected", node.log)
 
         node.start()
         async with await connect(node.tcp) as client:
@@ -196,7 +197,7 @@ class WorkerTests(NodesCase):
                 await until(all_have_changed)
 
     async def both_clients_send_protobuf(self):
-        for url in (self.node.tcp, self.node.websocket):
+        for url in (self.node.tcp, f"{self.node.websocket}?form=json"):
             async with await connect(url) as client:
                 for number in (-1, 0):  # Zero is an empty body.
                     reply = await client.call("app.increment", Int32Value(value=number))
