@@ -75,7 +75,7 @@ class NodesCase(SynchronousTestCase):
     async def check_store(self, clients):
         """Each client's process takes a lock and changes a document, through the plugin's own client."""
         await when_available(partial(clients[0].config.put, "counter", 0), may_repeat=True)
-        replies = await asyncio.gather(*(client.call("app.count") for client in clients))
+        replies = await asyncio.gather(*(when_available(partial(client.call, "app.count")) for client in clients))
         self.assertEqual(sorted(reply.value for reply in replies), list(range(1, len(clients) + 1)))
 
     async def terminate_during_jobs(self, node):
@@ -93,7 +93,7 @@ class NodesCase(SynchronousTestCase):
 
         node.start()
         async with await connect(node.tcp) as client:
-            self.assertIn((await client.call("app.pid")).value, [node.pid, *node.child_pids()])
+            self.assertIn(await ask(client, "app.pid"), [node.pid, *node.child_pids()])
             for pid in pids:
                 for key in (f"done/{pid}", f"stopped/{pid}"):
                     await when_available(partial(client.keys.get, key), may_repeat=True)
