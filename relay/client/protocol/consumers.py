@@ -20,7 +20,7 @@ from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Deliver, Effect, Ended, Reject, Resolve
 from relay.client.protocol.requests import Request, Requests
-from relay.errors import ConfigError, ConnectionClosed, DeadlineExceeded, NotFound, RelayError
+from relay.errors import ConfigError, ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
 from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message
 
@@ -58,6 +58,8 @@ class Consumers:
         self._effects = effects
         self._entries: dict[str, ConsumerState] = {}
         self._is_suspended = False
+        self._outlasts_outages = False
+        """Whether a new consumer counts as started while its queue is unavailable, and keeps trying."""
         self.busy = 0
         self.renews = False
         """Whether the server supports lease renewal."""
@@ -222,17 +224,23 @@ class Consumers:
         if self._entries.get(entry.queue) is not entry:
             return
 
+        if self._outlasts_outages and isinstance(result, Unavailable) and result.temporary:
+            self._confirm(entry, None)
+
         is_unconfirmed = entry.pending is not None
         if isinstance(result, Message):
-            if entry.pending is not None:
-                entry.pending.cancel()
-                entry.pending = None
-                self._effects.append(Resolve(entry.listener, result))
+            self._confirm(entry, result)
         elif result.temporary and not is_unconfirmed:
             entry.retry = self._deadlines.add(now + CONSUME_AGAIN_S, lambda now: self._retry(entry, now))
         else:
             self._remove(entry)
             self._effects.append(Reject(entry.listener, result) if is_unconfirmed else Ended(entry.listener, result))
+
+    def _confirm(self, entry: ConsumerState, response: Message | None) -> None:
+        if entry.pending is not None:
+            entry.pending.cancel()
+            entry.pending = None
+            self._effects.append(Resolve(entry.listener, response))
 
     def _retry(self, entry: ConsumerState, now: float) -> None:
         entry.retry = None
@@ -250,6 +258,9 @@ class Consumers:
         return True
 
     def _expire(self, entry: ConsumerState, now: float) -> None:
+        if self._outlasts_outages:
+            self._confirm(entry, None)  # The request itself has no timeout.
+            return
         was_sent = entry.request is not None and entry.request.outgoing.sent
         self.leave(entry, None, now)
         error = DeadlineExceeded("no answer in time", outcome="unknown" if was_sent else "not_done")

@@ -54,7 +54,10 @@ class InProcessRuntime(TwistedRuntime):
 
     async def connect(self, **callbacks: Any) -> Client:
         """Return the client once it has a session."""
-        return await open_client(self, random.random, (ADDRESS,), options=self._options, **callbacks)
+        client = await open_client(self, random.random, (ADDRESS,), options=self._options, **callbacks)
+        # Otherwise a plugin that consumes in ``start`` would stop a node that has started before its peers or Redis.
+        client._core.consumers._outlasts_outages = True
+        return client
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
         connect_in_process(self._admission, self._identity, lambda _: BinaryStream(preface=True), _StreamProtocol(line))

@@ -410,6 +410,14 @@ class ClusterTests(InProcessCase):
         self.stop()
         self.assertIn("revision", plugin.last_result.value)
 
+    def test_consuming_without_a_majority_does_not_fail(self):
+        plugin = Connecting()
+        self.start_cluster(plugin, 3)
+        ends = []
+        self.wait(plugin.client.consume("jobs", print, on_end=ends.append))
+        self.pass_time(5)
+        self.assertEqual(ends, [])
+
     def test_connects_at_once_but_its_requests_wait_for_the_other_nodes(self):
         plugin = Connecting()
         self.start_cluster(plugin, 3)
