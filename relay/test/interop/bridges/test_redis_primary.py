@@ -130,3 +130,26 @@ class SecuredSentinelTests(RedisTestCase):
         self.assertRegex(anonymous.error, "NOAUTH.*redis.sentinel_password")
         client = await self.connected(address, sentinel_username="watcher", sentinel_password="secret", **settings)
         self.assertEqual((await self.stored(self.history(client), "a")).offset, 1)
+
+    async def test_primary_needs_a_certificate_for_its_own_address(self):
+        """With Sentinels, the host in ``redis.address`` is unused, so a certificate for it proves nothing."""
+        directory = Path(tempfile.mkdtemp(prefix="relay-tls-"))
+        self.addCleanup(shutil.rmtree, directory)
+        authority = Authority("authority")
+        ca = directory / "ca.pem"
+        ca.write_bytes(authority.certificate)
+        identity = directory / "server.pem"
+        identity.write_bytes(b"".join(authority.issue("redis", address="localhost")))
+        primary_port = free_port()
+        self.server(
+            *("--tls-port", str(primary_port), "--tls-auth-clients", "no", "--tls-ca-cert-file", str(ca)),
+            *("--tls-cert-file", str(identity), "--tls-key-file", str(identity)),
+        )
+        sentinel = self.server(sentinel=True)
+        sentinel.call("SENTINEL", "MONITOR", "mymaster", "127.0.0.1", primary_port, 1)
+
+        client = self.connecting("tls:localhost:0", ca=str(ca), sentinels=(f"127.0.0.1:{sentinel.port}",))
+
+        await self.until(lambda: client.error)
+        self.assertIn("127.0.0.1", client.error)
+        self.assertIn("certificate", client.error)
