@@ -16,7 +16,9 @@ SLOW_US: Final = 200_000
 """The delay that a slow disk adds to each sync."""
 SLOW_S: Final = 2.0
 ROOM_BYTES: Final = 16 << 20
-"""The initial free space on the small disk that is filled up."""
+"""The free space on the small disk just before it is filled up, and when the node must recover."""
+WORKING_BYTES: Final = 256 << 20
+"""Its free space at other times. The workloads alone can use up ``ROOM_BYTES`` while a slow node starts."""
 BULK_BYTES: Final = 100_000
 BULK_WINDOW: Final = 8
 BULK_AHEAD: Final = 30
@@ -62,10 +64,7 @@ async def fill_disk(scene: Scene, role: str) -> None:
     """Fill a node's disk to the last byte until its log stops growing, and then free the space."""
     node = scene.victim(role)
     if node.data.is_mount():
-        usage = shutil.disk_usage(node.data)
-        await _command("mount", "-o", f"remount,size={usage.used + ROOM_BYTES}", str(node.data))
         await _fill_and_free(scene, node, role)
-        await _command("mount", "-o", f"remount,size={usage.total}", str(node.data))
     else:
         await _to_small_disk(scene, node)
         await _fill_and_free(scene, node, role)
@@ -78,6 +77,8 @@ async def _fill_and_free(scene: Scene, node: FaultNode, role: str) -> None:
     if is_replicated and role == "leader":  # it handed over its leadership when it was stopped for the move
         await scene.ask_leader(list(scene.deployment.nodes), "transfer", node.node)
     await scene.deployment.healthy()
+    usage = shutil.disk_usage(node.data)
+    await _command("mount", "-o", f"remount,size={usage.used + ROOM_BYTES}", str(node.data))
     ballast = node.data / "ballast"
 
     def fill() -> None:
@@ -108,6 +109,7 @@ async def _fill_and_free(scene: Scene, node: FaultNode, role: str) -> None:
     if not node.running:
         node.start()
     await scene.deployment.leader()
+    await _command("mount", "-o", f"remount,size={usage.total}", str(node.data))
 
 
 async def _bulk_until_full(scene: Scene, node: FaultNode) -> bool:
@@ -155,7 +157,7 @@ async def _to_small_disk(scene: Scene, node: FaultNode) -> None:
     await scene.stop(node)
     node.data.rename(aside)
     node.data.mkdir()
-    size = sum(path.stat().st_size for path in aside.rglob("*") if path.is_file()) + ROOM_BYTES
+    size = sum(path.stat().st_size for path in aside.rglob("*") if path.is_file()) + WORKING_BYTES
     await _command("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(node.data))
     await asyncio.to_thread(shutil.copytree, aside, node.data, dirs_exist_ok=True)
     await asyncio.to_thread(shutil.rmtree, aside)
