@@ -112,6 +112,8 @@ class LastValueCache:
 
         It is None unless this process checks its values against that log (see ``replicated_last_values``).
         """
+        self.on_change: Callable[[LastValue, bool], None] | None = None
+        """Is called with each value that ``publish`` has accepted, and whether it came from another process."""
         self.changes = 0
         """The number of changes so far."""
         self.count = 0
@@ -154,6 +156,9 @@ class LastValueCache:
             if error:
                 raise errors.Full(error)
 
+        if self.on_change is not None:
+            storable_frame = frame if event.get(kinds.AUDIENCE) is None else b""
+            self.on_change(LastValue(realm, event.name, storable_frame, now_ms, expires_ms), arrived)
         if self.unconfirmed is not None:
             self.unconfirmed[realm, event.name] = self._hub.clock.seconds()
         if self.store is not None and not (arrived and self._shared_bytes_max):
@@ -213,6 +218,23 @@ class LastValueCache:
             self.load_value(value, int(self._hub.unix_time() * 1000))
             if self.get(value.realm, value.channel) is not None:
                 self._schedule_write(value)
+
+    def correct(self, value: LastValue) -> None:
+        """Adopt a value or deletion from another table of this node, unless this table already agrees."""
+        entry = self.get(value.realm, value.channel)
+        cached = None if entry is None else entry.event
+        event = _decode_event(value) if value.frame else None
+        has_same_expiry = entry is None or entry.expires_ms == value.expires_ms
+        if has_same_expiry and _content_of(event) == _content_of(cached):
+            return
+
+        if event is None:
+            self.remove(value.realm, value.channel)
+        else:
+            self.cache(value.realm, event, value.at_ms, value.expires_ms)
+        # The outdated value may be on its way to the store, so the correct one has to follow it.
+        if self.store is not None and self._hub.channel_rule(value.channel).history is None:
+            self._schedule_write(value if value.frame else LastValue(value.realm, value.channel, b"", value.at_ms))
 
     def load_value(self, value: LastValue, now_ms: int) -> None:
         """Load a stored value or deletion into the table."""
@@ -418,21 +440,25 @@ class LastValueCache:
         table = self._realms.get(realm)
         return () if table is None else table._names()
 
+    def entries(self) -> Iterator[LastValueEntry]:
+        """Yield the entries of all realms."""
+        for table in self._realms.values():
+            yield from table.find("**")
+
     def records(self) -> Iterator[LastValue]:
         """Yield every storable value as a store record."""
-        for realm, table in self._realms.items():
-            for value in table.find("**"):
-                event = value.event
-                if event is not None and event.get(kinds.AUDIENCE) is None:
-                    yield LastValue(
-                        realm,
-                        value.name,
-                        encode_frame(event),
-                        value.at_ms,
-                        value.expires_ms,
-                        event.get(kinds.OFFSET, 0),
-                        event.get(kinds.EPOCH, ""),
-                    )
+        for value in self.entries():
+            event = value.event
+            if event is not None and event.get(kinds.AUDIENCE) is None:
+                yield LastValue(
+                    value.realm,
+                    value.name,
+                    encode_frame(event),
+                    value.at_ms,
+                    value.expires_ms,
+                    event.get(kinds.OFFSET, 0),
+                    event.get(kinds.EPOCH, ""),
+                )
 
     def event_of(self, value: LastValueEntry, now_ms: int, asked_by: str = "") -> Message | None:
         """Build the event for an entry's current value, or return None if it was deleted or has expired."""
@@ -448,6 +474,13 @@ class LastValueCache:
         if asked_by:
             fields[kinds.ASKED_BY] = asked_by
         return msgspec.structs.replace(event, flags=event.flags | kinds.RETAINED, fields=fields)
+
+
+def _content_of(event: Message | None) -> object:
+    """Return what tells publications apart. Their other fields can differ from one process to the next."""
+    if event is None:
+        return None
+    return event.body, event.codec, event.get(kinds.FROM_SESSION), event.get(kinds.OFFSET)
 
 
 def _decode_event(value: LastValue) -> Message:

@@ -12,9 +12,9 @@ last values. A cluster or the Redis store takes over the stored data; see ``rela
 ``relay.node.redis``.
 
 **A worker pauses or exits.** A slow worker slows publishers down until it counts as lost. If it returns, it receives
-the tables again, and disconnects the subscribers of histories so that they recover what they missed. If it exits, the
-primary worker publishes its wills and starts another, which accepts clients only once it has the shared state. No
-worker replaces the primary one: when that exits, they all do.
+the tables and last values again, and disconnects the subscribers of histories so that they recover what they missed. If
+it exits, the primary worker publishes its wills and starts another, which accepts clients only once it has the shared
+state. No worker replaces the primary one: when that exits, they all do.
 
 Modules:
     deployment: Chooses the services and stores of each worker.
@@ -26,6 +26,7 @@ Modules:
     links: Message links between the workers, using ``relay.cluster.routing``.
     http_handoff, datagram_handoff: Pass connections and datagrams to the worker that must handle them.
     shared_state, remote_stores: Access to the primary worker's histories, queues and last values.
+    last_value_repair: Corrects the workers' last values after one of them was unresponsive.
     session_writes: Makes publishers wait until the primary worker has stored its sessions.
     shared_tables: Memberships and revoked tokens, replicated to all workers.
     keys, wills: The key-value store and the wills, which the primary worker keeps for all.

@@ -24,7 +24,7 @@ from relay.cluster.routing.history_fanout import HistoryFanout
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.cluster.routing.queue_transport import QueueTransport
 from relay.cluster.routing.remote_history import HistoryServer, RemoteHistory, StoredPublication
-from relay.core.channels.replicated_last_values import VALUES_PER_ITERATION, ReplicatedLastValues
+from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.errors import RelayError
 from relay.interfaces import IQueueRouting, ISharedHistory
@@ -33,6 +33,7 @@ from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.sharing import share_queues
 from relay.node.storage import StorageService
+from relay.node.workers.last_value_repair import PrimaryRepair, SecondaryRepair, send_in_batches
 from relay.node.workers.links import WorkerLinkService
 from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
 from relay.node.workers.wills import WillKeeper, WillSender
@@ -113,6 +114,8 @@ class PrimaryStateService(SharedStateService):
         self.wills = WillKeeper(self._core, self._rpc)
         session_writes = SessionWriteServer(self._core.hub, self._rpc)
         self._links.observe_workers(session_writes.worker_lost, session_writes.worker_ready)
+        repair = PrimaryRepair(self._core.router.last_values, self._rpc, self._node.process.count)
+        self._links.observe_workers(repair.worker_lost, repair.worker_ready)
         stores = self._node[StorageService].stores
         for kind, store in zip(HISTORIES, (stores.history_memory, stores.history_durable), strict=True):
             server = self.histories[kind] = HistoryServer(store, self._fanout.send_batch, self._fanout.when_synced)
@@ -154,19 +157,14 @@ class PrimaryStateService(SharedStateService):
         """
         startup_sync = self._exchange.remote_nodes.startup
         if startup_sync.is_finished:
-            self._send_values(worker, None, answer)
+            self._send_values(worker, answer)
         else:
-            startup_sync.when_finished(partial(self._send_values, worker, None, answer))
+            startup_sync.when_finished(partial(self._send_values, worker, answer))
 
-    def _send_values(self, worker: int, unsent: list[LastValue] | None, answer: Answer) -> None:
-        """Send all last values to ``worker``, one batch per reactor iteration."""
-        if unsent is None:
-            unsent = list(self._core.router.last_values.records())
-        self._rpc.notify(worker, "values", unsent[:VALUES_PER_ITERATION])
-        if len(unsent) > VALUES_PER_ITERATION:
-            self._core.hub.clock.callLater(0, self._send_values, worker, unsent[VALUES_PER_ITERATION:], answer)
-        else:
-            answer(None, None)
+    def _send_values(self, worker: int, answer: Answer) -> None:
+        """Send all last values to ``worker``."""
+        values = list(self._core.router.last_values.records())
+        send_in_batches(self._rpc, worker, "values", values, partial(answer, None))
 
 
 class SecondaryStateService(SharedStateService):
@@ -183,6 +181,8 @@ class SecondaryStateService(SharedStateService):
         super()._share_stores()
         WillSender(self._core, self._rpc)
         RemoteSessionWrites(self._core.hub, self._rpc)
+        repair = SecondaryRepair(self._core.hub, self._core.router.last_values, self._rpc)
+        self._links.observe_workers(repair.worker_lost, repair.worker_ready)
 
     def _catch_up(self, callback: Callable[[bool], object]) -> None:
         """Call ``callback(True)`` once every publication stored so far has been sent to this worker's clients.
@@ -201,7 +201,7 @@ class SecondaryStateService(SharedStateService):
                 deliver(*row)
 
         def values(worker: int, batch: list[LastValue], answer: Answer) -> None:
-            self._replicated_values.merge_stored(batch, lambda: None)
+            self._replicated_values.merge_stored(batch, partial(answer, None, None))
 
         def missed(worker: int, content: None, answer: Answer) -> None:
             """Handle a notice that this worker has missed some publications.
