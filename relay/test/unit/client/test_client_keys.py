@@ -5,7 +5,7 @@ import gc
 import msgspec
 
 from relay.client import Client, Delete, Get, Key, Put
-from relay.client.coordination.watch import CALL_S
+from relay.client.coordination.watch import CALL_S, SILENT_S_MAX
 from relay.cluster.coordination import procedures
 from relay.cluster.kv.commands import Limits
 from relay.config.auth import Permit
@@ -215,12 +215,18 @@ class WatchTests(CoordinationCase):
         self.follow(self.connect(2, 1).keys.watch("w/"))
         self.cluster.cut.add(2)
         self.put("w/1")
-        self.until(lambda: self.seen == ["w/1"], within_s=CALL_S)
+        self.until(lambda: self.seen == ["w/1"], within_s=SILENT_S_MAX)
+
+    def test_moves_away_from_a_silent_node_within_ten_seconds(self):
+        self.follow(self.connect(2, 1).keys.watch("w/"))
+        self.connections[-1].frozen = True
+        self.put("w/1")
+        self.until(lambda: self.seen == ["w/1"], within_s=11)  # It also has to connect to the next node.
 
     def test_says_that_it_cannot_continue(self):
         following = self.follow(self.client.keys.watch("w/", retry_for_s=1))
         self.cluster.cut.add(2)
-        error = self.assertRaises(Unavailable, self.result_of, following, within_s=CALL_S)
+        error = self.assertRaises(Unavailable, self.result_of, following, within_s=SILENT_S_MAX)
         self.assertIn("retry_for_s", str(error))
 
     def test_future_revision_is_awaited(self):
