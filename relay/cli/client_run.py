@@ -140,7 +140,7 @@ async def _connect_and_run(command: Command, options: Options) -> int:
         realm=options["realm"],
         device=options["device"],
         options=settings,
-        on_state=_StateReporter(options["as_json"], waits_for_node),
+        on_state=_StateReporter(options["as_json"], waits_for_node, options.get("catches_up", False)),
         on_recovered=_report_recovery,
     )
     client = await _retry_connecting(connect_once, options.get("connect_wait_s", 0.0))
@@ -171,18 +171,28 @@ def _load_secure_channel(options: Options) -> SecureChannel:
 
 
 class _StateReporter:
-    """Reports disconnects and reconnects on standard error."""
+    """Reports disconnects and reconnects on standard error.
 
-    def __init__(self, as_json: bool, waits_for_node: bool = False) -> None:
+    Args:
+        catches_up: Whether the command fetches what it has missed, even in a new session.
+    """
+
+    def __init__(self, as_json: bool, waits_for_node: bool = False, catches_up: bool = False) -> None:
         self._as_json = as_json
         self._waits_for_node = waits_for_node
+        self._catches_up = catches_up
         self._has_connected = False
         self._is_reconnecting = False
 
     def __call__(self, changed: Changed) -> None:
         if changed.state == "ready":
             if self._has_connected and self._is_reconnecting and not self._as_json:
-                outcome = "nothing was missed" if changed.resumed else "as a new session; messages may have been missed"
+                if changed.resumed:
+                    outcome = "nothing was missed"
+                elif self._catches_up:
+                    outcome = "continuing from the last change"
+                else:
+                    outcome = "as a new session; messages may have been missed"
                 print(f"relay: connected again, {outcome}", file=sys.stderr)
             self._has_connected = True
             self._is_reconnecting = False

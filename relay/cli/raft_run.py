@@ -30,8 +30,10 @@ def run(name: str, options: Options) -> int:
         return _status(options)
     if name in _LEADER_COMMANDS:
         return _run_on_leader(name, options)
+    if name == "watch":
+        return run_command(_READS[name], {**options, "catches_up": True}, endless=True)
     if name in _READS:
-        return run_command(_READS[name], options, endless=name == "watch")
+        return run_command(_READS[name], options)
     return run_command(write_command(_WRITES[name]), options)
 
 

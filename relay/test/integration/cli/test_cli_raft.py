@@ -265,6 +265,7 @@ class ClusterTests(SynchronousTestCase):
             ),
             stderr,
         )
+        self.assertIn("connected again, continuing from the last change", stderr)
         if asyncio.run(self.processes.leader(1, 2, 3, 4)) == 4:
             self.run_raft("transfer", "1", node=4)
             self.assertEqual(asyncio.run(self.processes.leader(1, 2, 3)), 1)
