@@ -83,7 +83,8 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
     election_ttl_s: Annotated[
         PositiveSeconds,
         Meta(
-            description="lease of this node's candidacies: after a crash, another candidate takes over within this time"
+            description="lease of this node's candidacies: after a crash, another candidate takes over within this "
+            "time, plus any time for which the keys have no leader"
         ),
     ] = 5.0
 
