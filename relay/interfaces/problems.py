@@ -37,3 +37,7 @@ class Problem(msgspec.Struct, frozen=True):
     kind: ProblemKind
     message: str
     unready: bool = False
+
+
+CONNECTING_TO_REDIS: Final = Problem("redis", "connecting to Redis", unready=True)
+"""The first attempt to connect is under way. This is part of every start, so it is not logged as a warning."""

@@ -15,14 +15,14 @@ from typing import Final
 from msgspec.structs import asdict
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
-from twisted.logger import Logger, LogPublisher
+from twisted.logger import Logger, LogLevel, LogPublisher
 
 from relay.admin.metrics import resident_bytes
 from relay.admin.schema._problems import PROBLEMS_MAX, EndedProblem
 from relay.admin.schema.node import NodeProblem
 from relay.admin.schema.status import NodeHealth
 from relay.config import Config
-from relay.interfaces.problems import PROBLEM_KINDS, Problem
+from relay.interfaces.problems import CONNECTING_TO_REDIS, PROBLEM_KINDS, Problem
 from relay.node._outages import OutageTracker
 from relay.node.admission import AdmissionService
 from relay.node.checks.guards.report import guard_warnings
@@ -143,6 +143,8 @@ class HealthService(NodeService):
             if kind not in self._first_seen_s:
                 self._first_seen_s[kind] = now_s
                 self._problem_started(problem)
+            elif self._latest_problems[kind] == CONNECTING_TO_REDIS and problem != CONNECTING_TO_REDIS:
+                self._log_problem(problem)  # There has been no warning yet.
         for kind in self._first_seen_s.keys() - problem_by_kind.keys():
             ended = self._latest_problems[kind]
             self._record_ended(kind, ended.message, now_s - self._first_seen_s.pop(kind), unready=ended.unready)
@@ -162,8 +164,12 @@ class HealthService(NodeService):
             # storage.
             self._admission.draining.disconnect_clients(DISCONNECT_OVER_S, NO_MAJORITY)
 
+    def _log_problem(self, problem: Problem) -> None:
+        level = LogLevel.info if problem == CONNECTING_TO_REDIS else LogLevel.warn
+        self._log.emit(level, "problem ({kind}): {message}", kind=problem.kind, message=problem.message)
+
     def _problem_started(self, problem: Problem) -> None:
-        self._log.warn("problem ({kind}): {message}", kind=problem.kind, message=problem.message)
+        self._log_problem(problem)
         if problem.kind == "removed" and not self._node.is_draining:
             self._admission.draining.start(DISCONNECT_OVER_S)
 

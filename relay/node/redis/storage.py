@@ -16,7 +16,7 @@ from relay.config import Config
 from relay.config._server_address import ServerAddress, TlsParameters, parse_endpoint
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
-from relay.interfaces.problems import Problem
+from relay.interfaces.problems import CONNECTING_TO_REDIS, Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
@@ -120,7 +120,7 @@ class RedisStorageService(RedisClientService):
         if self.client.error:
             yield self._outage_problem(unready)
         elif unready:
-            yield Problem("redis", "connecting to Redis", unready)
+            yield CONNECTING_TO_REDIS
         elif self.history.rejection:
             error = self.history.rejection
             yield Problem("redis", f"Redis rejects publications: {error}; check the server's memory, state and ACL")

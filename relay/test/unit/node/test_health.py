@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 from msgspec import structs
 from twisted.internet.defer import Deferred
-from twisted.logger import capturedLogs
+from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema._problems import PROBLEMS_MAX
@@ -18,7 +18,7 @@ from relay.config import Config
 from relay.config.cluster import Cluster
 from relay.core.overload import REPORT_S, OverloadAction
 from relay.errors import Denied
-from relay.interfaces.problems import Problem
+from relay.interfaces.problems import CONNECTING_TO_REDIS, Problem
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
@@ -146,6 +146,21 @@ class HealthTests(SynchronousTestCase):
         self.reporter.current_problems = problems
         self.node.reactor.advance(1)
         self.node[HealthService].tick(now_s)
+
+    def test_first_connection_to_redis_is_not_a_warning(self):
+        with capturedLogs() as events:
+            self.report_at(0, CONNECTING_TO_REDIS)
+            self.report_at(1, CONNECTING_TO_REDIS)
+            self.report_at(2)
+        self.assertEqual([event["log_level"] for event in events], [LogLevel.info, LogLevel.info])
+
+    def test_failed_first_connection_to_redis_is_one_warning(self):
+        refused = Problem("redis", "cannot use Redis: refused", unready=True)
+        self.report_at(0, CONNECTING_TO_REDIS)
+        with capturedLogs() as events:
+            self.report_at(1, refused)
+            self.report_at(2, refused)
+        self.assertEqual([event["log_level"] for event in events], [LogLevel.warn])
 
     def test_problem_is_listed_once_it_has_ended(self):
         self.report_at(10, DISK, CLOCK)
