@@ -38,6 +38,7 @@ from relay.node.sharing import share_sessions
 from relay.redis.state import command_log, last_values, realm_quota, roster
 from relay.redis.state.journal_feed import RedisJournalFeed
 from relay.redis.state.outboxes import RedisOutboxes
+from relay.redis.state.queue_partition import FENCED
 from relay.redis.state.queues import RedisQueues
 from relay.redis.state.retaining_history import RetainingHistory
 from relay.redis.state.sessions import RedisSessions
@@ -204,6 +205,8 @@ class RedisStateService(NodeService):
         if not self._client.up:
             return
         for poller in (*self._followers.values(), *self._maintainers):
+            if poller.error.startswith(FENCED) and not self._roster.is_settled:
+                continue  # Queues change owners after a pause or a change of the roster, and this is how one finds out.
             if poller.error:
                 yield Problem("redis", f"cannot use the store in Redis: {poller.error}", unready=not self._is_loaded)
                 return

@@ -26,6 +26,8 @@ from relay.redis.state import queue_scripts
 from relay.redis.state.keyspace import Keyspace
 
 TOKEN_BYTES: Final = 8
+FENCED: Final = "redis: FENCED "
+"""The start of the error message when the token or the count does not match."""
 
 
 class QueuePartition:

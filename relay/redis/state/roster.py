@@ -75,6 +75,11 @@ class Roster:
         """Whether this process's entry is of the current generation, and cannot have expired."""
         return self._clock.seconds() < self._renewed_until
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether this process's entry is current, and the other processes must know of the latest change."""
+        return self.is_current and self._clock.seconds() >= self.settles_at_s
+
     def assignee(self, tag: str) -> NodeId:
         """Return the process that should look after the keys with this hash tag, or 0 if there is none."""
         if tag not in self._assignees:

@@ -9,6 +9,7 @@ from relay.core.queues.window import OVERHEAD_BYTES
 from relay.errors import Full, NotFound, Unavailable
 from relay.interfaces.records import ACKED, HistoryAppend, Retention
 from relay.redis.history_catalog import RedisHistoryCatalog
+from relay.redis.state.queue_partition import FENCED
 from relay.redis.state.queues import RedisQueues
 from relay.redis.state.realm_quota import RealmQuota
 from relay.redis.state.roster import Roster
@@ -159,6 +160,14 @@ class RedisQueueScenarios(QueueContract):
         await current.partition.confirm_ownership()
         with self.assertRaises(Unavailable):
             await former.partition.confirm_ownership()
+
+    async def test_former_owner_is_told_that_it_is_fenced(self):
+        former = self.store()
+        await former.partition.acquire()
+        await self.store().partition.acquire()
+        with self.assertRaises(Unavailable) as caught:
+            await self.trimmed(former)
+        self.assertTrue(str(caught.exception).startswith(FENCED), caught.exception)
 
     async def test_former_owner_cannot_write(self):
         former = self.store()
