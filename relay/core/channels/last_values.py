@@ -112,8 +112,7 @@ class LastValueCache:
 
         It is None unless this process checks its values against that log (see ``replicated_last_values``).
         """
-        self.on_change: Callable[[LastValue, bool], None] | None = None
-        """Is called with each value that ``publish`` has accepted, and whether it came from another process."""
+        self._observers: list[Callable[[LastValue, bool], None]] = []
         self.changes = 0
         """The number of changes so far."""
         self.count = 0
@@ -122,6 +121,10 @@ class LastValueCache:
     def applies_to(self, rule: ChannelRule, message: Message) -> bool:
         """Return whether ``message`` sets a last value on a channel without history."""
         return rule.history is None and (rule.retained or bool(message.flags & kinds.RETAINED))
+
+    def observe(self, observer: Callable[[LastValue, bool], None]) -> None:
+        """Call ``observer`` with each value that ``publish`` accepts, and whether it came from another process."""
+        self._observers.append(observer)
 
     # --- changes --------------------------------------------------------------------------------------------------
 
@@ -156,9 +159,9 @@ class LastValueCache:
             if error:
                 raise errors.Full(error)
 
-        if self.on_change is not None:
+        for observer in self._observers:
             storable_frame = frame if event.get(kinds.AUDIENCE) is None else b""
-            self.on_change(LastValue(realm, event.name, storable_frame, now_ms, expires_ms), arrived)
+            observer(LastValue(realm, event.name, storable_frame, now_ms, expires_ms), arrived)
         if self.unconfirmed is not None:
             self.unconfirmed[realm, event.name] = self._hub.clock.seconds()
         if self.store is not None and not (arrived and self._shared_bytes_max):

@@ -126,7 +126,7 @@ class SecondaryRepair:
         """While a table is on its way: the change number of each entry that it has not mentioned yet."""
         self._published: set[ChannelKey] = set()
         """The channels that have changed since the table was requested."""
-        table.on_change = self._record_change
+        table.observe(self._record_change)
         rpc.register(OUTDATED, None, lambda worker, _, answer: self._repair())
         rpc.register(CHANGED, list[LastValue], self._apply_changes)
         rpc.register(TABLE_PART, list[LastValue], self._apply_table_part)
