@@ -36,12 +36,19 @@ INCLUDED = (
     "relay/util/backoff.py",
     "relay/util/extras.py",
     "relay/util/log_throttle.py",
+    "relay/util/monotonic_clock.py",
     "relay/util/node_ids.py",
     "relay/util/platforms.py",
     "relay/util/stdlib_tls.py",
     "relay/wire/**/*.py",
 )
-EXCLUDED = ("relay/client/tx.py", "relay/wire/grpc_*.py", "relay/wire/protobuf*.py", "relay/wire/upgrade.py")
+EXCLUDED = (
+    "relay/client/tx.py",
+    "relay/wire/grpc_*.py",
+    "relay/wire/protobuf.py",
+    "relay/wire/protobuf_fields.py",
+    "relay/wire/upgrade.py",
+)
 """Modules that need the server's dependencies."""
 
 
