@@ -88,7 +88,7 @@ class _Comparison:
             else:
                 self.pending.append(path)
                 replacements[setting.name] = old
-        return msgspec.structs.replace(wanted, **replacements)
+        return msgspec.structs.replace(wanted, **replacements) if replacements else wanted
 
     def _compare_listeners(self, running: tuple[Listener, ...], wanted: tuple[Listener, ...]) -> None:
         """Record the changes to listeners. None needs a restart, because a listener can be replaced."""

@@ -36,7 +36,8 @@ class AccessSettingsTests(TestCase):
         self.settings = yaml.safe_load(self.path.read_text())
         self.settings["data"] = str(directory / "data")
         self.settings["listeners"] = [{"name": "stream", "address": "external"}]
-        self.configure_auth(static=[{"name": "ann", "password_scrypt": stored.line()}])
+        self.user = {"name": "ann", "password_scrypt": stored.line()}
+        self.configure_auth(static=[self.user])
 
     def configure_auth(self, **settings):
         self.settings["auth"] |= settings
@@ -65,7 +66,7 @@ class AccessSettingsTests(TestCase):
         self.assertRaises(Denied, hub.system_procedure_guards["$raft"], session, "$raft.put")
 
     def test_check_warns_without_failing(self):
-        self.configure_auth(order=["jwt"])
+        self.configure_auth(order=["jwt"], static=[self.user | {"permissions": {"subscribe": ["news"]}}])
         self.assertEqual(examine(str(self.path), {}), ([], [WARNING]))
 
     def test_start_logs_the_warning(self):

@@ -1,9 +1,12 @@
 """Tests for the warnings about access that is wider than it looks."""
 
+from pathlib import Path
+
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
+from relay.config.loader.load import load
 from relay.node.checks.warnings import notes
 from relay.node.checks.wide_access import plugin_beside_guests_warnings, unrestricted_credential_warnings
 from relay.test.support.fixtures.credentials import Credentials, issuer, token
@@ -24,6 +27,17 @@ class UnrestrictedCredentialTests(SynchronousTestCase):
         (warning,) = self.warnings(static=[ANN])
         self.assertIn("auth.static[0]: without `permissions`", warning)
         self.assertIn((warning, True), list(notes(config_with(static=[ANN]))))
+
+    def test_file_is_checked_as_it_was_written(self):
+        path = Path(self.mktemp()).with_suffix(".yaml")
+        path.write_text(
+            "auth:\n"
+            "  wamp:\n"
+            "    - {name: ann, ticket: long-ticket-for-ann, permissions: {publish: [news]}}\n"
+            "    - {name: bob, ticket: long-ticket-for-bob}\n"
+        )
+        (warning,) = unrestricted_credential_warnings(load(str(path), {}))
+        self.assertIn("auth.wamp[1]: without `permissions`", warning)
 
     def test_many_users_make_one_warning(self):
         (warning,) = self.warnings(static=[ANN] * 100)
