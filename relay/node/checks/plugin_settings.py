@@ -175,6 +175,9 @@ class _EntryConverter:
             self._texts.add(str(coerced))
         if len(choices) == 1 and isinstance(choices[0], inspect.LiteralType) and coerced not in choices[0].values:
             self._report(path, f"expected {schema.words(shape)}")
+        is_number = len(choices) == 1 and isinstance(choices[0], inspect.FloatType | inspect.IntType)
+        if is_number and isinstance(coerced, str) and name.endswith(("_s", "_ms")):
+            self._report(path, "expected a number, or a duration such as 500ms or 5m")
         return coerced
 
     def _convert_value(self, value: Any, value_type: Any, path: Path) -> Any:

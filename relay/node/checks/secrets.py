@@ -29,7 +29,10 @@ def secret_warnings(config: Config) -> Iterator[str]:
 def _find_secrets(value: object, path: Path) -> Iterator[tuple[Path, str]]:
     if isinstance(value, SecretText):
         yield path, value
-    elif isinstance(value, tuple):
+    elif isinstance(value, dict):  # as in ``plugin_settings``
+        for key, item in value.items():
+            yield from _find_secrets(item, (*path, str(key)))
+    elif isinstance(value, tuple | list):
         for index, item in enumerate(value):
             yield from _find_secrets(item, (*path, index))
     elif isinstance(value, msgspec.Struct):

@@ -190,6 +190,16 @@ class CheckTests(FileTestCase):
             [":7: plugin_settings.fleet.port: the variable PORT is not set"],
         )
 
+    def test_invalid_duration(self):
+        [error] = self.errors("region: north", "every_s: soon")
+        self.assertIn("a duration such as 500ms", error)
+
+    def test_whitespace_around_a_secret(self):
+        self.environ["VALUE"] += " "
+        self.assertEqual(self.errors("region: north", "key: {env: VALUE}"), [])
+        _, warnings = examine(self.file, self.environ)
+        self.assertIn("plugin_settings.fleet.key: the secret begins or ends with whitespace", "\n".join(warnings))
+
     def test_unexpanded_variable_in_a_secret(self):
         [error] = self.errors("region: north", "key: ${VALUE}")
         self.assertIn("write {env: NAME}", error)
