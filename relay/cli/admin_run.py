@@ -99,6 +99,8 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
             await add_node_names(client, operation.name, reply)
             if operation.name == "token.revoke":
                 _print_revoked_realm(reply.pop("realm", ""), reply["sessions"])
+            elif operation.name in ("session.end", "session.refresh") and not reply["sessions"]:
+                print("relay: no session matched; a key for one realm does not see the others", file=sys.stderr)
             _print_reply(reply)
 
         if operation.name in ("queue.cancel", "queue.withdraw") and reply["outcome"] in _NOT_CANCELLED:

@@ -188,7 +188,12 @@ def wamp_password(from_stdin: bool) -> None:
 def _read_password(from_stdin: bool) -> str:
     if from_stdin:
         return sys.stdin.readline().rstrip("\r\n")
-    return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
+    try:
+        return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
+    except click.Abort:
+        if not sys.stdin.isatty():
+            click.echo("\nrelay: to read the password from a pipe, add --stdin", err=True)
+        raise
 
 
 def to_plain_data(value: Config) -> Any:

@@ -50,7 +50,7 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual(json.loads(self.run_command("check", "--json", self.file("")).stdout)["valid"], True)
 
     def test_check_notes_are_not_errors(self):
-        path = self.file(f"auth: {{jwt: [{{algorithms: [HS256], secret: {'s' * 32}}}]}}")
+        path = self.file(f"auth: {{jwt: [{{algorithms: [HS256], secret: {'s' * 32}, permissions: {{}}}}]}}")
         result = self.run_command("check", path)
         self.assertEqual((result.exit_code, result.stdout), (0, f"{path}: valid\n"))
         self.assertIn(f"{path}: note: anonymous sessions are refused, because auth.jwt is configured", result.stderr)
@@ -97,6 +97,9 @@ class ConfigCommandTests(CommandCase):
             self.assertNotIn("hunter2", line)
             password_hash = parse(line)
             self.assertEqual((password_hash.verify("hunter2"), password_hash.verify("hunter3")), (True, False))
+
+    def test_password_in_a_pipe_needs_an_option(self):
+        self.assertIn("add --stdin", self.run_command("password", input="hunter2\n").stderr)
 
     def test_each_device_password_matches_only_its_own_hash(self):
         first, first_hash, second, second_hash = self.run_command("device-password", "--count", "2").stdout.split()

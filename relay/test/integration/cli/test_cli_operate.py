@@ -135,6 +135,11 @@ class ThiefTests(NodeCase):
         result = CliRunner().invoke(cli, ["token", "revoke", "t1", "--of-realm", "default", *login])
         self.assertIn("revoked only in realm default", result.stderr)
 
+    def test_refresh_that_finds_nobody_mentions_realms(self):
+        login = ["--url", self.node.tcp, "--user", "ops", "--password", "secret"]
+        result = CliRunner().invoke(cli, ["session", "refresh", "--of-user", "nobody", *login])
+        self.assertIn("no session matched; a key for one realm", result.stderr)
+
     def test_stolen_token_stays_revoked_after_restart(self):
         stolen, own = (jwt.encode({"sub": "ann", "jti": name}, SECRET, "HS256") for name in ("t1", "t2"))
         thief = self.start_subscriber(stolen)
