@@ -116,8 +116,10 @@ class QueueWorker:
             self._consumption.acknowledge(delivery)
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
-        self._driver.callbacks.report(f"the handler of {self._consumption!r}", error)
+        failed = f"the handler of {self._consumption!r} failed"
         if self._has_explicit_acks:
+            self._driver.callbacks.report(failed, error)
             delivery.stage = UNATTENDED
         else:
+            self._driver.callbacks.report(f"{failed}, so the job goes back to its queue", error)
             self._consumption.give_back(delivery, f"{type(error).__name__}: {error}")
