@@ -6,11 +6,15 @@ import asyncio
 import time
 from collections import Counter
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from relay.test.campaigns.faults.clients import patiently
 from relay.test.campaigns.faults.workload import POLL_S, Workload
 from relay.test.support.polling import holds_within
+
+SKEW_MS: Final = 2000
+"""One node decides that a run is due, and another stamps the job. A node that has just started on a busy machine knows
+the common time only roughly, so the stamp can be just before the minute."""
 
 
 class Schedules(Workload):
@@ -31,7 +35,7 @@ class Schedules(Workload):
         minute_by_offset = {}
 
         def record(job: Any) -> None:
-            minute_by_offset[job.offset] = job.accepted_at // 60_000
+            minute_by_offset[job.offset] = (job.accepted_at + SKEW_MS) // 60_000
 
         client = await self.connect(0)
         await patiently(partial(client.consume, "once", lambda job: single_runs.add(job.offset)))
