@@ -27,6 +27,7 @@ from relay.config.types import Section
 from relay.dialects.registry import protocols
 from relay.errors import ConfigError
 from relay.node.checks.config import check
+from relay.node.checks.plugin_settings import convert_settings
 from relay.node.listeners import ListenersService
 from relay.node.nat.files import FileService
 from relay.node.reloading import plan_node_reload
@@ -94,6 +95,7 @@ NEED_OTHER_SETTINGS = {
     "listeners.cable.shared_password",
     "listeners.due.encryptor",
     "listeners.janus.encrypted",
+    "plugin_settings",
     "protocol_settings",
     "proxy.routes",
     "tracing",
@@ -306,6 +308,7 @@ class AllSettingsTests(NodeCase):
             return False
         try:
             check(msgspec.json.decode(encode(config), type=Config))
+            convert_settings(config, plugins=())
         except (msgspec.ValidationError, ConfigError):
             return False
         return True
