@@ -43,7 +43,12 @@ class ApiKeyTests(SynchronousTestCase):
         self.core = core = Core(self.config(**settings))
         node = Services()
         node[CoreService] = SimpleNamespace(
-            hub=core.hub, router=core.router, sessions=core.sessions, plugins=(), is_time_trusted=lambda: True
+            hub=core.hub,
+            router=core.router,
+            sessions=core.sessions,
+            plugins=(),
+            start_gates={},
+            is_time_trusted=lambda: True,
         )
         node.config = core.hub.config
         node.reactor = MemoryReactorClock()
