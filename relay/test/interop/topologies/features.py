@@ -145,6 +145,24 @@ async def plugin_reaches_all_processes(fleet):
     await assert_receives(values, ["sale", "shipped"])
 
 
+@behaviour("keys and elections")
+async def lock_passes_to_its_waiter(fleet):
+    """A plugin's ``@singleton`` runs under such a lock. ``test_fleet_example`` runs one in each topology with keys."""
+    holder = await fleet.a.client()
+    waiter = await fleet.b.client()
+
+    async def take_over():
+        async with waiter.lock("task") as lock:
+            return lock.token
+
+    async with holder.lock("task") as lock:
+        first_token = lock.token
+        waiting = asyncio.ensure_future(take_over())
+        await asyncio.sleep(SETTLE_S)
+        assert not waiting.done(), "two clients hold the lock"
+    assert await waiting > first_token
+
+
 @behaviour("messages and calls")
 async def live_file_reaches_its_recipient(fleet):
     user = new_user()
