@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import gc
 import gzip
-import resource
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
@@ -23,7 +22,7 @@ from relay.core.queues.metrics import EVENTS
 from relay.core.queues.overdue import overdue_ms
 from relay.http._content_coding import accepts_gzip
 from relay.http.message import Request, Response
-from relay.util.platforms import MAXRSS_UNIT_BYTES
+from relay.util.process_limits import resident_bytes
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -301,9 +300,8 @@ class NodeCollector(Collector):
                     yield family(f"relay_store_{name}", text, value=store_stats[name])
 
     def _collect_process(self) -> Iterator[Metric]:
-        usage = resource.getrusage(resource.RUSAGE_SELF)
         yield CounterMetricFamily(
-            "process_cpu_seconds", "User and system time of the process.", value=usage.ru_utime + usage.ru_stime
+            "process_cpu_seconds", "User and system time of the process.", value=time.process_time()
         )
         yield GaugeMetricFamily("process_resident_memory_bytes", "Resident memory.", value=resident_bytes())
         yield GaugeMetricFamily(
@@ -321,21 +319,6 @@ def _labelled_counter(name: str, text: str, label: str, values: Mapping[str, flo
     for key, value in sorted(values.items()):
         family.add_metric([key], value)
     return family
-
-
-def resident_bytes() -> int:
-    """Return the process's resident memory. On systems without ``/proc``, return its peak resident memory."""
-    try:
-        with open("/proc/self/statm") as file:
-            return int(file.read().split()[1]) * resource.getpagesize()
-    except OSError:
-        return peak_resident_bytes()
-
-
-def peak_resident_bytes() -> int:
-    """Return the process's peak resident memory."""
-    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return peak * MAXRSS_UNIT_BYTES
 
 
 class _FixedRegistry(CollectorRegistry):

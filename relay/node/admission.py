@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from twisted.internet.defer import Deferred
 
-from relay.admin.metrics import resident_bytes
 from relay.compat.registry import plugins_for
 from relay.config import Config
 from relay.core.sessions.admission import ConnectionAdmission
@@ -12,6 +11,7 @@ from relay.core.sessions.memory_budget import MemoryBudget
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
+from relay.util.process_limits import resident_bytes
 from relay.wire import kinds
 
 

@@ -42,6 +42,7 @@ from relay.util.atomic_write import atomic_write, sync_parents
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
 from relay.util.platforms import runnable_seconds
+from relay.util.process_limits import peak_resident_bytes, resident_bytes
 from relay.util.scheduler import Scheduler
 from relay.util.start_gate import create_start_gates
 from relay.util.version import installed_version
@@ -115,7 +116,7 @@ class CoreService(NodeService):
         statistics = {
             "retained messages/count": lambda: self.router.last_values.count,
             "shared_subscriptions/count": lambda: len(self.router.channels.shared_subscriptions),
-            "heap/current": _memory_bytes,
+            "heap/current": resident_bytes,
             "heap/maximum": _peak_memory_bytes,
         }
         hub.system_channels[SYSTEM] = SystemTopics(hub, installed_version, statistics).subscribe
@@ -234,18 +235,9 @@ def _connect_in_process(node: NodeServices, **settings: Any) -> Deferred[Any]:
     return node[InProcessService].connect(**settings)
 
 
-def _memory_bytes() -> int:
-    """Return the process's resident memory size."""
-    from relay.admin.metrics import resident_bytes
-
-    return resident_bytes()
-
-
 def _peak_memory_bytes() -> int:
     """Return the process's peak resident memory size."""
-    from relay.admin.metrics import peak_resident_bytes
-
-    return max(peak_resident_bytes(), _memory_bytes())  # the kernel updates the peak less often
+    return max(peak_resident_bytes(), resident_bytes())  # the kernel updates the peak less often
 
 
 def node_id_of_prefix(prefix: str) -> str:

@@ -17,7 +17,6 @@ from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.logger import Logger, LogLevel, LogPublisher
 
-from relay.admin.metrics import resident_bytes
 from relay.admin.schema._problems import PROBLEMS_MAX, EndedProblem
 from relay.admin.schema.node import NodeProblem
 from relay.admin.schema.status import NodeHealth
@@ -30,6 +29,7 @@ from relay.node.checks.per_node import per_node_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import disk_space
+from relay.util.process_limits import resident_bytes
 from relay.util.version import installed_version
 
 log = Logger(namespace="relay.health")

@@ -18,10 +18,12 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import FrameType
 from typing import Final
 
 try:
     import fcntl
+    import pwd
     import termios
 except ImportError:
     IS_POSIX = False
@@ -37,8 +39,8 @@ KILLED_STATUS: Final = -9
 """The exit status of a process that was ended by SIGKILL."""
 
 # No test for a feature reveals these differences.
-MAXRSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
-"""The unit in which ``getrusage`` reports the peak resident memory."""
+SELECT_SOCKETS_MAX: Final = 512
+"""The most sockets that ``select`` accepts in the standard build of Python for Windows."""
 BALANCES_REUSED_PORTS: Final = sys.platform == "linux"
 """Whether ``SO_REUSEPORT`` spreads the clients over all the sockets of a port."""
 HAS_LINUX_PKTINFO: Final = sys.platform == "linux"
@@ -95,6 +97,12 @@ def open_without_following(path: Path, flags: int) -> int:
     return os.open(path, flags | O_BINARY, 0o666)
 
 
+def set_mode(descriptor: int, mode: int) -> None:
+    """Set a file's permissions. On Windows this does nothing, because files inherit those of their directory."""
+    if IS_POSIX:
+        os.fchmod(descriptor, mode)
+
+
 def read_at(descriptor: int, size: int, offset: int) -> bytes:
     """Read up to ``size`` bytes at ``offset``. Several threads may share the descriptor."""
     if hasattr(os, "pread"):
@@ -143,6 +151,22 @@ def is_pipe_drained(descriptor: int) -> bool:
 
 
 # --- processes --------------------------------------------------------------------------------------------------------
+
+
+def available_signals(*names: str) -> tuple[signal.Signals, ...]:
+    """Return those of the named signals that this system has. Windows has only SIGINT, SIGBREAK and SIGTERM."""
+    return tuple(signal.Signals[name] for name in names if name in signal.Signals.__members__)
+
+
+def set_signal_handler(name: str, handler: Callable[[int, FrameType | None], object] | signal.Handlers) -> None:
+    """Set the handler of the signal called ``name``, unless this system has no such signal."""
+    for number in available_signals(name):
+        signal.signal(number, handler)
+
+
+def primary_group(uid: int) -> int:
+    """Return the ID of a user's primary group. Raises ``KeyError`` if there is no such user. POSIX only."""
+    return pwd.getpwuid(uid).pw_gid
 
 
 def add_signal_handler(number: int, callback: Callable[[], object]) -> None:

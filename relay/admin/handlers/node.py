@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.metrics import resident_bytes
 from relay.admin.monitoring.log_buffer import LogBuffer
 from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.admin.monitoring.timeseries import MINUTE, Sample, TimeSeries
@@ -26,6 +25,7 @@ from relay.admin.schema.node import (
     ShowNode,
 )
 from relay.core.fastpath.route_cache import count_paths
+from relay.util.process_limits import resident_bytes
 from relay.util.version import installed_version
 from relay.wire import kinds
 

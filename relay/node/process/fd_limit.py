@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
+from relay.util.platforms import IS_POSIX
+from relay.util.process_limits import open_files_limit, raise_open_files_limit
 
 log = Logger(namespace="relay.node.descriptors")
 
-REMEDY: Final = "raise it for the node: `ulimit -n`, or LimitNOFILE= of its systemd unit"
+REMEDY: Final = (
+    "raise it for the node: `ulimit -n`, or LimitNOFILE= of its systemd unit"
+    if IS_POSIX
+    else "for more, run the node on Linux"
+)
 
 
 def raise_fd_limit(connections_max: int) -> None:
     """Raise the soft limit to the hard limit. Log a message if the result is still below ``connections_max``."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    if 0 <= hard < connections_max:
+    hard = raise_open_files_limit()
+    if hard is not None and 0 <= hard < connections_max:
         log.info(
             "this process is limited to {hard} files and connections, fewer than limits.connections_max; {cure}",
             hard=hard,
@@ -35,7 +39,7 @@ def cap_at_half_fd_limit(requested: int, setting: str) -> int:
     The other half is left for connections and stores. ``setting`` is the configuration key that ``requested`` was read
     from. It appears in the warning that is logged if the number is capped.
     """
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft = open_files_limit()
     if not 0 <= soft // 2 < requested:
         return requested
     log.warn(
@@ -65,11 +69,10 @@ class FdExhaustionMonitor:
                 return
             suppressed = self._log_throttle.check("descriptors")
             if suppressed is not None:
-                soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
                 log.warn(
                     "connections are refused: all of the {soft} files and connections that the system allows are "
                     "open; {cure}{others}",
-                    soft=soft,
+                    soft=open_files_limit(),
                     cure=REMEDY,
                     others=suppressed_suffix(suppressed),
                 )

@@ -29,6 +29,7 @@ from relay.config import Log
 from relay.config.types import WHOLE_MAX
 from relay.core.observers import CURRENT_TRACE
 from relay.errors import ConfigError
+from relay.util import platforms
 from relay.util.log_text import format_log_message
 from relay.util.redaction import redact
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
@@ -236,7 +237,7 @@ class LogFile:
         except FileExistsError:
             return  # Whoever created it, such as logrotate, has chosen its mode.
         try:
-            os.fchmod(descriptor, mode)  # twistd has changed the umask since the first file was opened.
+            platforms.set_mode(descriptor, mode)  # twistd has changed the umask since the first file was opened.
         finally:
             os.close(descriptor)
 

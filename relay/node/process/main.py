@@ -36,6 +36,7 @@ from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
 from relay.node.process.signals import Signals, exit_with_error
 from relay.node.service import NodeServices
+from relay.util import platforms
 from relay.util.gil import shorten_switch_interval
 from relay.util.monotonic_clock import make_steady
 
@@ -98,8 +99,8 @@ class Node(RelayService):
             parent.setComponent(ILogObserver, self._writer)
             # Log rotation or a reload may send these signals during start-up or shutdown. By default, they would kill
             # the process.
-            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
-            signal.signal(signal.SIGHUP, self._defer_reload)
+            platforms.set_signal_handler("SIGUSR1", signal.SIG_IGN)
+            platforms.set_signal_handler("SIGHUP", self._defer_reload)
             if self._is_daemon:
                 self._terminal = DaemonStartupTerminal()
 

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from relay.admin.metrics import resident_bytes
+from relay.util.process_limits import c_function, resident_bytes
 
 ARENAS_MAX: Final = 2
 """The maximum number of arenas. glibc's default is eight per core.
@@ -47,16 +47,16 @@ def tune_malloc() -> None:
     Trimming cannot release the free space at the top of a thread's arena. Each additional arena therefore holds on to
     some unused memory, which is why their number is limited.
     """
-    library = ctypes.CDLL(None)
-    if not hasattr(library, "malloc_trim"):
+    if c_function("malloc_trim") is None:
         return
+    mallopt = c_function("mallopt")
     for variable, parameter, value in (
         ("MALLOC_ARENA_MAX", M_ARENA_MAX, ARENAS_MAX),
         ("MALLOC_MMAP_THRESHOLD_", M_MMAP_THRESHOLD, MAPPED_BYTES_MIN),
         ("MALLOC_TRIM_THRESHOLD_", M_TRIM_THRESHOLD, SPARE_BYTES_MAX),
     ):
         if variable not in os.environ:
-            library.mallopt(parameter, value)
+            mallopt(parameter, value)
 
 
 def load_trim_function() -> Callable[[], object]:
@@ -64,7 +64,7 @@ def load_trim_function() -> Callable[[], object]:
 
     Without glibc, the function does nothing, because other C libraries do not need trimming.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    trim = c_function("malloc_trim")
     if trim is None:
         return lambda: None
     return lambda: trim(ctypes.c_size_t(0))

@@ -9,7 +9,6 @@ loaded again.
 from __future__ import annotations
 
 import os
-import pwd
 import stat
 import sys
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from typing import Any, Final, TextIO
 
 from relay.config import Config
 from relay.errors import ConfigError
+from relay.util import platforms
 
 CONFIG_ERROR_NAME: Final = f"{ConfigError.__module__}.{ConfigError.__name__}"
 
@@ -68,7 +68,7 @@ def chown_files(config: Config, logfile: str, uid: int, gid: int | None) -> None
     data = Path(config.data)
     log = config.log.file or logfile
     try:
-        group = pwd.getpwuid(uid).pw_gid if gid is None else gid
+        group = platforms.primary_group(uid) if gid is None else gid
         paths = [data, *data.rglob("*")]
         if log:
             paths.append(Path(log))

@@ -21,11 +21,13 @@ from typing import Any, Final
 from twisted.internet.error import ReactorNotRunning
 from twisted.logger import Logger
 
+from relay.util.platforms import available_signals
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.signals")
 
-STOPPING: Final = (signal.SIGTERM, signal.SIGINT)
+STOPPING: Final = available_signals("SIGTERM", "SIGINT", "SIGBREAK")
+"""SIGBREAK is Ctrl+Break on Windows."""
 
 
 class Signals:
@@ -53,7 +55,7 @@ class Signals:
 
     def install(self) -> None:
         """Install the handlers. Call this in the main thread, once the reactor is running."""
-        for number in (*STOPPING, signal.SIGHUP, signal.SIGUSR1):
+        for number in (*STOPPING, *available_signals("SIGHUP", "SIGUSR1")):
             self._previous_handlers[number] = signal.signal(number, self._caught)
 
     def remove(self) -> None:
@@ -71,9 +73,10 @@ class Signals:
         self._reactor.callFromThread(self._handle, number)
 
     def _handle(self, number: int) -> None:
-        if number == signal.SIGUSR1:
+        name = signal.Signals(number).name
+        if name == "SIGUSR1":
             self._reopen()
-        elif number == signal.SIGHUP:
+        elif name == "SIGHUP":
             if self._draining:
                 log.info("SIGHUP ignored: the node is stopping")
             else:
@@ -83,7 +86,7 @@ class Signals:
             self.stop()
         else:
             self._draining = True
-            log.info("{name}: draining", name=signal.Signals(number).name)
+            log.info("{name}: draining", name=name)
             self._drain()
 
 

@@ -10,13 +10,13 @@ from collections.abc import Iterator
 
 import msgspec
 
-from relay.admin.metrics import resident_bytes
 from relay.cluster.routing.internal_rpc import Answer
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService
+from relay.util.process_limits import resident_bytes
 
 
 class WorkerReport(msgspec.Struct, frozen=True):
