@@ -65,6 +65,7 @@ class Caller:
         only_rows: The names of the rows to return, if another node needs only certain rows of a list.
         authrole: The role of the sessions that the caller opens. It has no meaning in the API.
         needs_all_nodes: Whether a message that is not stored must fail with ``Unavailable`` if it may miss a node.
+        verbatim_bodies: Whether replies give JSON bodies as their bytes, instead of decoding them.
     """
 
     name: str
@@ -81,6 +82,7 @@ class Caller:
     only_rows: tuple[str, ...] = ()
     authrole: str = ""
     needs_all_nodes: bool = False
+    verbatim_bodies: bool = False
 
     @property
     def is_node_wide(self) -> bool:

@@ -19,13 +19,13 @@ from relay.http.static_memory import file
 from relay.interfaces.problems import PROBLEM_KINDS
 from relay.util.addresses import NetworkFilter
 
-CONSOLE: Final = (
-    "api", "attention", "banner", "bridges", "channels", "chart", "cluster", "confirm", "detail", "dom", "format",
-    "jobs", "list", "log", "main", "maintenance", "nodes", "overview", "polled", "problems", "procedures", "queues",
-    "reader", "reference", "retained", "rooms", "rows", "schedules", "sessions", "settings", "tokens", "trace", "try",
-    "users", "value", "webhooks",
-    "network", "table", "topology",
-)  # fmt: skip
+_PACKAGE: Final = files("relay")
+
+CONSOLE: Final = tuple(
+    sorted(
+        file.name.removesuffix(".js") for file in (_PACKAGE / "admin/console").iterdir() if file.name.endswith(".js")
+    )
+)
 """The console's JavaScript modules."""
 STATIC: Final[dict[str, tuple[str, str]]] = {
     "": ("admin/static/index.html", "text/html; charset=utf-8"),
@@ -55,8 +55,6 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
 BROWSER_CLIENT: Final = "client/browser"
 DEMO: Final = "admin/static"
 CONSOLE_PAGES: Final = "admin/console"
-
-_PACKAGE: Final = files("relay")
 
 SECURITY: Final[Headers] = [
     (b"Content-Security-Policy", b"default-src 'self'; connect-src 'self' ws: wss:; frame-ancestors 'none'"),

@@ -7,6 +7,7 @@
  */
 
 import { withNodeNames } from "./format.js";
+import { parse, stringify } from "./json.js";
 
 /** @import {Replies, Requests} from "./operations.js" */
 
@@ -49,12 +50,12 @@ export const authEvents = new EventTarget();
  */
 async function post(path, request, key, signal) {
   /** @type {Record<string, string>} */
-  const headers = { "Content-Type": "application/json" };
+  const headers = { "Content-Type": "application/json", "Relay-Bodies": "verbatim" };
   if (key) headers.Authorization = `Bearer ${key}`;
   /** @type {Response} */
   let answer;
   try {
-    answer = await fetch(`./api/v1/${path}`, { method: "POST", headers, body: JSON.stringify(request), credentials: CREDENTIALS, signal });
+    answer = await fetch(`./api/v1/${path}`, { method: "POST", headers, body: stringify(request), credentials: CREDENTIALS, signal });
   } catch {
     throw new Problem("The node is not responding.", 0);
   }
@@ -72,7 +73,7 @@ async function post(path, request, key, signal) {
  */
 export async function ask(name, request) {
   try {
-    return (await post(name, request, login?.key ?? "")).json();
+    return parse(await (await post(name, request, login?.key ?? "")).text());
   } catch (error) {
     if (error instanceof Problem && error.status === 401) {
       signOut();
@@ -111,7 +112,7 @@ export async function follow(name, request, signal, each) {
       for (const event of events) {
         const data = event.split("\n").filter((line) => line.startsWith("data: ")).map((line) => line.slice(6));
         if (/^event: error$/m.test(event)) throw new Problem(JSON.parse(data.join("\n")).message, 401);
-        if (data.length) each(JSON.parse(data.join("\n")));
+        if (data.length) each(parse(data.join("\n")));
       }
     }
   } catch (error) {

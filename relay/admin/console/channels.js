@@ -10,9 +10,10 @@ import { Chart, last, latestRate, SAMPLES, spark, SPARK, STEP_MS } from "./chart
 import { confirm } from "./confirm.js";
 import { action, Detail, Split } from "./detail.js";
 import { h, named, notify } from "./dom.js";
+import { BodyEditor } from "./editor.js";
 import { count, rate, several } from "./format.js";
 import { retainedList, retainedSection } from "./retained.js";
-import { heading, line, typed, whole } from "./value.js";
+import { heading, line, whole } from "./value.js";
 
 const PAGE = 20;
 const MEMBERS_SHOWN = 100;
@@ -74,15 +75,17 @@ class ChannelDetail extends Detail {
   }
 
   #publisher() {
-    const text = h("textarea", { rows: 2, "aria-label": `Message to ${this.id}`, placeholder: "Text or JSON", dir: "auto", id: "say" });
+    const editor = new BodyEditor("say", { format: "auto", value: "" });
+    editor.area.rows = 2;
+    editor.area.ariaLabel = `Message to ${this.id}`;
     return h("form", { class: "say", submit: (/** @type {Event} */ event) => {
       event.preventDefault();
       void this.change(async () => {
-        const done = await ask("publish", { channel: this.id, ...typed(text.value) });
+        const done = await ask("publish", { channel: this.id, ...editor.content() });
         notify(`Published to ${several(done.reached, "session")}.`);
-        text.value = "";
+        editor.clear();
       });
-    } }, text, action("Publish", null, { needs: "publish" }));
+    } }, editor.element, action("Publish", null, { needs: "publish" }));
   }
 
   async load() {

@@ -114,6 +114,13 @@ export function named(text, otherwise = "–") {
   return text ? h("bdi", {}, text) : h("span", { class: "none" }, otherwise);
 }
 
+/** Let the browser save a file. @param {string} name @param {string} type @param {...BlobPart} parts */
+export function save(name, type, ...parts) {
+  const file = URL.createObjectURL(new Blob(parts, { type }));
+  h("a", { href: file, download: name }).click();
+  URL.revokeObjectURL(file);
+}
+
 /** @type {HTMLElement | undefined} */
 let notes;
 

@@ -5,8 +5,10 @@
  * The rows are reloaded every two seconds, or less often if loading them takes long.
  */
 
-import { h, searchField, toolbar, update } from "./dom.js";
+import { withReadableBody } from "./body.js";
+import { h, save, searchField, toolbar, update } from "./dom.js";
 import { count, several } from "./format.js";
+import { indented, stringify } from "./json.js";
 import { answered, nodesOf } from "./nodes.js";
 import { Rows, ROWS_MAX } from "./rows.js";
 
@@ -32,6 +34,7 @@ const REST = 5;
  * @property {string} title
  * @property {(row: Row) => Child} cell
  * @property {(row: Row) => string | number} order the sort key
+ * @property {(row: Row) => string} [exported] the text for a CSV file, if it is not the sort key
  * @property {string} [largest] the API's name for descending order by this column
  * @property {boolean} [clustered] shown only if there are several nodes
  * @property {string} [kind] CSS classes: number, time, wide (hidden on phones), extra (shown if there is space)
@@ -64,7 +67,7 @@ const REST = 5;
  */
 
 /** Format a CSV cell, escaping text that a spreadsheet would run as a formula. @param {string | number} value */
-export const cell = (value) => (typeof value === "number" ? String(value) : `"${(/^[\s=+\-@|%]/.test(value) ? `'${value}` : value).replaceAll('"', '""')}"`);
+export const cell = (value) => (typeof value === "number" ? String(value) : `"${(/^[\s=+\-@|%']/.test(value) ? `'${value}` : value).replaceAll('"', '""')}"`);
 
 /** @template Row */
 export class List {
@@ -102,7 +105,8 @@ export class List {
       "div",
       { class: "list" },
       h("header", { class: "head" }, h("div", {}, h("h1", {}, kind.title), this.state_),
-        h("div", { class: "actions" }, h("label", { class: "tick" }, this.live, "Live"), h("button", { type: "button", class: "csv", title: "Download this list as CSV", click: () => void this.download() }, "CSV"))),
+        h("div", { class: "actions" }, h("label", { class: "tick" }, this.live, "Live"), h("button", { type: "button", class: "csv", title: "Download this list as CSV", click: () => void this.download() }, "CSV"),
+          h("button", { type: "button", class: "csv", title: "Download this list as JSON, with exact values", click: () => void this.downloadJson() }, "JSON"))),
       toolbar(this.search, ...kind.filters.map((each) => this.#filter(each)), ...(kind.tools ?? [])),
       this.failed,
       h("div", { class: "card sheet" }, h("table", {}, h("thead", {}, this.headings), this.body), this.empty),
@@ -179,11 +183,16 @@ export class List {
   /** Download the list as CSV, up to ROWS_MAX rows. */
   async download() {
     await this.rows.until(ROWS_MAX);
-    const rows = this.#shown().map((row) => this.columns.map(({ kind, order }) => (kind?.includes("time") ? new Date(Number(order(row))).toISOString() : order(row))));
+    const rows = this.#shown().map((row) => this.columns.map(({ kind, order, exported = order }) => (kind?.includes("time") ? new Date(Number(order(row))).toISOString() : exported(row))));
     const text = [this.columns.map((each) => each.title), ...rows].map((row) => row.map(cell).join(",")).join("\r\n");
-    const file = URL.createObjectURL(new Blob(["\ufeff", text, "\r\n"], { type: "text/csv;charset=utf-8" }));
-    h("a", { href: file, download: `relay-${this.kind.path}.csv` }).click();
-    URL.revokeObjectURL(file);
+    save(`relay-${this.kind.path}.csv`, "text/csv;charset=utf-8", "\ufeff", text, "\r\n");
+  }
+
+  /** Download the rows as the node sent them, up to ROWS_MAX. */
+  async downloadJson() {
+    await this.rows.until(ROWS_MAX);
+    const rows = this.#shown().map((row) => withReadableBody(/** @type {object} */ (row)));
+    save(`relay-${this.kind.path}.json`, "application/json", indented(stringify(rows)), "\n");
   }
 
   /** Highlight the selected row. @param {string} id */

@@ -6,6 +6,7 @@
  */
 
 import { ask } from "./api.js";
+import { toWritten } from "./body.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
 import { h, named, notify } from "./dom.js";
@@ -18,6 +19,9 @@ const RESTRICTED = "Only for certain receivers.";
 
 /** @param {RetainedShown} value */
 const preview = (value) => (value.restricted ? RESTRICTED : line(value).slice(0, PREVIEW_CHARS));
+
+/** @param {RetainedShown} value */
+const exported = (value) => (value.restricted ? RESTRICTED : value.text ?? toWritten(value).value);
 
 /**
  * Describe the list. Nodes that do not share a store may have different values, so one of them can be chosen.
@@ -38,7 +42,7 @@ export const retainedList = (state, nodeChanged) => ({
   id: (row) => row.channel,
   columns: [
     { name: "channel", title: "Channel", order: (row) => row.channel, cell: (row) => named(row.channel) },
-    { name: "value", title: "Value", kind: "preview", order: preview, cell: (row) => h("span", { class: "line", dir: "auto" }, preview(row)) },
+    { name: "value", title: "Value", kind: "preview", order: preview, exported, cell: (row) => h("span", { class: "line", dir: "auto" }, preview(row)) },
     { name: "size", title: "Size", kind: "number extra", order: (row) => row.size, cell: (row) => bytes(row.size) },
     { name: "at", title: "Published", kind: "time wide", order: (row) => row.at_ms, cell: (row) => since(row.at_ms) },
   ],

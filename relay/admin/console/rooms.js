@@ -6,6 +6,7 @@ import { ask } from "./api.js";
 import { Detail, Split } from "./detail.js";
 import { h, named } from "./dom.js";
 import { count, dateAndTime } from "./format.js";
+import { members, sourceOf } from "./json.js";
 import { nodeColumn, nodeName } from "./nodes.js";
 
 /** @param {RoomSummary} row */
@@ -45,7 +46,7 @@ class RoomDetail extends Detail {
     if (this.closed) return;
     if (!row) throw new Error("This room is not running.");
 
-    const properties = Object.entries(row.properties).map(([name, value]) => h("div", {}, `${name}: ${value}`));
+    const properties = members(sourceOf(row.properties)).map(([name, value]) => h("div", {}, `${name}: ${value}`));
     this.show([
       ["Players", occupancy(row)],
       ["Spectators", count(row.spectators)],

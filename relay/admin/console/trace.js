@@ -6,12 +6,16 @@
  */
 
 import { follow, may } from "./api.js";
+import { toBytes, toWritten, withReadableBody } from "./body.js";
 import { h, named, put, notify } from "./dom.js";
+import { nameIn } from "./editor.js";
 import { bytes, count, dateAndTime, micros, several, timeOfDay } from "./format.js";
+import { indented, stringify } from "./json.js";
 import { nodeName } from "./nodes.js";
-import { line, whole } from "./value.js";
+import { whole } from "./value.js";
 
 const ROWS_MAX = 300;
+const MASK = "********";
 const WHAT = { channel: "Channel", user: "User", session: "Session", procedure: "Procedure", queue: "Queue" };
 
 /** @typedef {keyof typeof WHAT} What */
@@ -74,7 +78,7 @@ export class Trace {
 
   async start() {
     const what = /** @type {What} */ (this.what.value);
-    const name = this.name.value.trim();
+    const name = nameIn(this.name);
     for (const each of Object.keys(WHAT)) this.state.delete(each);
     if (name) this.state.set(what, name);
     history.replaceState(null, "", `#/trace${name ? `?${this.state}` : ""}`);
@@ -126,7 +130,7 @@ export class Trace {
     this.#say();
     if (reading && this.under) return;
     const part = this.search.value.trim().toLowerCase();
-    const rows = part ? this.rows.filter((row) => JSON.stringify(row).toLowerCase().includes(part)) : this.rows;
+    const rows = part ? this.rows.filter((row) => stringify(withReadableBody(row)).toLowerCase().includes(part)) : this.rows;
     const known = new Map([...this.list.children].map((each) => [/** @type {HTMLElement} */ (each).dataset.row, each]));
     // Reuse existing rows, so that they stay expanded and keep the focus.
     const focused = /** @type {HTMLElement | null} */ (document.activeElement);
@@ -173,6 +177,12 @@ function deliveries(row) {
   return nodes[0] ? `${text} on node ${nodeName(nodes[0])}` : text;
 }
 
+/** Return false if the node has omitted the body or masked a credential in it, so that a copy would differ. @param {TraceShown} row */
+function hasWholeBody(row) {
+  const body = toBytes(row);
+  return body.length === (row.size ?? 0) && !new TextDecoder().decode(body).includes(MASK);
+}
+
 /** Render the steps as a table with a timeline. @param {TraceShown} row */
 function way(row) {
   const total = Math.max(1, row.took_us);
@@ -190,13 +200,13 @@ function way(row) {
   });
   /** @type {Record<string, string>} */
   const again = row.kind === "push" ? { what: "push", name: row.name, user: row.to_user, session: row.to_session, queue: row.queue } : { what: row.kind, name: row.name };
-  const query = new URLSearchParams(Object.entries({ ...again, value: line(row) }).filter(([, value]) => value));
+  const query = new URLSearchParams([...Object.entries(again).filter(([, value]) => value), ...Object.entries(toWritten(row))]);
   return [
-    h("table", {}, h("tbody", {}, ...steps)), whole(row),
+    h("table", {}, h("tbody", {}, ...steps)), row.size && !toBytes(row).length ? h("p", { class: "about" }, "The body is not shown, because it is large or may hold a secret.") : whole(row),
     row.trace_id && h("p", {}, h("small", {}, "OpenTelemetry trace ID: "), h("code", {}, row.trace_id)),
     h("p", { class: "actions" },
-      h("button", { type: "button", click: () => navigator.clipboard.writeText(JSON.stringify(row, null, 2)).then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy as JSON"),
-      ["publish", "push", "call"].includes(row.kind) && may("publish") && row.data === undefined && h("a", { class: "button", href: `#/try?${query}` }, "Send again"),
+      h("button", { type: "button", click: () => navigator.clipboard.writeText(indented(stringify(withReadableBody(row)))).then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy as JSON"),
+      ["publish", "push", "call"].includes(row.kind) && may("publish") && hasWholeBody(row) && h("a", { class: "button", href: `#/try?${query}` }, "Send again"),
       row.session && h("a", { class: "button", href: `#/sessions/${encodeURIComponent(row.session)}` }, "Session"), h("small", {}, bytes(row.size ?? 0))),
   ];
 }

@@ -3,9 +3,11 @@
 /** @import {Page} from "./main.js" */
 
 import { ask, may } from "./api.js";
+import { sampleRequest } from "./body.js";
 import { h, put, notify } from "./dom.js";
+import { BodyEditor, nameIn } from "./editor.js";
 import { micros } from "./format.js";
-import { typed, whole } from "./value.js";
+import { whole } from "./value.js";
 
 const KINDS = {
   publish: { title: "Publish", name: "Channel", about: "Send to all subscribers of a channel" },
@@ -22,23 +24,22 @@ const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 /** @type {Record<string, (url: string, kind: Kind, body: string) => string>} */
 const LANGUAGES = {
   curl: (url, kind, body) => `curl -H "Authorization: Bearer $RELAY_API_KEY" \\\n     -H "Content-Type: application/json" \\\n     -d ${shell(body)} \\\n     ${url}${kind}`,
-  Python: (url, kind, body) => `import json
-import os
+  Python: (url, kind, body) => `import os
 from urllib.request import Request, urlopen
 
 request = Request(
     ${JSON.stringify(url + kind)},
-    data=json.dumps(json.loads(${JSON.stringify(body)})).encode(),
+    data=${JSON.stringify(body)}.encode(),
     headers={"Authorization": f"Bearer {os.environ['RELAY_API_KEY']}", "Content-Type": "application/json"},
 )
 with urlopen(request) as answer:
-    print(json.load(answer))`,
+    print(answer.read().decode())`,
   JavaScript: (url, kind, body) => `const answer = await fetch(${JSON.stringify(url + kind)}, {
   method: "POST",
   headers: { Authorization: \`Bearer \${process.env.RELAY_API_KEY}\`, "Content-Type": "application/json" },
-  body: JSON.stringify(${body}),
+  body: ${JSON.stringify(body)},
 });
-console.log(answer.status, await answer.json());`,
+console.log(answer.status, await answer.text());`,
 };
 
 /** @implements {Page} */
@@ -59,8 +60,8 @@ export class Try {
     this.target = h("select", { "aria-label": "Target", change: changed }, ...Object.entries(TARGETS).map(([value, label]) => h("option", { value, selected: value === target }, label)));
     this.to = h("input", { value: state.get(target) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name of the user, session or queue", input: changed });
     this.targets = h("div", { class: "pair" }, this.target, this.to);
-    this.value = h("textarea", { id: "try-value", rows: 6, dir: "auto", spellcheck: "false", input: changed }, state.get("value") ?? '{"text": "hi"}');
-    this.codec = h("small", { class: "about" });
+    const written = { format: state.get("format") ?? "auto", value: state.get("value") ?? '{"text": "hi"}', codec: state.get("codec") ?? undefined };
+    this.editor = new BodyEditor("try-value", written, changed);
     this.send = h("button", { class: "main", disabled: !may("publish") }, "Send");
     this.answer = h("div", { class: "answer", role: "status" });
     this.code = h("pre", { class: "value code", tabindex: 0 });
@@ -69,7 +70,7 @@ export class Try {
         h("form", { class: "card form", submit: (/** @type {Event} */ event) => {
           event.preventDefault();
           void this.go();
-        } }, this.#kinds(), this.nameLabel, this.name, this.targets, h("label", { for: "try-value" }, "Message"), this.value, this.codec,
+        } }, this.#kinds(), this.nameLabel, this.name, this.targets, h("label", { for: "try-value" }, "Message"), this.editor.element,
         h("div", { class: "actions" }, this.send), may("publish") ? null : h("p", { class: "about" }, "Your key is read-only. Sending requires a key with the role publish or operate."), this.answer),
         h("section", { class: "card form" }, h("h2", {}, "The same request in code"), this.#languages(), this.code,
           h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy"),
@@ -97,9 +98,9 @@ export class Try {
 
   /** Build the request from the form. @returns {Record<string, unknown>} */
   #request() {
-    const name = this.name.value.trim();
-    const to = this.to.value.trim();
-    const value = typed(this.value.value);
+    const name = nameIn(this.name);
+    const to = nameIn(this.to);
+    const value = this.editor.content();
     if (this.kind === "publish") return { channel: name, ...value };
     return { name, ...(this.kind === "push" && to && { [this.target.value]: to }), ...value };
   }
@@ -108,18 +109,19 @@ export class Try {
   #written() {
     this.nameLabel.textContent = KINDS[this.kind].name;
     this.targets.hidden = this.kind !== "push";
-    const value = typed(this.value.value);
-    this.codec.textContent = "body" in value ? "Sent as JSON" : "text" in value ? "Sent as text" : "Sent without a body";
     const url = new URL("./api/v1/", location.href.replace(/#.*/, "")).href;
-    this.code.textContent = LANGUAGES[this.language](url, this.kind, JSON.stringify(this.#request()));
+    try {
+      this.code.textContent = LANGUAGES[this.language](url, this.kind, sampleRequest(this.#request()));
+    } catch (error) {
+      this.code.textContent = /** @type {Error} */ (error).message;
+    }
   }
 
   async go() {
-    const request = this.#request();
     const began = performance.now();
     this.send.disabled = true;
     try {
-      const reply = await ask(this.kind, /** @type {any} */ (request));
+      const reply = await ask(this.kind, /** @type {any} */ (this.#request()));
       const took = micros((performance.now() - began) * 1000);
       put(this.answer, h("h3", {}, "Response"), this.kind === "call" ? whole(/** @type {import("./value.js").Content} */ (reply)) : whole({ body: reply }), h("p", { class: "about" }, `Round trip: ${took}`));
     } catch (error) {

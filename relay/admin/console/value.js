@@ -1,11 +1,13 @@
-/** Displays message bodies, and parses the ones that users type. */
+/** Displays message bodies. */
 
-import { h, named } from "./dom.js";
+import { toBytes, toWritten } from "./body.js";
+import { h, named, save } from "./dom.js";
 import { bytes, count, since } from "./format.js";
+import { compact, indented } from "./json.js";
 
-const CHARS_MAX = 2000;
+const CHARS_MAX = 20_000;
 
-/** @typedef {{body?: unknown, text?: string, data?: string, codec?: string}} Content as the node sends it; `data` is base64 */
+/** @typedef {import("./body.js").Content} Content */
 
 /** Render the heading of a stored message. @param {{offset: number, at_ms?: number}} message @param {string} [name] */
 export const heading = ({ offset, at_ms }, name) => h("small", {}, `Offset ${count(offset)}`, ...(at_ms ? [" · ", since(at_ms)] : []), ...(name ? [" · ", named(name)] : []));
@@ -15,36 +17,28 @@ export const heading = ({ offset, at_ms }, name) => h("small", {}, `Offset ${cou
  * @param {Content} content
  */
 export function line(content) {
-  if (content.body !== undefined) return JSON.stringify(content.body);
-  if (content.text !== undefined) return content.text;
-  return content.data === undefined ? "" : size(content);
+  if (content.data !== undefined && content.codec !== "json") return size(content);
+  const { format, value } = toWritten(content);
+  if (format === "hex") return size(content);
+  return format === "json" ? compact(value) : value;
 }
 
 /**
- * Render a body in full, truncated after CHARS_MAX characters.
+ * Render a body in full. One of more than CHARS_MAX characters is truncated, and can be downloaded.
  * @param {Content} content
  */
 export function whole(content) {
-  if (content.data !== undefined) return h("p", { class: "about" }, size(content));
-  const text = content.text ?? (content.body === undefined ? "" : JSON.stringify(content.body, null, 2));
-  if (!text) return h("p", { class: "about" }, "No body.");
+  const { format, value } = toWritten(content);
+  if (!value) return h("p", { class: "about" }, format === "text" ? "Empty text." : "No body.");
+  const text = format === "json" ? indented(value) : value;
   const cut = text.length > CHARS_MAX;
-  return h("pre", { class: "value", dir: "auto", tabindex: 0 }, cut ? `${text.slice(0, CHARS_MAX)} …` : text);
+  const caption = { hex: `${size(content)}, in hex`, escaped: "Text, with its control characters escaped" }[format];
+  const download = () => save("relay-body", "application/octet-stream", toBytes(content));
+  return h("div", { "data-format": format },
+    h("pre", { class: "value", dir: "auto", tabindex: 0 }, cut ? `${text.slice(0, CHARS_MAX)} …` : text),
+    caption && h("small", {}, caption),
+    cut && h("p", { class: "actions" }, h("button", { type: "button", click: download }, "Download the whole body")));
 }
 
 /** @param {Content} content */
 const size = ({ data = "", codec }) => `${bytes(Math.floor((data.length * 3) / 4) - (data.match(/=*$/)?.[0].length ?? 0))} of ${codec === "raw" || !codec ? "binary data" : codec}`;
-
-/**
- * Parse input as JSON if possible and as text otherwise, as the HTTP API does for curl.
- * @param {string} typed
- * @returns {{body: unknown} | {text: string} | {}}
- */
-export function typed(typed) {
-  if (!typed) return {};
-  try {
-    return { body: JSON.parse(typed) };
-  } catch {
-    return { text: typed };
-  }
-}

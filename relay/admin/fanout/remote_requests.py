@@ -62,6 +62,7 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
         may: The caller's permissions. Each action, such as publish, maps to the name patterns allowed for it.
         user: The user that the permissions apply to.
         only: For a list operation, the names of the rows to return instead of a page.
+        verbatim_bodies: As in ``Caller``.
     """
 
     request: msgspec.Raw
@@ -71,6 +72,7 @@ class RemoteRequest(msgspec.Struct, array_like=True, frozen=True):
     may: dict[str, tuple[str, ...]]
     user: str
     only: tuple[str, ...] = ()
+    verbatim_bodies: bool = False
 
 
 _DECODER: Final = msgspec.msgpack.Decoder(RemoteRequest)
@@ -90,6 +92,7 @@ def encode_request(
         may=dict(pattern_lists(permissions.permit)),
         user=permissions.user,
         only=only,
+        verbatim_bodies=caller.verbatim_bodies,
     )
     return Message(kinds.PULL, operation.name, _encode(forwarded), kinds.MSGPACK)
 
@@ -210,6 +213,7 @@ class RemoteRequestHandler:
             realm=forwarded.realm,
             forwarded=True,
             only_rows=forwarded.only,
+            verbatim_bodies=forwarded.verbatim_bodies,
             name_permissions=permissions_for(permit, forwarded.user),
         )
         work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))

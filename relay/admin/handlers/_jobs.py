@@ -52,7 +52,8 @@ class JobOperations:
         )
         if not page:
             return JobPage(jobs=())
-        return JobPage(jobs=tuple(map(describe_queued, page["jobs"])), next=page["next"], examined=page["examined"])
+        jobs = tuple(describe_queued(job, caller) for job in page["jobs"])
+        return JobPage(jobs=jobs, next=page["next"], examined=page["examined"])
 
     async def _show(self, request: OneJob, caller: Caller) -> JobSeen:
         job = await self._ask_leader(caller, request.queue, "job", offset=request.offset)
@@ -60,7 +61,7 @@ class JobOperations:
             raise NotFound(
                 f"queue {request.queue} has no job {request.offset}; it may have finished, expired or been cancelled"
             )
-        return JobSeen(job=describe_queued(job))
+        return JobSeen(job=describe_queued(job, caller))
 
     async def _cancel(self, request: OneJob, caller: Caller) -> JobCancelled:
         result = await self._ask_leader(caller, request.queue, "cancel", offset=request.offset)

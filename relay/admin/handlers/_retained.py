@@ -110,13 +110,15 @@ class RetainedValues:
             entries += found
         return entries
 
-    def describe(self, entry: LastValueEntry) -> RetainedShown:
+    def describe(self, entry: LastValueEntry, caller: Caller) -> RetainedShown:
         """Describe an entry that ``read`` has just returned."""
         event = entry.event
         assert event is not None
         is_restricted = event.get(kinds.AUDIENCE) is not None
         plain = self._hub.undo_filters(event) if event.get(kinds.FILTERS) else event
-        content: dict[str, Any] = {} if is_restricted else describe_body(plain.body, plain.codec)
+        content: dict[str, Any] = (
+            {} if is_restricted else describe_body(plain.body, plain.codec, caller.verbatim_bodies)
+        )
         return RetainedShown(
             channel=entry.name,
             at_ms=entry.at_ms,
@@ -180,7 +182,7 @@ class RetainedOperations:
             for entry in entries.values():
                 if size >= PAGE_BYTES:
                     return RetainedPage(values=tuple(rows), next=rows[-1].channel)
-                rows.append(self._values.describe(entry))
+                rows.append(self._values.describe(entry, caller))
                 size += rows[-1].size
         return RetainedPage(values=tuple(rows), next=next_cursor)
 

@@ -10,10 +10,13 @@ from relay.wire import kinds
 from relay.wire.bodies import check_nesting
 
 
-def describe_body(body: bytes, codec: int) -> dict[str, Any]:
-    """Return the reply fields for a body: decoded if it is JSON or text, and raw bytes otherwise."""
+def describe_body(body: bytes, codec: int, verbatim: bool = False) -> dict[str, Any]:
+    """Return the reply fields for a body: decoded if it is JSON or text, and raw bytes otherwise.
+
+    With ``verbatim``, JSON stays bytes too, because decoding it loses duplicate keys and the digits of long decimals.
+    """
     try:
-        if codec == kinds.JSON:
+        if codec == kinds.JSON and not verbatim:
             return {"body": check_nesting(msgspec.json.decode(body))}
         if codec == kinds.TEXT:
             return {"text": body.decode()}

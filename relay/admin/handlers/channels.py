@@ -168,7 +168,7 @@ class ChannelOperations:
         rule = self._hub.channel_rule(name)
         history = "" if rule.history is None else rule.history.kind
         values = await self._retained.read(realm_name, [name]) if self._retained.is_read_for(caller) else {}
-        retained = tuple(map(self._retained.describe, values.values()))
+        retained = tuple(self._retained.describe(entry, caller) for entry in values.values())
         return ChannelSeen(members=members, history=history, presence=rule.presence, retained=retained)
 
     async def _presence(self, request: AskPresence, caller: Caller) -> MembersShown:
@@ -186,7 +186,7 @@ class ChannelOperations:
         answer = self._requester.request(caller, self._router.handlers[kinds.HISTORY], frame, parts)
         end = read(answer if isinstance(answer, Message) else await answer, HistoryEnd)
         return HistoryPage(
-            messages=tuple(map(self._describe_message, parts)),
+            messages=tuple(self._describe_message(part, caller) for part in parts),
             epoch=end.epoch,
             first=end.first,
             last=end.last,
@@ -200,10 +200,10 @@ class ChannelOperations:
         await self._router.purger.purge(caller.realm or "default", name)
         return HistoryPurged()
 
-    def _describe_message(self, message: Message) -> MessageShown:
+    def _describe_message(self, message: Message, caller: Caller) -> MessageShown:
         get = message.get
         plain = self._hub.undo_filters(message) if get(kinds.FILTERS) else message
-        value: dict[str, Any] = describe_body(plain.body, plain.codec)
+        value: dict[str, Any] = describe_body(plain.body, plain.codec, caller.verbatim_bodies)
         return MessageShown(
             offset=get(kinds.OFFSET, 0),
             at_ms=get(kinds.ACCEPTED_AT, 0),

@@ -7,6 +7,7 @@ Publications go through ``BackendPublisher``.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -174,11 +175,13 @@ class MessageOperations:
         body, codec = encode_content(request)
         frame = Message(kinds.PULL, request.name, body, codec, 0, SEQ, _message_fields(request, _CALL_FIELDS))
         reply = self._requester.request(caller, self._router.procedures.route_call, frame)
-        return self._call_result(reply) if isinstance(reply, Message) else convert_reply(self._call_result, reply)
+        if isinstance(reply, Message):
+            return self._call_result(caller, reply)
+        return convert_reply(partial(self._call_result, caller), reply)
 
-    def _call_result(self, answer: Message) -> Called:
+    def _call_result(self, caller: Caller, answer: Message) -> Called:
         plain = self._hub.prepare_for_handler(answer)
-        return Called(**describe_body(plain.body, plain.codec))
+        return Called(**describe_body(plain.body, plain.codec, caller.verbatim_bodies))
 
     # --- broadcast and batch -------------------------------------------------------------------------------------
 

@@ -142,7 +142,8 @@ class QueueOperations:
     async def _peek(self, request: Peek, caller: Caller) -> Peeked:
         op = "dead" if request.dead else "peek"
         result = await self._run_command(caller, request.queue, op, after=request.after, limit=request.limit)
-        return Peeked(messages=tuple(map(describe_queued, result["messages"])), more=result["more"])
+        messages = tuple(describe_queued(item, caller) for item in result["messages"])
+        return Peeked(messages=messages, more=result["more"])
 
     async def _requeue(self, request: DeadOnes, caller: Caller) -> MessagesChanged:
         result = await self._run_command(caller, request.queue, "requeue", offsets=request.offsets)
@@ -179,7 +180,7 @@ async def run_queue_command(
     return reply
 
 
-def describe_queued(item: dict[str, Any]) -> QueuedShown:
+def describe_queued(item: dict[str, Any], caller: Caller) -> QueuedShown:
     """Convert a queue command's description of a message to its form in the API."""
     get = item.get
     return QueuedShown(
@@ -196,5 +197,5 @@ def describe_queued(item: dict[str, Any]) -> QueuedShown:
         last_error=get("last_error", ""),
         state=get("state", ""),
         worker=get("worker", ""),
-        **describe_body(b64decode(item["data"]), get("codec", kinds.RAW)),
+        **describe_body(b64decode(item["data"]), get("codec", kinds.RAW), caller.verbatim_bodies),
     )

@@ -142,6 +142,7 @@ class TraceSubscriber:
         self._waiting: Deferred[None] | None = None
         self.traces: deque[MessageTrace] = deque()
         self.skipped = 0
+        self.verbatim_bodies = caller.verbatim_bodies
 
     def matches_sender(self, realm: str, message: Message, user: str, session: str) -> bool:
         """Return True if a message sent by this user and session matches the filter."""
@@ -527,20 +528,20 @@ class MessageTracer(MessageObserver):
             # The offset in a history or queue identifies the message on every node.
             correlation_ids = (*correlation_ids, f"{trace.fields[kinds.QUEUE] or trace.name} {trace.offset}")
         return TraceFragment(
-            shown=self._describe(trace, skipped),
+            shown=self._describe(trace, skipped, subscriber.verbatim_bodies),
             marks=tuple(filter(None, correlation_ids)),
             first=trace.is_origin,
             wanted=subscriber in trace.subscribers,
             nodes=trace.forwarded_count,
         )
 
-    def _describe(self, trace: MessageTrace, skipped: int) -> TraceShown:
+    def _describe(self, trace: MessageTrace, skipped: int, verbatim: bool) -> TraceShown:
         last_step = trace.steps[-1].step if trace.steps else "accepted"
         outcome: Literal["done", "refused", "waiting"] = "refused" if last_step == "refused" else "done"
         if trace.seq and last_step not in ("answered", "refused"):
             outcome = "waiting"
 
-        body_fields: dict[str, Any] = _body_fields(trace)
+        body_fields: dict[str, Any] = _body_fields(trace, verbatim)
         parent = read_parent(trace.fields[kinds.TRACEPARENT])
         return TraceShown(
             number=0,
@@ -562,7 +563,7 @@ class MessageTracer(MessageObserver):
         )
 
 
-def _body_fields(trace: MessageTrace) -> dict[str, Any]:
+def _body_fields(trace: MessageTrace, verbatim: bool) -> dict[str, Any]:
     """Return the reply fields for the body, without credentials."""
     if len(trace.body) > BODY_BYTES_MAX or trace.kind == kinds.BIND or trace.has_credentials:
         return {}
@@ -571,7 +572,7 @@ def _body_fields(trace: MessageTrace) -> dict[str, Any]:
     # The options of a request may include a token, which only JSON allows to be found reliably.
     if trace.kind not in PAYLOAD_KINDS and trace.codec != kinds.JSON:
         return {}
-    return describe_body(redact_bytes(trace.body), trace.codec)
+    return describe_body(redact_bytes(trace.body), trace.codec, verbatim)
 
 
 def _matches_pattern(pattern: str, name: str) -> bool:

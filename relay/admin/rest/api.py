@@ -21,6 +21,7 @@ from functools import cache, partial
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
+import attrs
 import msgspec
 
 from relay import errors
@@ -152,6 +153,8 @@ class RestApi:
         result = self.keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result
         caller = with_trace_context(caller, request)
+        if request.get(b"relay-bodies") == b"verbatim":
+            caller = attrs.evolve(caller, verbatim_bodies=True)
 
         data = request.read_nowait()  # Most bodies have already arrived, which saves a coroutine.
         if data is None:
