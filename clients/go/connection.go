@@ -263,6 +263,9 @@ func (c *Client) readLoop(conn *connection) failure {
 		if err != nil && !errors.Is(err, wire.ErrMalformed) && !errors.Is(err, wire.ErrTooLarge) {
 			return failure{err: err}
 		}
+		if errors.Is(err, wire.ErrTooLarge) {
+			err = fmt.Errorf("%w (the client's option MaxFrameBytes)", err)
+		}
 		c.mu.Lock()
 		if err == nil && f.Kind == wire.Goodbye {
 			lost := c.goodbyeLocked(f)

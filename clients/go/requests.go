@@ -1,6 +1,7 @@
 package relay
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -128,8 +129,8 @@ func (c *Client) measureLocked(o *outgoing) error {
 // checkSizeLocked rejects a frame that would make the server close the connection.
 func (c *Client) checkSizeLocked(o *outgoing) error {
 	if limit := c.session.maxFrameBytes; limit > 0 && o.size > limit {
-		return rejection(ErrTooLarge, "the message has %d bytes; the server's limit is %d (limits.frame_bytes_max)",
-			o.size, limit)
+		return rejection(ErrTooLarge, "the message has %d bytes; the server's limit is %d (%s)",
+			o.size, limit, cmp.Or(c.session.frameLimitName, "limits.frame_bytes_max"))
 	}
 	return nil
 }

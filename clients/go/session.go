@@ -46,7 +46,8 @@ type welcome struct {
 	Features       []string `json:"features"`
 	Addresses      []string `json:"addresses"`
 	Limits         struct {
-		FrameBytesMax int `json:"frame_bytes_max"`
+		FrameBytesMax  int    `json:"frame_bytes_max"`
+		FrameLimitName string `json:"frame_limit_name"`
 	} `json:"limits"`
 	expiry
 }
@@ -56,15 +57,16 @@ type identity struct{ realm, user string }
 // session is the state that survives a resume.
 type session struct {
 	Session
-	generation    int      // increases with each new session
-	login         identity // the identity with which the session started
-	ids           []string // the IDs of this session and of recent ones
-	secret        string   // empty if the session cannot be resumed
-	renewsLeases  bool
-	maxFrameBytes int
-	received      uint64 // the number of session frames received
-	ackBytes      int
-	unreported    int // the bytes received since the server was last sent the count
+	generation     int      // increases with each new session
+	login          identity // the identity with which the session started
+	ids            []string // the IDs of this session and of recent ones
+	secret         string   // empty if the session cannot be resumed
+	renewsLeases   bool
+	maxFrameBytes  int
+	frameLimitName string
+	received       uint64 // the number of session frames received
+	ackBytes       int
+	unreported     int // the bytes received since the server was last sent the count
 }
 
 func (c *Client) helloLocked() *wire.Frame {
@@ -98,6 +100,7 @@ func (c *Client) welcomeLocked(conn *connection, server server, f *wire.Frame) e
 	}
 	s.Session = Session{w.Session, w.Realm, w.User, w.Device, w.Node, server.String(), w.Resumed}
 	s.maxFrameBytes, s.ackBytes, s.unreported = w.Limits.FrameBytesMax, w.ResumeAckBytes, 0
+	s.frameLimitName = w.Limits.FrameLimitName
 	s.renewsLeases = slices.Contains(w.Features, "renew")
 	c.credentials.accepted(w.expiry)
 	conn.heartbeat = fromMillis(w.HeartbeatMS)

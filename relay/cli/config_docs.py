@@ -58,6 +58,7 @@ COMMON_SETTINGS: Final = {
     "queues": "set the retries, leases and sizes of queues",
     "webhooks": "notify your back end of sessions and presence",
     "limits.frame_bytes_max": "allow larger messages",
+    "listeners[].websocket.message_bytes_max": "allow them over WebSocket too",
     "limits.frames_per_s_max": "limit the rate of each client",
     "timing.resume_window_s": "choose how long a disconnected client can resume its session",
     "log.level": "log more or less",

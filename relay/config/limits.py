@@ -52,7 +52,13 @@ class Limits(Section, frozen=True, kw_only=True):
     ] = 1000
     accepts_per_s_max: Annotated[Positive, Meta(description="new connections per second and listener")] = 20_000
     frame_bytes_max: Annotated[
-        int, Meta(ge=1024, le=2**31 - 1, description="largest frame or line of the stream protocol")
+        int,
+        Meta(
+            ge=1024,
+            le=2**31 - 1,
+            description="largest message from a client; over WebSocket, the listener's `websocket.message_bytes_max` "
+            "applies too",
+        ),
     ] = 1_048_576
     unsent_bytes_max: Annotated[
         Annotated[int, Meta(gt=0, le=2**31 - 1)],

@@ -86,7 +86,9 @@ class WebSocket(Section, frozen=True, kw_only=True):
             "shrink much more, but each receiver needs its own compressor"
         ),
     ] = False
-    message_bytes_max: Annotated[Positive, Meta(description="largest message, with all its fragments")] = 1_048_576
+    message_bytes_max: Annotated[
+        Positive, Meta(description="largest message, with all its fragments; `limits.frame_bytes_max` applies too")
+    ] = 1_048_576
 
 
 class Directory(Section, frozen=True, kw_only=True):

@@ -26,6 +26,7 @@ from relay.errors import RelayError, RemoteProtocolError, Unsupported
 from relay.wire import kinds
 from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST
 from relay.wire.message import Message
+from relay.wire.size_limits import FIRST_FRAME_LIMIT
 
 ENCODINGS_FROM: Final = 8
 """The first encoding number for dialects. Lower numbers belong to relay's own protocol (``relay.wire.contracts``)."""
@@ -272,6 +273,8 @@ class DialectProtocol:
         """The reason the core rejected the client, set just before the goodbye."""
         self.frame_bytes_max = FRAME_BYTES_MAX_AT_FIRST
         """The frame size limit, which increases after the first message."""
+        self.limit_name = FIRST_FRAME_LIMIT
+        """What an error should call that limit."""
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
         """Handle a new connection, and return any messages that the core should get before the client's input.

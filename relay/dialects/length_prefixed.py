@@ -87,7 +87,7 @@ class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
                 size = self.frame_size(data, offset)
                 if size > self.frame_bytes_max:
                     raise FrameTooLarge(
-                        f"a frame of {size} bytes; at most {self.frame_bytes_max} are allowed (limits.frame_bytes_max)"
+                        f"a frame of {size} bytes; at most {self.frame_bytes_max} are allowed ({self.limit_name})"
                     )
                 if not size or offset + size > end:
                     self._partial_frame = bytearray(data[offset:])

@@ -23,6 +23,7 @@ from relay.wire.binary import FRAME_BYTES_MAX_AT_FIRST, BinaryDecoder, decode_fr
 from relay.wire.binary import encode_websocket as encode_websocket_binary
 from relay.wire.contracts import BINARY_MESSAGE, BINARY_STREAM, JSON_LINE, JSON_MESSAGE, WS_BINARY, WS_JSON, Encoder
 from relay.wire.message import Message
+from relay.wire.size_limits import FIRST_FRAME_LIMIT, describe_excess
 from relay.wire.text import LineDecoder, decode_json, encode_json, encode_line
 from relay.wire.websocket import TEXT, server_frame
 
@@ -53,16 +54,17 @@ class JsonLines(LineDecoder):
 class _Messages:
     """Size checking and error handling for the message-based encodings."""
 
-    __slots__ = ("failed", "frame_bytes_max")
+    __slots__ = ("failed", "frame_bytes_max", "limit_name")
 
     def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST) -> None:
         self.frame_bytes_max = frame_bytes_max
+        self.limit_name = FIRST_FRAME_LIMIT
         self.failed: RemoteProtocolError | None = None
 
     def _receive(self, data: bytes, decode: Callable[[bytes], Message]) -> list[Message]:
         try:
             if len(data) > self.frame_bytes_max:
-                raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
+                raise FrameTooLarge(describe_excess("message", len(data), self.frame_bytes_max, self.limit_name))
             return [decode(data)]
         except RemoteProtocolError as error:
             self.failed = error

@@ -81,12 +81,12 @@ class MessageReceiver:
         """Buffer ``data`` and handle the messages that it completes."""
         self._buffer += data
         try:
-            for message in pop_messages(self._buffer, self._bytes_max):
+            for message in pop_messages(self._buffer, self._bytes_max, "api.request_bytes_max"):
                 self.message(message)
                 if self.call.closed:
                     return
         except FrameTooLarge as error:
-            self.call.finish(status.RESOURCE_EXHAUSTED, f"{error} (api.request_bytes_max)")
+            self.call.finish(status.RESOURCE_EXHAUSTED, str(error))
         except RemoteProtocolError as error:
             self.call.finish(status.UNIMPLEMENTED, str(error), IDENTITY)
 

@@ -37,6 +37,7 @@ from relay.protocols.input_backlog import (
 from relay.protocols.rejection import HELP, is_typed
 from relay.wire import kinds
 from relay.wire.contracts import JSON_LINE, BoundedDialect
+from relay.wire.size_limits import NODE_LIMIT
 
 if TYPE_CHECKING:
     from relay.core.fastpath.route_cache import FastPath
@@ -265,7 +266,7 @@ class StreamProtocol:
         """
         if self.peer.encoding != JSON_LINE or not is_typed(data):
             return False
-        self.dialect = JsonLines(self.dialect.frame_bytes_max)
+        self.dialect = JsonLines(self.dialect.frame_bytes_max, self.dialect.limit_name)
         self.peer.send(HELP, None, CONTROL)
         return True
 
@@ -273,6 +274,7 @@ class StreamProtocol:
         # Until the first message has arrived, frames have a smaller size limit. Switch to the configured limit.
         assert self.connection is not None
         self.dialect.frame_bytes_max = self.listener_context.limits.frame_bytes_max
+        self.dialect.limit_name = NODE_LIMIT
         self.receive = self.connection.receive
         gate = self.listener_context.gate
         if isinstance(gate, ConnectionAdmission) and type(self.dialect) in self.fast_path_dialects:

@@ -37,6 +37,7 @@ from relay.protocols.tunnel_websocket import TunnelUpgrade, is_tunnel_upgrade
 from relay.protocols.websocket_admission import check_path_and_origin, issue_login_cookie, resolve_client_address
 from relay.wire import kinds, upgrade, websocket
 from relay.wire.handshake import Goodbye, write
+from relay.wire.size_limits import WEBSOCKET_LIMIT
 from relay.wire.websocket import Event, WebSocketMachine, server_frame
 
 if TYPE_CHECKING:
@@ -203,7 +204,7 @@ def build_websocket(
     assert spec.messages is not None
     dialect = spec.messages(listener_context)
     peer = WebSocketPeer(pending, transport, "wss" if pending.secure else "ws", dialect, write)
-    parser = WebSocketMachine(True, listener_context.listener.websocket.message_bytes_max)
+    parser = WebSocketMachine(True, listener_context.listener.websocket.message_bytes_max, WEBSOCKET_LIMIT)
     protocol_class = WebSocket if peer.machine is None else DialectWebSocket
     return protocol_class(listener_context, peer, dialect, websocket.TEXT if spec.text else websocket.BINARY, parser)
 

@@ -14,7 +14,7 @@ from autobahn.websocket.types import ConnectionDeny
 from twisted.python.failure import Failure
 
 from relay.dialects.registry import DialectSpec, SubprotocolSelector
-from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.errors import RemoteProtocolError
 from relay.protocols.disabled_protocols import report_upgrade
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
@@ -170,9 +170,12 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     def _fail_connection(self, code: int = 1001, reason: str = "") -> None:
         # Autobahn calls this for every protocol violation. By default it would drop the client without a reason.
         connection = self.websocket
-        if connection is not None:
-            too_big = code == websocket.MESSAGE_TOO_BIG
-            connection.fail(FrameTooLarge(reason) if too_big else RemoteProtocolError(reason))
+        if connection is None:
+            return
+        if code == websocket.MESSAGE_TOO_BIG:
+            connection.fail(connection.parser.too_large_error())
+        else:
+            connection.fail(RemoteProtocolError(reason))
 
     # --- a handshake that is refused --------------------------------------------------------------------------------
 

@@ -26,6 +26,7 @@ from relay.errors import BadBody, BadName, FrameTooLarge, RelayError, RemoteProt
 from relay.wire import kinds
 from relay.wire.kinds import CRITICAL_FIELD, CRITICAL_FLAGS, FIELDS, FILTERS_MAX, OFF_WIRE, OUTCOMES, PREFACE, REFUSE
 from relay.wire.message import Fields, Message, Sender
+from relay.wire.size_limits import FIRST_FRAME_LIMIT, describe_excess
 from relay.wire.speedups import ALONE, IN_WEBSOCKET, ON_STREAM
 from relay.wire.speedups import frame as compiled_frame
 from relay.wire.speedups import take as compiled_take
@@ -455,11 +456,17 @@ class BinaryDecoder:
     time. Once ``failed`` is set, ``receive`` must not be called again.
     """
 
-    __slots__ = ("_needed_bytes", "_preface", "failed", "frame_bytes_max", "held")
+    __slots__ = ("_needed_bytes", "_preface", "failed", "frame_bytes_max", "held", "limit_name")
 
-    def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST, preface: bool = False) -> None:
+    def __init__(
+        self,
+        frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST,
+        preface: bool = False,
+        limit_name: str = FIRST_FRAME_LIMIT,
+    ) -> None:
         """Create a decoder. Servers pass ``preface=True`` to require that the stream starts with ``PREFACE``."""
         self.frame_bytes_max = frame_bytes_max
+        self.limit_name = limit_name
         self.failed: RemoteProtocolError | None = None
         self._preface = PREFACE if preface else b""
         self.held = bytearray()  # an incomplete frame, or an incomplete preface
@@ -559,4 +566,4 @@ class BinaryDecoder:
         if length < HEADER_BYTES:
             raise RemoteProtocolError(f"a frame of {length} bytes, the header alone has {HEADER_BYTES}")
         if length > self.frame_bytes_max:
-            raise FrameTooLarge(f"the frame has {length} bytes; at most {self.frame_bytes_max} are allowed")
+            raise FrameTooLarge(describe_excess("frame", length, self.frame_bytes_max, self.limit_name))

@@ -63,9 +63,10 @@ class Dialect(Protocol):
 
 
 class BoundedDialect(Dialect, Protocol):
-    """A dialect whose frame size limit can be raised during the connection."""
+    """A dialect whose frame size limit can be raised during the connection. Errors call it ``limit_name``."""
 
     frame_bytes_max: int
+    limit_name: str
 
 
 class Encoder(Protocol):

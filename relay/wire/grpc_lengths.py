@@ -10,6 +10,7 @@ from struct import Struct
 from typing import Final
 
 from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.wire.size_limits import describe_excess
 
 PREFIX: Final = Struct(">BI")
 
@@ -19,7 +20,7 @@ def add_length_prefix(message: bytes) -> bytes:
     return PREFIX.pack(0, len(message)) + message
 
 
-def pop_messages(held: bytearray, bytes_max: int) -> Iterator[bytes]:
+def pop_messages(held: bytearray, bytes_max: int, limit_name: str = "a fixed limit") -> Iterator[bytes]:
     """Remove complete messages from the buffer ``held`` and yield them.
 
     Raises ``FrameTooLarge`` as soon as a length above ``bytes_max`` is read, and ``RemoteProtocolError`` for a
@@ -31,7 +32,7 @@ def pop_messages(held: bytearray, bytes_max: int) -> Iterator[bytes]:
         if compressed:
             raise RemoteProtocolError("compressed messages are not supported")
         if size > bytes_max:
-            raise FrameTooLarge(f"the message has {size} bytes; at most {bytes_max} are allowed")
+            raise FrameTooLarge(describe_excess("message", size, bytes_max, limit_name))
         end = start + size
         if len(held) < end:
             return

@@ -108,13 +108,18 @@ class Login(Hello, frozen=True, omit_defaults=True):
 
 
 class Limits(msgspec.Struct, frozen=True):
-    """The server's limits, as announced in the welcome frame."""
+    """The server's limits, as announced in the welcome frame.
+
+    Attributes:
+        frame_limit_name: The setting behind ``frame_bytes_max``, unless that is ``limits.frame_bytes_max``.
+    """
 
     frame_bytes_max: int = 0
     metadata_bytes_max: int = 0
     pending_pulls_max: int = 0
     subscriptions_max: int = 0
     registrations_max: int = 0
+    frame_limit_name: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -30,6 +30,7 @@ from relay.wire.binary import FIELD_SECTION_BYTES_MAX, FRAME_BYTES_MAX_AT_FIRST,
 from relay.wire.kinds import FIELDS, OFF_WIRE, OUTCOMES, REFUSE
 from relay.wire.lenient_json import repair_json
 from relay.wire.message import Fields, Message, Sender
+from relay.wire.size_limits import FIRST_FRAME_LIMIT
 
 UINT_MAX: Final = 2**64 - 1
 SEQ_MAX: Final = 2**32 - 1
@@ -478,10 +479,11 @@ class LineDecoder:
     ``receive`` must not be called again.
     """
 
-    __slots__ = ("_partial_line", "failed", "frame_bytes_max")
+    __slots__ = ("_partial_line", "failed", "frame_bytes_max", "limit_name")
 
-    def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST) -> None:
+    def __init__(self, frame_bytes_max: int = FRAME_BYTES_MAX_AT_FIRST, limit_name: str = FIRST_FRAME_LIMIT) -> None:
         self.frame_bytes_max = frame_bytes_max
+        self.limit_name = limit_name
         self.failed: RemoteProtocolError | None = None
         self._partial_line = bytearray()  # the beginning of a line
 
@@ -514,4 +516,4 @@ class LineDecoder:
 
     def _check_length(self, size: int) -> None:
         if size > self.frame_bytes_max:
-            raise FrameTooLarge(f"the line has more than {self.frame_bytes_max} bytes, the limit")
+            raise FrameTooLarge(f"the line has more than {self.frame_bytes_max} bytes ({self.limit_name})")

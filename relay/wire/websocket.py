@@ -154,11 +154,13 @@ class WebSocketMachine:
         "_utf8_tail",
         "close_code",
         "failed",
+        "limit_name",
         "message_bytes_max",
     )
 
-    def __init__(self, server: bool, message_bytes_max: int) -> None:
+    def __init__(self, server: bool, message_bytes_max: int, limit_name: str = "a fixed limit") -> None:
         self.message_bytes_max = message_bytes_max
+        self.limit_name = limit_name
         self.failed: RemoteProtocolError | None = None
         self.close_code = 0
         self._is_server = server
@@ -188,6 +190,10 @@ class WebSocketMachine:
         except RemoteProtocolError as error:
             self._fail(error, PROTOCOL_ERROR)
         return events
+
+    def too_large_error(self) -> FrameTooLarge:
+        """Return the error for a message that exceeds ``message_bytes_max``."""
+        return FrameTooLarge(f"the message has more than {self.message_bytes_max} bytes ({self.limit_name})")
 
     def owed(self) -> int:
         """Return the number of bytes remaining before the next message can start, or -1 if it is not yet known."""
@@ -275,7 +281,7 @@ class WebSocketMachine:
             return start + length
 
         if len(self._message) + length > self.message_bytes_max:
-            raise FrameTooLarge(f"the message has more than {self.message_bytes_max} bytes, the limit")
+            raise self.too_large_error()
         if opcode:
             self._message_opcode = opcode
         self._is_final_frame = first & _FIN != 0

@@ -66,7 +66,8 @@ HINTS: Final = {
     "deadline": "The reply took too long. Check the provider, or call with a longer deadline.",
     "protocol": "The client uses a different protocol. Compare its protocol and version with the listener's.",
     "version_mismatch": "Update the client: it uses a different version of the protocol.",
-    "too_large": "Send smaller messages, or raise `limits.frame_bytes_max`.",
+    "too_large": "Send smaller messages, or raise `limits.frame_bytes_max`. Over a WebSocket, also raise the "
+    "listener's `websocket.message_bytes_max`.",
     "slow_consumer": "The client reads too slowly. See the `slow` setting, or subscribe with a rate limit.",
     "rate": "The client exceeded the rate limit. See `limits.frames_per_s_max` and `limits.bytes_per_s_max`.",
     "handshake_timeout": "The client connected but sent nothing. This is often a health check or a port scan.",

@@ -751,7 +751,8 @@ export class Client extends EventTarget {
     const most = this.welcome?.limits?.frame_bytes_max || Infinity;
     const size = frame.text.length * 3 > most ? bytesOf(frame.text) : 0;
     if (size > most) {
-      const text = `the message has ${size} bytes, the server's limit is ${most} (limits.frame_bytes_max)`;
+      const limitName = this.welcome.limits.frame_limit_name ?? "limits.frame_bytes_max";
+      const text = `the message has ${size} bytes, the server's limit is ${most} (${limitName})`;
       throw new RequestError(text, 11, false, "not_done");
     }
     this._enqueue(frame);

@@ -50,6 +50,7 @@ from relay.errors import (
 from relay.util.backoff import Backoff
 from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message, is_loose
+from relay.wire.size_limits import DATAGRAM_LIMIT, NODE_LIMIT
 
 CLIENT_NAME = "relay-python/1"
 IDLE_FACTOR = 2.5  # Section 7: close after this many heartbeat intervals of silence.
@@ -437,8 +438,13 @@ class ClientConnection:
 
         self._policy.answered(address, now)
         self._policy.learn(welcome.addresses)
-        limits = (welcome.limits.frame_bytes_max, address.frame_bytes_max)
-        outbound.frame_bytes_max = min((limit for limit in limits if limit), default=0)
+        limits = (
+            (welcome.limits.frame_bytes_max, welcome.limits.frame_limit_name or NODE_LIMIT),
+            (address.frame_bytes_max, DATAGRAM_LIMIT),
+        )
+        outbound.frame_bytes_max, outbound.limit_name = min(
+            ((size, name) for size, name in limits if size), default=(0, "")
+        )
 
         self.state = "ready"
         if welcome.resumed:

@@ -36,6 +36,7 @@ class SendQueue:
     def __init__(self, options: ClientOptions, effects: list[Effect], too_large: TooLarge) -> None:
         self.ledger: ResumeBuffer | None = None
         self.frame_bytes_max = 0
+        self.limit_name = ""
         self.form = "binary"
         self.apart = 0
         """The flags that make the transport send a message out of band.
@@ -242,7 +243,7 @@ class SendQueue:
             if size > self.frame_bytes_max:
                 outgoing.dropped = True
                 limit = self.frame_bytes_max
-                error = f"the message has {size} bytes; the server's limit is {limit} (limits.frame_bytes_max)"
+                error = f"the message has {size} bytes; the server's limit is {limit} ({self.limit_name})"
                 self._on_too_large(outgoing, FrameTooLarge(error), now)
                 return
 

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from relay.errors import RelayError
 from relay.wire import binary, kinds, text
 from relay.wire.message import Message
+from relay.wire.size_limits import CLIENT_LIMIT
 
 
 class StreamFraming:
@@ -19,11 +20,11 @@ class StreamFraming:
         if form == "json":
             self.opening = b""
             self.encode: Callable[[Message], bytes] = text.encode_line
-            self._decoder = text.LineDecoder(frame_bytes_max)
+            self._decoder = text.LineDecoder(frame_bytes_max, CLIENT_LIMIT)
         else:
             self.opening = kinds.PREFACE
             self.encode = binary.encode_stream
-            self._decoder = binary.BinaryDecoder(frame_bytes_max)
+            self._decoder = binary.BinaryDecoder(frame_bytes_max, limit_name=CLIENT_LIMIT)
 
     @property
     def failed(self) -> RelayError | None:

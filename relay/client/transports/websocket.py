@@ -20,6 +20,7 @@ from relay.client.transports.stream import FrameFraming, StreamFraming
 from relay.errors import RelayError, RemoteProtocolError, Unavailable
 from relay.wire import binary, kinds, text, websocket
 from relay.wire.message import Message
+from relay.wire.size_limits import CLIENT_LIMIT
 
 if TYPE_CHECKING:
     from relay.client.transports.secure import SecureFraming
@@ -44,7 +45,9 @@ class WebSocketFraming:
         self._decode_payload: Callable[[bytes], Message] = text.decode_json if is_json else binary.decode_frame
         self._subprotocol = self._choose_subprotocol(address)
         self._random_bytes = random_bytes
-        self._machine = websocket.WebSocketMachine(server=False, message_bytes_max=frame_bytes_max)
+        self._machine = websocket.WebSocketMachine(
+            server=False, message_bytes_max=frame_bytes_max, limit_name=CLIENT_LIMIT
+        )
         self._response_buffer = b""
         self._closed = False
 

@@ -19,7 +19,13 @@ from relay.compat.centrifuge.import_source import CentrifugoFile
 from relay.compat.centrifuge.import_tokens import convert_issuers
 from relay.compat.centrifuge.protocol.channels import name_of
 from relay.config.centrifuge import TRANSPORTS
-from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
+from relay.config.imports.defaults import (
+    NO_CHANNEL_LIMITS,
+    NO_CONNECTION_LIMITS,
+    UNLIMITED,
+    align_size_limits,
+    differing_defaults,
+)
 from relay.config.imports.go_syntax import read_go_file
 from relay.config.imports.source_file import CLOSED, PLACEHOLDER, AccessNote, Json, listen_address
 from relay.config.types import NAME_BYTES_MAX
@@ -119,8 +125,10 @@ class _Importer:
                 AccessNote(f"the listeners are closed (see `deny`): {', '.join(unsupported)} may restrict access")
             )
             listeners = [listener | CLOSED for listener in listeners]
-        self._notes += differing_defaults("Centrifugo", _ORIGINAL_DEFAULTS, settings)
-        return {"listeners": listeners, **settings}
+        converted = {"listeners": listeners, **settings}
+        align_size_limits(converted)
+        self._notes += differing_defaults("Centrifugo", _ORIGINAL_DEFAULTS, converted)
+        return converted
 
     def _unsupported_restrictions(self) -> list[str]:
         """Return the settings that may restrict access and have not been converted."""

@@ -53,9 +53,13 @@ class TransportImporter:
     Args:
         name: The name of the resulting listener.
         directory: The directory to which the file's paths are relative.
+
+    Attributes:
+        message_bytes_max: The largest ``max_message_size`` in the transport, or 0.
     """
 
     def __init__(self, name: str, directory: Path, realms: Realms, logins: Logins) -> None:
+        self.message_bytes_max = 0
         self._directory = directory
         self._realms = realms
         self._logins = logins
@@ -164,8 +168,15 @@ class TransportImporter:
         service.take("type", "")
         if self._use_auth(service):
             self._has_rawsocket = True
-            self._finish(service.section("options"), "max_message_size")
+            options = service.section("options")
+            self._take_size_limit(options)
+            self._finish(options)
             self._finish(service, "serializers", "debug", "max_message_size")
+
+    def _take_size_limit(self, options: Section) -> int:
+        size: int = options.take("max_message_size", 0)
+        self.message_bytes_max = max(self.message_bytes_max, size)
+        return size
 
     def _add_websocket(self, service: Section, path: str) -> None:
         service.take("type", "")
@@ -180,7 +191,7 @@ class TransportImporter:
         websocket: Json = {"path": path, "native": False, **_convert_origins(options)}
         if options.take("compression", {}):
             websocket["compression"] = True
-        message_bytes_max = options.take("max_message_size", 0)
+        message_bytes_max = self._take_size_limit(options)
         if message_bytes_max:
             websocket["message_bytes_max"] = message_bytes_max
         self._listener["websocket"] = websocket

@@ -17,13 +17,21 @@ from relay.config.imports.defaults import (
     NO_CALL_LIMITS,
     NO_CHANNEL_LIMITS,
     NO_CONNECTION_LIMITS,
+    UNLIMITED,
+    align_size_limits,
     differing_defaults,
 )
 from relay.config.imports.go_syntax import read_go_file
 from relay.config.imports.source_file import Json
+from relay.config.limits import Limits
 from relay.errors import ConfigError
 
-_ORIGINAL_DEFAULTS: Final = {**NO_CONNECTION_LIMITS, **NO_CHANNEL_LIMITS, **NO_CALL_LIMITS}
+_ORIGINAL_DEFAULTS: Final = {
+    **NO_CONNECTION_LIMITS,
+    **NO_CHANNEL_LIMITS,
+    **NO_CALL_LIMITS,
+    "limits.deadline_s_max": UNLIMITED,  # This is the deadline of a WAMP call that sets none.
+}
 
 
 def convert(path: str, run_components: bool = False) -> tuple[Json, list[str]]:
@@ -37,6 +45,7 @@ def convert(path: str, run_components: bool = False) -> tuple[Json, list[str]]:
         settings = _convert_node(Section(tree, "", notes), Path(path).resolve().parent, run_components)
     except ConfigError as error:
         raise ConfigError("\n".join([f"{path}: {error}", *notes])) from None
+    align_size_limits(settings)
     notes += differing_defaults("Crossbar", _ORIGINAL_DEFAULTS, settings)
     return settings, list(dict.fromkeys(notes))
 
@@ -53,7 +62,7 @@ def _convert_node(node: Section, directory: Path, run_components: bool) -> Json:
 
     realms = Realms(router.items("realms"))
     logins = Logins(realms)
-    listeners = _convert_transports(router, directory, realms, logins)
+    listeners, message_bytes_max = _convert_transports(router, directory, realms, logins)
     components = ComponentImporter(directory, realms, logins, listeners, run_components)
     components.add_router_components(router)
     router.take("options", {})
@@ -72,6 +81,8 @@ def _convert_node(node: Section, directory: Path, run_components: bool) -> Json:
     settings: Json = {"listeners": [*listeners, *components.listeners()], "auth": logins.setting()}
     if not settings["listeners"]:
         raise ConfigError(f"{router.key}.transports: none can be converted")
+    if message_bytes_max > Limits().frame_bytes_max:
+        settings["limits"] = {"frame_bytes_max": message_bytes_max}
     if components.entries:
         settings["components"] = components.entries
     if realms.channels:
@@ -79,10 +90,14 @@ def _convert_node(node: Section, directory: Path, run_components: bool) -> Json:
     return settings
 
 
-def _convert_transports(router: Section, directory: Path, realms: Realms, logins: Logins) -> list[Json]:
+def _convert_transports(router: Section, directory: Path, realms: Realms, logins: Logins) -> tuple[list[Json], int]:
+    """Return the listeners, and the largest ``max_message_size`` that any of them had."""
     listeners = []
+    message_bytes_max = 0
     for number, transport in enumerate(router.items("transports"), 1):
-        listener = TransportImporter(f"transport-{number}", directory, realms, logins).convert(transport)
+        importer = TransportImporter(f"transport-{number}", directory, realms, logins)
+        listener = importer.convert(transport)
         if listener is not None:
             listeners.append(listener)
-    return listeners
+            message_bytes_max = max(message_bytes_max, importer.message_bytes_max)
+    return listeners, message_bytes_max

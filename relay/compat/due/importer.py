@@ -30,6 +30,7 @@ _DAY_S: Final = 86_400
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
     **NO_CALL_LIMITS,
+    "limits.deadline_s_default": UNLIMITED,
     **NO_CHANNEL_LIMITS,
     "limits.frame_bytes_max": "5000 for the payloads that it sends",
     "slow.queue_bytes_max": "1024 messages",

@@ -12,6 +12,7 @@ NETWORKS: Final = ("tcp", "tcp4", "tcp6", "unix", "unixpacket", "kcp", "udp", "u
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
     **NO_CALL_LIMITS,
+    "limits.deadline_s_default": UNLIMITED,
     "limits.frame_bytes_max": "1 GiB",
     "limits.metadata_bytes_max": "the size that a frame allows",
     "limits.inflate_ratio_max": UNLIMITED,

@@ -25,6 +25,7 @@ CLIENT_VISIBLE: Final = {
 }
 """The settings, by section, whose defaults can reject or disconnect a client that worked with another server."""
 UNLIMITED: Final = "no limit"
+FRAME_BYTES_CEILING: Final = 2**31 - 1
 
 # Groups of relay's limits that other servers lack. An importer's table includes those that its clients can reach.
 NO_CONNECTION_LIMITS: Final = {
@@ -43,7 +44,6 @@ NO_CHANNEL_LIMITS: Final = {
 NO_CALL_LIMITS: Final = {
     "limits.pending_pulls_max": UNLIMITED,
     "limits.pending_bytes_max": UNLIMITED,
-    "limits.deadline_s_default": UNLIMITED,
 }
 
 
@@ -66,6 +66,8 @@ def differing_defaults(server: str, original: Mapping[str, object], converted: d
         is_set = all(name in parent.get(section, {}) for parent in parents)
         if not is_set and value != original_value:
             yield f"{setting}: relay's default of {value} applies; {server}'s default is {original_value}"
+            if setting == "limits.frame_bytes_max":
+                yield from _websocket_size_notes(converted)
 
 
 def default_notes(converted: dict[str, Any], notes: Sequence[str] = ()) -> Iterator[str]:
@@ -80,3 +82,30 @@ def default_notes(converted: dict[str, Any], notes: Sequence[str] = ()) -> Itera
             value = getattr(getattr(defaults, section), name)
             if value and name not in converted.get(section, {}) and f"{section}.{name}" not in mentioned:
                 yield f"{section}.{name}: relay's default of {value} applies"
+
+
+def align_size_limits(converted: dict[str, Any]) -> None:
+    """Raise the node's and the WebSockets' limits on a message's size together, because the lower one applies.
+
+    A listener that has its own limit keeps it.
+    """
+    listeners = _websocket_listeners(converted)
+    default = Config().limits.frame_bytes_max
+    largest = converted.get("limits", {}).get("frame_bytes_max")
+    if largest is None:
+        largest = max((listener.get("websocket", {}).get("message_bytes_max", 0) for listener in listeners), default=0)
+    if largest <= default:
+        return
+
+    converted["limits"] = converted.get("limits", {}) | {"frame_bytes_max": min(largest, FRAME_BYTES_CEILING)}
+    for listener in listeners:
+        listener["websocket"] = {"message_bytes_max": largest} | listener.get("websocket", {})
+
+
+def _websocket_listeners(converted: dict[str, Any]) -> list[dict[str, Any]]:
+    return [listener for listener in converted["listeners"] if "websocket" in listener.get("protocols", ())]
+
+
+def _websocket_size_notes(converted: dict[str, Any]) -> Iterator[str]:
+    if _websocket_listeners(converted):
+        yield "websocket.message_bytes_max: for larger messages, raise this too in each listener that has WebSockets"

@@ -14,7 +14,13 @@ from typing import Final
 
 import attrs
 
-from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
+from relay.config.imports.defaults import (
+    NO_CHANNEL_LIMITS,
+    NO_CONNECTION_LIMITS,
+    UNLIMITED,
+    align_size_limits,
+    differing_defaults,
+)
 from relay.config.imports.mosquitto_acl import UNRESTRICTED, Acl, Permissions, intersect_permissions
 from relay.config.imports.source_file import CLOSED, WEBSOCKET_ONLY, AccessNote, Json, listen_address
 from relay.config.loader.parsers import FILE_BYTES_MAX, read_text
@@ -119,6 +125,7 @@ def convert(path: str) -> tuple[Json, list[str]]:
     """Return the relay configuration and notes on what was not converted. Raises ``ConfigError``."""
     importer = _Importer(os.path.dirname(path))
     settings = importer.convert(path)
+    align_size_limits(settings)
     importer.notes += differing_defaults("Mosquitto", _ORIGINAL_DEFAULTS, settings)
     return settings, list(dict.fromkeys(importer.notes))
 

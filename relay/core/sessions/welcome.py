@@ -5,9 +5,12 @@ from __future__ import annotations
 import functools
 from typing import TYPE_CHECKING
 
+import msgspec
+
 from relay.core.sessions.drain import OPERATE
 from relay.wire import filters
 from relay.wire.handshake import Hello, Limits, Welcome
+from relay.wire.size_limits import WEBSOCKET_LIMIT
 
 if TYPE_CHECKING:
     from relay.config import Config
@@ -27,7 +30,6 @@ def build_welcome(
         subscriptions: The session's server-side subscriptions.
     """
     config = hub.config
-    limits = config.limits
     expires_at = session.identity.expires_at
     heartbeat_s = 0 if session.is_in_process else config.timing.heartbeat_for(hello.heartbeat_ms)
     return Welcome(
@@ -46,13 +48,7 @@ def build_welcome(
         filters=tuple(filters.known()),
         addresses=() if session.is_in_process else config.addresses,
         subscriptions=subscriptions,
-        limits=Limits(
-            _frame_bytes_max(config, session.peer),
-            limits.metadata_bytes_max,
-            limits.pending_pulls_max,
-            limits.subscriptions_max,
-            limits.registrations_max,
-        ),
+        limits=_limits_for(config, session.peer),
     )
 
 
@@ -74,12 +70,19 @@ def _features(session: Session, hello: Hello) -> tuple[str, ...]:
     return requested if session.unacked is None else ("resume", *requested)
 
 
-def _frame_bytes_max(config: Config, peer: IPeer | None) -> int:
-    """Return the largest frame that the client may send, taking the WebSocket message limit into account."""
-    limit = config.limits.frame_bytes_max
+def _limits_for(config: Config, peer: IPeer | None) -> Limits:
+    """Return the limits to announce. Over a WebSocket, the listener's limit on messages may be the lower one."""
+    limits = Limits(
+        frame_bytes_max=config.limits.frame_bytes_max,
+        metadata_bytes_max=config.limits.metadata_bytes_max,
+        pending_pulls_max=config.limits.pending_pulls_max,
+        subscriptions_max=config.limits.subscriptions_max,
+        registrations_max=config.limits.registrations_max,
+    )
     if peer is None or peer.transport not in ("ws", "wss"):
-        return limit
-    websocket_limits = [
-        listener.websocket.message_bytes_max for listener in config.listeners if listener.name == peer.listener
-    ]
-    return min([limit, *websocket_limits])
+        return limits
+    for listener in config.listeners:
+        message_bytes_max = listener.websocket.message_bytes_max
+        if listener.label == peer.listener and message_bytes_max < limits.frame_bytes_max:
+            return msgspec.structs.replace(limits, frame_bytes_max=message_bytes_max, frame_limit_name=WEBSOCKET_LIMIT)
+    return limits

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from relay.dialects.mqtt.codes import MALFORMED, TOO_LARGE, MqttProtocolError
+from relay.wire.size_limits import NODE_LIMIT
 
 
 class PacketFramer:
@@ -33,7 +34,7 @@ class PacketFramer:
         self.data = data
         self._offset = 0
 
-    def next(self, bytes_max: int) -> tuple[int, int, int] | None:
+    def next(self, bytes_max: int, limit_name: str = NODE_LIMIT) -> tuple[int, int, int] | None:
         """Return the next packet, or None if it is incomplete.
 
         Returns:
@@ -73,7 +74,7 @@ class PacketFramer:
 
         end = start + size
         if end - offset > bytes_max:
-            text = f"a packet has {end - offset} bytes; at most {bytes_max} are allowed (limits.frame_bytes_max)"
+            text = f"a packet has {end - offset} bytes; at most {bytes_max} are allowed ({limit_name})"
             raise MqttProtocolError(TOO_LARGE, text)
         if end > len(data):
             self._buffer_partial_packet(end - len(data))

@@ -125,7 +125,7 @@ class MqttProtocol(DialectProtocol):
         framer.feed(data)
         try:
             while self.state != CLOSED:
-                bounds = framer.next(self.frame_bytes_max)
+                bounds = framer.next(self.frame_bytes_max, self.limit_name)
                 if bounds is None:
                     return
                 first_byte, start, end = bounds

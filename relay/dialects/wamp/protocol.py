@@ -29,6 +29,7 @@ from relay.wire import kinds
 from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
 from relay.wire.message import Fields, Message
+from relay.wire.size_limits import describe_excess
 
 WAITING: Final = 0
 CHALLENGED: Final = 1
@@ -101,7 +102,7 @@ class WampProtocol(DialectProtocol):
         """Handle one serialized message."""
         try:
             if len(data) > self.frame_bytes_max:
-                raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
+                raise FrameTooLarge(describe_excess("message", len(data), self.frame_bytes_max, self.limit_name))
             message = self.serializer.read(data)
             if self.state == OPEN:
                 handle = _HANDLERS.get(type(message))

@@ -20,6 +20,7 @@ from relay.dialects.wamp.encoded_message import FRAME, EncodedMessage
 from relay.dialects.wamp.protocol import WampProtocol
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_excess
 
 LENGTH_BYTES: Final = 4
 AUTOBAHN_SEPARATOR: Final = b"\x18"
@@ -205,7 +206,7 @@ class RawSocket(WampProtocol):
                 if frame_type not in (MESSAGE, PING, PONG):
                     raise RemoteProtocolError(f"a frame of type {frame_type}")
                 if length > self.frame_bytes_max:
-                    raise FrameTooLarge(f"the message has {length} bytes; at most {self.frame_bytes_max} are allowed")
+                    raise FrameTooLarge(describe_excess("message", length, self.frame_bytes_max, self.limit_name))
                 if len(buffer) < 4 + length:
                     return
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from relay.config import Config
+from relay.config.listener import WebSocket
 from relay.node.workers.identity import worker_count
 
 BACKLOGS_PER_BUDGET_MIN: Final = 3
@@ -24,6 +25,23 @@ def check_limits(config: Config) -> Iterator[str]:
     ):
         if low > high:
             yield f"{low_setting}: {low} is more than {high_setting}, which is {high}"
+
+
+def message_size_notes(config: Config) -> Iterator[tuple[str, bool]]:
+    """Yield ``(text, is_warning)`` for each listener that refuses messages which the node's own limit allows.
+
+    A limit that the user has chosen for the listener gets only a hint.
+    """
+    frame_bytes_max = config.limits.frame_bytes_max
+    for listener in config.listeners:
+        message_bytes_max = listener.websocket.message_bytes_max
+        if "websocket" in listener.protocols and message_bytes_max < frame_bytes_max:
+            text = (
+                f"listener {listener.label}: its websocket.message_bytes_max of {message_bytes_max} is lower than "
+                f"limits.frame_bytes_max, which is {frame_bytes_max}; raise it too if WebSocket clients send messages "
+                "of that size"
+            )
+            yield text, message_bytes_max == WebSocket().message_bytes_max
 
 
 def memory_budget_warnings(config: Config) -> Iterator[str]:

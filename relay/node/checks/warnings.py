@@ -25,7 +25,7 @@ from relay.errors import ConfigError
 from relay.node.checks.auth import access_warnings
 from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
-from relay.node.checks.limits import memory_budget_warnings
+from relay.node.checks.limits import memory_budget_warnings, message_size_notes
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.wide_access import unrestricted_credential_warnings
@@ -76,6 +76,7 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
     for text in memory_budget_warnings(config):
         yield text, True
+    yield from message_size_notes(config)
     for text in secret_warnings(config):
         yield text, True
     for url in config.direct.ice_servers:

@@ -38,6 +38,7 @@ from relay.errors import (
 from relay.wire import kinds, names
 from relay.wire.handshake import Login, Welcome, read, write
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_excess
 
 WAITING: Final = 0
 CONNECTING: Final = 1
@@ -101,7 +102,7 @@ class CentrifugeProtocol(DialectProtocol):
         """Translate the commands in one frame."""
         try:
             if len(data) > self.frame_bytes_max:
-                raise FrameTooLarge(f"the message has {len(data)} bytes; at most {self.frame_bytes_max} are allowed")
+                raise FrameTooLarge(describe_excess("message", len(data), self.frame_bytes_max, self.limit_name))
             while self._to_unsubscribe:
                 yield Message(kinds.UNSUBSCRIBE, self._to_unsubscribe.pop())
             for id_, request in self.serializer.read(data, self._options.commands_max):

@@ -114,7 +114,7 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
 
         size = int.from_bytes(data[at + 1 : at + HEAD_BYTES])
         if len(self._fragments) + size > self.frame_bytes_max:
-            error = FrameTooLarge(f"a message of more than {self.frame_bytes_max} bytes (limits.frame_bytes_max)")
+            error = FrameTooLarge(f"a message of more than {self.frame_bytes_max} bytes ({self.limit_name})")
             if not self._is_admitted:
                 raise error
             self._fragments = bytearray()

@@ -334,6 +334,11 @@ class RequestTests(unittest.TestCase):
         self.assertIsInstance(bench.effects_of(effects.Notice)[0].error, FrameTooLarge)
         self.assertEqual(bench.sent, [])
 
+    def test_error_names_the_limit_that_the_server_announced(self) -> None:
+        bench = ClientHarness().start(limits=handshake.Limits(frame_bytes_max=1000, frame_limit_name="some.setting"))
+        bench.ask(kinds.PUBLISH, "c", "w", bytes(2000))
+        self.assertIn("1000 (some.setting)", str(bench.result("w")))
+
     def test_a_refused_message_without_answer_is_noticed(self) -> None:
         bench = ClientHarness().start()
         bench.refuse(Message(kinds.PUBLISH, "secret"), Denied("no"))
