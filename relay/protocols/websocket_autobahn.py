@@ -15,6 +15,7 @@ from twisted.python.failure import Failure
 
 from relay.dialects.registry import DialectSpec, SubprotocolSelector
 from relay.errors import RemoteProtocolError
+from relay.http.connection import HEAD_END
 from relay.protocols.disabled_protocols import report_upgrade
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
@@ -24,7 +25,7 @@ from relay.protocols.websocket import (
     frames_of,
 )
 from relay.protocols.websocket_admission import check_path_and_origin, issue_login_cookie, resolve_client_address
-from relay.wire import websocket
+from relay.wire import upgrade, websocket
 from relay.wire.deflate import SharedCompressor
 
 WINDOW_BITS: Final = 12
@@ -50,6 +51,37 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.websocket: WebSocket | None = None
         self.spec: DialectSpec | None = None
         self._compressor: SharedCompressor | None = None  # None if Autobahn compresses for this connection alone
+
+    def processHandshake(self) -> None:  # noqa: N802 - autobahn's name
+        """Prepare the request's headers for Autobahn's parser."""
+        head, end, rest = self.data.partition(HEAD_END)
+        if end:
+            self.data = upgrade.join_repeated_headers(head + end) + rest
+        super().processHandshake()
+
+    def perMessageCompressionAccept(self, offers: Iterable[Any]) -> Any:  # noqa: N802 - autobahn's name
+        """Accept the client's first permessage-deflate offer, if the listener has compression."""
+        offer = next((offer for offer in offers if isinstance(offer, PerMessageDeflateOffer)), None)
+        if offer is None or not self.factory.compression:
+            return None
+        return PerMessageDeflateOfferAccept(
+            offer,
+            request_max_window_bits=self._client_window_bits(),
+            window_bits=min(WINDOW_BITS, offer.request_max_window_bits or WINDOW_BITS),
+            mem_level=MEMORY_LEVEL,
+        )
+
+    def _client_window_bits(self) -> int:
+        """Return the window to request from the client, or 0 if its first offer does not allow such a request.
+
+        The request must not exceed the offered value (RFC 7692 section 7.1.2.2), which Autobahn's offer object omits.
+        """
+        deflate = PerMessageDeflateOffer.EXTENSION_NAME
+        parameters = next(parameters for name, parameters in self.websocket_extensions if name == deflate)
+        if "client_max_window_bits" not in parameters:
+            return 0
+        (offered,) = parameters["client_max_window_bits"]
+        return WINDOW_BITS if offered is True else min(WINDOW_BITS, int(offered))
 
     def onConnect(self, request: Any) -> tuple[str | None, dict[str, str]]:
         """Check the path, origin and subprotocols. Raise ``ConnectionDeny`` with an HTTP status to reject them."""
@@ -242,6 +274,7 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         super().__init__(server=None, reactor=listener_context.clock)
         options = listener_context.listener.websocket
         self.offers = offers
+        self.compression = options.compression
         self.context_takeover = options.compression_context_takeover
         self.compressor = cache(SharedCompressor)
         """A function that takes a number of window bits and returns the listener's shared compressor for it."""
@@ -257,12 +290,12 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
             closeHandshakeTimeout=0,
             allowNullOrigin=True,
             tcpNoDelay=listener_context.listener.nodelay,
-            perMessageCompressionAccept=_accept_deflate if options.compression else _no_extension,
         )
 
         # Autobahn would copy these settings to each connection and format them for an unused log line, which takes 0.3
         # ms of a 0.5 ms handshake. Class attributes avoid that.
         settings = {name: getattr(self, name) for name in WebSocketServerProtocol.CONFIG_ATTRS}
+        del settings["perMessageCompressionAccept"]  # The protocol has it as a method.
         class_attributes = {name: staticmethod(value) if callable(value) else value for name, value in settings.items()}
         self._protocol = type("Opening", (AutobahnProtocol,), {**class_attributes, "CONFIG_ATTRS": ()})
 
@@ -273,25 +306,9 @@ class AutobahnFactory(WebSocketServerFactory):  # type: ignore[misc]  # autobahn
         return protocol
 
 
-def _accept_deflate(offers: Iterable[Any]) -> Any:
-    for offer in offers:
-        if isinstance(offer, PerMessageDeflateOffer):
-            return PerMessageDeflateOfferAccept(
-                offer,
-                request_max_window_bits=WINDOW_BITS if offer.accept_max_window_bits else 0,
-                window_bits=min(WINDOW_BITS, offer.request_max_window_bits or WINDOW_BITS),
-                mem_level=MEMORY_LEVEL,
-            )
-    return None
-
-
 def _is_acceptable(parameters: dict[str, list[Any]]) -> bool:
     try:
         PerMessageDeflateOffer.parse(parameters)
     except Exception:  # noqa: BLE001 - Autobahn raises plain Exception
         return False
     return True
-
-
-def _no_extension(offers: Iterable[Any]) -> None:
-    return None

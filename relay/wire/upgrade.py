@@ -36,6 +36,10 @@ _REQUEST: Final = re.compile(
 _HOST: Final = re.compile(r"(?:[a-z\d.-]+|\[[a-f\d:.]+\])(?::(\d{1,5}))?", re.ASCII | re.IGNORECASE)
 _ORIGIN: Final = re.compile(r"https?://[a-z\d.-]+(?::(\d{1,5}))?", re.ASCII | re.IGNORECASE)
 _STAR_ORIGIN: Final = re.compile(rb"\r\norigin:[ \t]*\*[ \t]*(?=\r\n)", re.IGNORECASE)
+_REPEATABLE: Final = (
+    (re.compile(rb"\r\ncookie:([^\r\n]*)(?=\r\n)", re.IGNORECASE), b"; "),
+    (re.compile(rb"\r\nsec-websocket-extensions:([^\r\n]*)(?=\r\n)", re.IGNORECASE), b", "),
+)
 _KEY: Final = re.compile(r"[A-Za-z\d+/]{22}==", re.ASCII)
 _CONNECTIONS: Final = frozenset(("upgrade", "keep-alive, upgrade"))
 _EXTENSIONS: Final = frozenset(("permessage-deflate", "permessage-deflate; client_max_window_bits"))
@@ -105,6 +109,21 @@ def read(head: bytes) -> Request | None:
         headers=[(name.encode(), value.encode()) for name, value in fields.items()],
         query=raw_query.decode("ascii").split("&") if raw_query else [],
     )
+
+
+def join_repeated_headers(head: bytes) -> bytes:
+    """Combine repeated Cookie headers into one, and likewise repeated Sec-WebSocket-Extensions headers.
+
+    Autobahn would join the former with a comma, which hides a cookie, and reject the latter, although RFC 6455 section
+    11.3.2 allows them.
+    """
+    for pattern, separator in _REPEATABLE:
+        matches = list(pattern.finditer(head))
+        if len(matches) > 1:
+            values = [match[1].strip(b" \t") for match in matches]
+            first = matches[0]
+            head = head[: first.start(1)] + separator.join(filter(None, values)) + pattern.sub(b"", head[first.end() :])
+    return head
 
 
 def without_star_origin(head: bytes) -> bytes:

@@ -89,6 +89,9 @@ class ProcedureConnector:
     async def _handle_request(self, request: Request) -> Response:
         names = dict(request.headers).keys() - HOP_BY_HOP
         headers = {name.decode("latin-1"): request.all(name).decode("latin-1") for name in sorted(names)}
+        if "cookie" in headers:
+            cookies = [value for name, value in request.headers if name == b"cookie"]
+            headers["cookie"] = b"; ".join(cookies).decode("latin-1")  # A comma would not separate them.
         call_body = {"method": request.method, "path": request.path, "query": request.query, "headers": headers}
         body = await request.read()
         content: dict[str, object]

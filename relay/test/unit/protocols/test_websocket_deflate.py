@@ -13,6 +13,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Slow
 from relay.config.listener import WebSocket
 from relay.errors import FrameTooLarge
+from relay.protocols.listener_context import PendingConnection
 from relay.protocols.websocket import frames_of
 from relay.protocols.websocket_autobahn import WINDOW_BITS, AutobahnProtocol
 from relay.test.support.fixtures.listener import (
@@ -224,3 +225,40 @@ class ExtensionTests(SynchronousTestCase):
             listener.turn()
             results.append(([message.body for message in listener.gate.last.messages], transport.take()))
         self.assertEqual(results[0], results[1])
+
+
+class HandshakeFormTests(SynchronousTestCase):
+    def handshake(self, *lines):
+        """Send a handshake with more header lines, and return the response."""
+        self.door = compressing_listener()
+        self.transport = self.door.connect()
+        self.transport.feed(request_head()[:-2] + b"".join(line + b"\r\n" for line in lines) + b"\r\n")
+        return self.transport.take()
+
+    def test_client_window_never_exceeds_offer(self):
+        for offered, requested in ((9, 9), (11, 11), (12, 12), (15, 12)):
+            response = self.handshake(
+                b"Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits=%d" % offered
+            )
+            self.assertIn(b"client_max_window_bits=%d\r\n" % requested, response)
+
+    def test_client_window_comes_from_accepted_offer(self):
+        response = self.handshake(
+            b"Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits=9; unknown, "
+            b"permessage-deflate; client_max_window_bits=10, permessage-deflate; client_max_window_bits=11"
+        )
+        self.assertIn(b"client_max_window_bits=10\r\n", response)
+
+    def test_extension_header_may_repeat(self):
+        response = self.handshake(b"Sec-WebSocket-Extensions: x-other", b"sec-websocket-extensions: permessage-deflate")
+        self.assertIn(b"Sec-WebSocket-Extensions: permessage-deflate", response)
+
+    def test_repeated_cookie_headers_keep_every_cookie(self):
+        seen = []
+        self.patch(PendingConnection, "store_headers", lambda _, headers: seen.extend(headers))
+        self.handshake(b"Cookie: theme=dark", b"X-Cookie: no=1", b"cookie: session=s3")
+        self.assertEqual(dict(seen)[b"cookie"], b"theme=dark; session=s3")
+
+    def test_repeated_cookie_header_cannot_hide_invalid_line(self):
+        for line in (b"Cookie: b=2\r\n folded", b"Cookie: b=2\nX-Forwarded-For: 10.0.0.1", b"Cookie: b=\x00"):
+            self.assertTrue(self.handshake(b"Cookie: a=1", line).startswith(b"HTTP/1.1 400 "), line)
