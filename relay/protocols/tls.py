@@ -36,9 +36,10 @@ log = Logger()
 CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20:!aNULL:!eNULL"
 ALPN: Final = (b"http/1.1", b"relay/1")
 HTTP2: Final = b"h2"
-"""The ALPN name of HTTP/2. A listener with gRPC selects it only if the client offers no other supported protocol.
+"""The ALPN name of HTTP/2. A listener that serves nothing but gRPC prefers it.
 
-Browsers also offer HTTP/2, but they must get HTTP/1.1, because relay does not serve web pages over HTTP/2.
+Any other listener with gRPC selects it only if the client offers no other supported protocol. Browsers also offer
+HTTP/2, but they must get HTTP/1.1, because relay does not serve web pages over HTTP/2.
 """
 MQTT: Final = b"mqtt"
 SESSION_CONTEXT: Final = b"relay"
@@ -64,8 +65,7 @@ def context_of(options: config.Tls, protocols: Collection[str] = ()) -> SSL.Cont
     context.set_options(SSL.OP_NO_COMPRESSION | SSL.OP_NO_RENEGOTIATION | SSL.OP_CIPHER_SERVER_PREFERENCE)
     context.set_mode(SSL.MODE_RELEASE_BUFFERS)
     context.set_session_id(SESSION_CONTEXT)
-    optional = [name for protocol, name in (("mqtt", MQTT), ("grpc", HTTP2)) if protocol in protocols]
-    context.set_alpn_select_callback(partial(_select_alpn, (*ALPN, *optional)))
+    context.set_alpn_select_callback(partial(_select_alpn, _alpn_names(protocols)))
 
     try:
         context.use_certificate_chain_file(options.certificate)
@@ -123,6 +123,14 @@ def _check_readable(path: str) -> None:
 def _describe_error(error: SSL.Error) -> str:
     reasons = error.args[0] if error.args else ()
     return reasons[0][2] if reasons else "it cannot be read"
+
+
+def _alpn_names(protocols: Collection[str]) -> tuple[bytes, ...]:
+    """Return the ALPN names for a listener with ``protocols``, in order of preference."""
+    if set(protocols) == {"grpc"}:
+        return (HTTP2, *ALPN)
+    optional = [name for protocol, name in (("mqtt", MQTT), ("grpc", HTTP2)) if protocol in protocols]
+    return (*ALPN, *optional)
 
 
 def _select_alpn(supported: tuple[bytes, ...], connection: SSL.Connection, offered: list[bytes]) -> bytes:

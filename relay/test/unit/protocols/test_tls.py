@@ -115,6 +115,24 @@ class ConnectionTests(TlsCase):
         client.pump()
         self.assertEqual(client.tls.get_alpn_proto_negotiated(), b"mqtt")
 
+    def negotiated(self, protocols, offered):
+        """Return the ALPN name that a listener with ``protocols`` selects."""
+        context = context_of(Tls(certificate=self.certificate, key=self.key), protocols)
+        self.patch(TlsContexts, "serverConnectionForTLS", lambda *_: SSL.Connection(context, None))
+        client = TlsClient(self.door().connect(), spoken=offered)
+        client.pump()
+        return client.tls.get_alpn_proto_negotiated()
+
+    def test_listener_with_only_grpc_prefers_http2(self):
+        self.assertEqual(self.negotiated(("grpc",), (b"http/1.1", b"h2")), b"h2")
+
+    def test_listener_with_only_grpc_can_still_redirect_http1(self):
+        self.assertEqual(self.negotiated(("grpc",), (b"http/1.1",)), b"http/1.1")
+
+    def test_listener_with_grpc_and_more_prefers_http1(self):
+        for other in ("http", "websocket", "admin", "relay"):
+            self.assertEqual(self.negotiated(("grpc", other), (b"h2", b"http/1.1")), b"http/1.1")
+
     def test_plain_text_is_rejected(self):
         door = self.door()
         transport = door.connect()
