@@ -12,7 +12,7 @@ from twisted.web.util import redirectTo
 from relay.config.api import Role
 from relay.errors import ConfigError
 from relay.http.message import SiteLogin
-from relay.http.resource import RouteResource, connection_peer
+from relay.http.resource import RouteResource, connection_peer, has_client_left
 
 if TYPE_CHECKING:
     from relay.http.message import HttpPeer, Request
@@ -66,7 +66,7 @@ class AdminResource(RouteResource):
 
     def render(self, web_request: Any) -> Any:
         """Answer a request."""
-        if web_request.postpath in ([], [b""]):
+        if web_request.postpath in ([], [b""]) and not has_client_left(web_request):
             # The location is relative, because a proxy may add a prefix of its own.
             directory = web_request.path.rpartition(b"/")[2]
             return redirectTo(b"./%b/console" % directory if directory else b"./console", web_request)

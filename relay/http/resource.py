@@ -54,6 +54,8 @@ class RouteResource(Resource):
 
     def render(self, web_request: Any) -> int:
         """Start the route's handler, which is cancelled if the client disconnects."""
+        if has_client_left(web_request):
+            return NOT_DONE_YET
         lost = web_request.notifyFinish()
         work = Deferred.fromCoroutine(self._serve(web_request))
         work.addErrback(_abort, web_request)
@@ -179,6 +181,14 @@ def _body_of(web_request: Any, length: int, bytes_max: int) -> RequestBody:
     return body
 
 
+def has_client_left(web_request: Any) -> bool:
+    """Return whether the client of a ``twisted.web`` request has disconnected, which also discards the request's body.
+
+    Wrappers such as ``twisted.web.guard`` render their resource once the login has finished, even in that case.
+    """
+    return web_request.channel is None
+
+
 def connection_peer(web_request: Any) -> HttpPeer:
     """Describe the client of a ``twisted.web`` request by the address of its connection."""
     address = web_request.getClientAddress()
@@ -191,5 +201,5 @@ def _abort(failure: Failure, web_request: Any) -> None:
     """Drop the connection, so that the client can tell that the response is incomplete."""
     if not failure.check(CancelledError):
         log.failure("failed to send the response to {path!r}", failure, path=web_request.path)
-    if web_request.channel is not None:
+    if not has_client_left(web_request):
         web_request.transport.abortConnection()

@@ -1,7 +1,12 @@
 """Runs the HTTP API tests against ``AdminResource``, mounted under a prefix in an application's own ``Site``."""
 
+from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectionDone
+from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
+from twisted.web.util import DeferredResource
 
+from relay.admin import AdminResource
 from relay.http.message import Response, RouteLimits
 from relay.http.resource import STALL_S
 from relay.http.site import Route
@@ -28,6 +33,20 @@ class ResourceTests(SynchronousTestCase):
             [response.headers[b"location"] for response in (with_slash, without_slash)],
             [b"./console", b"./relay/console"],
         )
+
+    def test_request_whose_client_has_left_is_ignored(self):
+        """``twisted.web.guard`` renders a resource after a slow login, whether or not the client has waited."""
+        handler = DeferredHandler()
+        for path in ("/", "/a"):
+            login = Deferred()
+            conversation = ResourceConversation(Route("GET", "/a", handler))
+            root = conversation.transport.protocol.site.resource
+            root.children[b"tools"].putChild(b"relay", DeferredResource(login))
+            conversation.ask(get(path))
+            conversation.transport.protocol.connectionLost(Failure(ConnectionDone()))
+            login.callback(AdminResource(conversation))
+            self.successResultOf(login)
+            self.assertEqual((self.flushLoggedErrors(), conversation.transport.take()), ([], b""))
 
     def test_body_over_the_limit_is_rejected(self):
         conversation = ResourceConversation(Route("POST", "/a", mirror, RouteLimits(body_bytes_max=3)))
