@@ -8,12 +8,12 @@ from __future__ import annotations
 import re
 from typing import Final, Protocol
 
-LINE_BYTES_MAX: Final = 256
+LINE_BYTES_MAX: Final = 4096
 """The maximum length of a chunk-size line, including any chunk extensions."""
 EXTENSION_BYTES_MAX: Final = 16_384
-"""The maximum total size of one body's chunk extensions and trailers."""
+"""How many bytes of chunk extensions and trailers a body may have beyond the size of the data that follows them."""
 
-_SIZE_LINE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t -~\x80-\xff]*)?")
+_SIZE_LINE: Final = re.compile(rb"0*([0-9A-Fa-f]{1,15})(?:[ \t]*;[\t -~\x80-\xff]*)?")
 _PLAIN_SIZE_LINE: Final = re.compile(rb"([0-9A-Fa-f]{1,15})\r\n")
 _TRAILER: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+:[\t -~\x80-\xff]*", re.ASCII)
 
@@ -110,7 +110,7 @@ class ChunkedFraming:
         self._partial_line = line
 
     def _count_extension_bytes(self, size: int) -> None:
-        self._extension_bytes += size
+        self._extension_bytes = max(0, self._extension_bytes + size)
         if self._extension_bytes > EXTENSION_BYTES_MAX:
             raise BadFraming(f"chunk extensions and trailers have more than {EXTENSION_BYTES_MAX} bytes")
 
@@ -119,7 +119,8 @@ class ChunkedFraming:
         if match is None:
             raise BadFraming("a chunk does not begin with its size")
         self._chunk_bytes_left = int(match[1], 16)
-        self._count_extension_bytes(len(line) - len(match[1]))
+        # Data pays for its extensions, so that a body of any length can carry a signature on each chunk.
+        self._count_extension_bytes(len(line) - len(match[1]) - self._chunk_bytes_left)
         self._state = self._read_chunk_end if self._chunk_bytes_left else self._read_trailer
 
     def _read_chunk_end(self, line: bytes) -> None:

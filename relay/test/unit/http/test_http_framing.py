@@ -47,6 +47,8 @@ class ReferenceParser:
         self.body = b""
         self.done = False
         self.parser = httptools.HttpRequestParser(self)
+        # RFC 9112 allows whitespace before an extension, but llhttp needs to be told.
+        self.parser.set_dangerous_leniencies(lenient_spaces_after_chunk_size=True)
         self.parser.feed_data(b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
 
     def on_body(self, data: bytes) -> None:
@@ -121,6 +123,25 @@ class FramingTests(SynchronousTestCase):
             reference = ReferenceParser()
             reference.parser.feed_data(data[: len(data) - len(rest)])
             self.assertEqual((reference.done, reference.body), (True, body))
+
+    def test_rare_valid_size_lines_are_accepted(self):
+        for line in (b"5 ;a=b", b"5\t; a = b", b"0" * 20 + b"5", b"5;signature=" + b"x" * 1000):
+            data = line + b"\r\nhello\r\n" + b"0" * 20 + b" ;last\r\n\r\n" + NEXT_REQUEST
+            for cuts in ([], list(range(len(data)))):
+                self.assertEqual(split_body(ChunkedFraming(), data, cuts), (b"hello", NEXT_REQUEST))
+
+    def test_long_body_may_sign_each_chunk(self):
+        pieces = [bytes(1000)] * 500
+        data = encode_chunks(pieces, b";chunk-signature=" + b"f" * 64)
+        self.assertEqual(split_body(ChunkedFraming(), data, []), (b"".join(pieces), b""))
+
+    def test_leading_zeros_count_as_extensions(self):
+        chunk = b"0" * 200 + b"1\r\ny\r\n"
+        self.assertRaises(BadFraming, ChunkedFraming().split, chunk * 100)
+
+    def test_large_chunk_does_not_pay_for_later_extensions(self):
+        data = encode_chunks([bytes(100_000), *[b"y"] * 100], b";" + b"x" * 200)
+        self.assertRaises(BadFraming, ChunkedFraming().split, data)
 
     def test_malformed_chunk_lines_are_refused(self):
         """Other servers have accepted these lines."""
