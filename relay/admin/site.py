@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from http import HTTPStatus
 from importlib.resources import files
 from typing import Final
 from urllib.parse import parse_qs
@@ -14,7 +15,7 @@ from relay.admin.dispatcher import Caller
 from relay.config import Http, Listener
 from relay.dialects.registry import ADMIN
 from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
-from relay.http.site import Route, Site
+from relay.http.site import Route, Site, health_route
 from relay.http.static_memory import file
 from relay.interfaces.problems import PROBLEM_KINDS
 from relay.util.addresses import NetworkFilter
@@ -159,7 +160,7 @@ def build_site(
     has_site_login: bool = False,
 ) -> Site:
     """Build the site for one listener. ``pages`` is from ``pages_of``; ``websocket`` is its WebSocket path."""
-    routes = [Route("GET", "/healthz", json_handler(healthy)), Route("GET", "/readyz", readiness_handler(ready))]
+    routes = [health_route("/healthz", json_handler(healthy)), health_route("/readyz", readiness_handler(ready))]
     if metrics is not None:
         routes.append(Route("GET", "/metrics", metrics))
 
@@ -167,5 +168,23 @@ def build_site(
         group, _, _ = name.rpartition("/")
         if group in pages or (pages and path == "icon.svg"):
             content = read_static_file(name, websocket, has_site_login)
-            routes.append(Route("GET", f"/{path}", file(content, content_type, SECURITY)))
+            handler = file(content, content_type, SECURITY)
+            routes.append(Route("GET", f"/{path}", _without_final_slash(handler) if path == "console" else handler))
     return Site([*routes, *api])
+
+
+def _without_final_slash(serve: Handler) -> Handler:
+    """Wrap the handler of a page whose relative links would break if its URL ended with a slash."""
+
+    async def serve_or_redirect(request: Request) -> Response:
+        path = request.path.rstrip("/")
+        if path == request.path:
+            return await serve(request)
+
+        # The location is relative, because a proxy may add a prefix.
+        parents = "../" * (len(request.path) - len(path))
+        query = f"?{request.query}" if request.query else ""
+        location = f"{parents}{path.removeprefix('/')}{query}".encode("latin-1")
+        return Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location)])
+
+    return serve_or_redirect

@@ -2,7 +2,7 @@
 
 A route's path is either exact or ends with ``/*``. A path that ends with ``/*`` matches every path with that prefix,
 and the handler finds the decoded remainder in ``request.rest``. The longest matching path wins. GET routes also serve
-HEAD. An OPTIONS request is answered with the list of allowed methods. Some load balancers use it as a health check.
+HEAD. An OPTIONS request is answered with the list of allowed methods.
 """
 
 from __future__ import annotations
@@ -117,6 +117,22 @@ def rejecting_route(status: int, reason: str) -> Route:
         raise HttpError(status, reason)
 
     return Route(method="", path="", handler=refuse)
+
+
+def health_route(path: str, check: Handler) -> Route:
+    """Build a route that answers every method with the result of ``check``.
+
+    Load balancers differ in the method that they use, and HAProxy's default is OPTIONS. If the check passes, OPTIONS
+    gets 204, as it does on other paths.
+    """
+
+    async def answer(request: Request) -> Response:
+        response = await check(request)
+        if request.method == "OPTIONS" and response.status == HTTPStatus.OK:
+            return Response(status=HTTPStatus.NO_CONTENT, headers=[(b"Allow", b"GET, HEAD, OPTIONS")])
+        return response
+
+    return Route(method="", path=path, handler=answer)
 
 
 NOT_FOUND_ROUTE = rejecting_route(HTTPStatus.NOT_FOUND, "there is no page at this path")

@@ -29,7 +29,7 @@ from relay.config import Config, Listener
 from relay.dialects.length_prefixed import parse_integer
 from relay.dialects.registry import CABLE, GRPC
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
-from relay.http.site import Route
+from relay.http.site import Route, health_route
 from relay.node.admin import AdminService
 from relay.node.auth import redis_user_directory
 from relay.node.core import CoreService
@@ -330,4 +330,4 @@ def routes(context: CableContext, ready: Callable[[], bool]) -> list[Route]:
         "POST": ("/kickNode", "/sendToAll", "/sendToUser", "/sendToChannel", "/joinChannel", "/leaveChannel"),
     }
     served = [Route(method, path, serve, limits) for method, method_paths in paths.items() for path in method_paths]
-    return [Route("GET", "/health", health), *served]
+    return [health_route("/health", health), *served]

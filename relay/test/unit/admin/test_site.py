@@ -89,6 +89,26 @@ class SiteTests(SynchronousTestCase):
         answer = self.get("/readyz")
         self.assertEqual((answer.status, answer.headers[b"cache-control"]), (503, b"no-store"))
 
+    def statuses(self, path):
+        """Return the status with which each method is answered."""
+        methods = ("GET", "HEAD", "POST", "PUT", "OPTIONS")
+        requests = "".join(f"{method} {path} HTTP/1.1\r\nHost: x\r\n\r\n" for method in methods)
+        return [answer.status for answer in self.talk.ask(requests.encode(), *methods)]
+
+    def test_failed_check_fails_for_every_method(self):
+        self.talk.factory.site = build_site((), None, lambda: (503, {}), lambda _: (503, {}))
+        for path in ("/healthz", "/readyz"):
+            self.assertEqual(self.statuses(path), [503] * 5)
+
+    def test_passed_check_passes_for_every_method(self):
+        for path in ("/healthz", "/readyz"):
+            self.assertEqual(self.statuses(path), [200, 200, 200, 200, 204])
+
+    def test_console_with_final_slash_redirects_below_any_prefix(self):
+        for path, location in (("/console/", b"../console"), ("/console//?a=1", b"../../console?a=1")):
+            answer = self.get(path)
+            self.assertEqual((answer.status, answer.headers[b"location"]), (308, location))
+
     def test_metrics_format_and_compression_are_negotiated(self):
         name = "relay_sessions"
         text = self.get("/metrics")
