@@ -139,9 +139,9 @@ class Http(Section, frozen=True, kw_only=True):
         PositiveSeconds,
         Meta(
             description="an HTTP connection is closed after this long without a request, or with a client that reads "
-            "nothing"
+            "nothing; keep it above your load balancer's idle timeout"
         ),
-    ] = 30.0
+    ] = 75.0
 
 
 class Proxies(Section, frozen=True, kw_only=True):

@@ -82,6 +82,8 @@ class ProtocolDetector(SetupProtocol):
         detected = sniff.sniff(self.data, pending.listener_context.allowed_first_protocols(pending.secure))
         if detected is None:
             return
+        if detected == sniff.HTTP:
+            self.data = self.data.lstrip(b"\r\n")  # Empty lines would be mistaken for the end of the headers.
 
         handoff = pending.listener_context.handoff
         should_hand_off = handoff is not None and handoff.should_hand_off(detected, self.data)

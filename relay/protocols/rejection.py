@@ -30,7 +30,7 @@ HELP: Final = (
     b'{"kind":"publish","seq":2,"name":"lobby","text":"hi"}, a line each; docs/reference/protocol.md has the rest\n'
 )
 
-_TYPED: Final = re.compile(rb"[a-zA-Z ?]{0,60}\r?\n")
+_TYPED: Final = re.compile(rb"(?:\r\n){0,2}[a-zA-Z ?]{0,60}\r?\n")
 _REQUEST: Final = re.compile(
     rb"[A-Z]+ (/[!-~]*) HTTP/1\.[01]\r\n(?:.*\r\n)*?host:[ \t]*([\w.-]+|\[[\da-f:.]+\])", re.IGNORECASE
 )
@@ -91,7 +91,7 @@ def http_redirect_or_error(pending: PendingConnection, data: bytes) -> bytes:
 
     needs_tls = listener_context.tls is not None and not pending.secure
     text = "this port needs TLS" if needs_tls else "this port speaks relay's own protocol, not HTTP"
-    request = _REQUEST.match(data)
+    request = _REQUEST.match(data.lstrip(b"\r\n"))
     if web is None or request is None or (web.local and not pending.local):
         return error_response(HTTPStatus.BAD_REQUEST, text)
 

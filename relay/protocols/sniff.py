@@ -14,7 +14,7 @@
 
 The prefixes of client protocols are defined in ``relay.dialects.registry``. This module defines those of lower layers,
 such as TLS. Among the protocols of one listener, no prefix is the start of another prefix, so at most one can match. A
-protocol that accepts any bytes is tried last.
+protocol that accepts any bytes is tried last. Up to two empty lines may precede an HTTP request (RFC 9112 section 2.2).
 """
 
 from __future__ import annotations
@@ -36,14 +36,19 @@ UNKNOWN: Final = ""
 SNIFF_BYTES_MAX: Final = 16
 """The most bytes needed for a decision. No prefix is longer."""
 
+
+def _with_empty_lines(prefixes: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    return tuple(lines + prefix for lines in (b"", b"\r\n", b"\r\n\r\n") for prefix in prefixes)
+
+
 PREFIXES: Final[dict[str, tuple[bytes, ...]]] = {
     TLS: (b"\x16\x03",),
     RELAY_SECURE: (secure.PREFACE,),
     RELAY_TUNNEL: (frames.PREFACE,),
-    HTTP: HTTP_METHODS,
+    HTTP: _with_empty_lines(HTTP_METHODS),
     GRPC: (GRPC_FIRST,),
 }
-_ALL: Final = {**PREFIXES, PROXY: PROXY_FIRST, STUN: (b"\x00",)}
+_ALL: Final = {**PREFIXES, PROXY: _with_empty_lines(PROXY_FIRST), STUN: (b"\x00",)}
 """The prefixes of all protocols.
 
 The prefixes of ``proxy`` overlap those of HTTP and gRPC, so a listener that has ``proxy`` can have neither HTTP nor

@@ -59,6 +59,7 @@ defaults
     timeout connect {connect_ms}
     timeout client 30s
     timeout http-request 30s
+    timeout http-keep-alive 75s
     timeout server 1d
     retries {retries}
     option redispatch 1

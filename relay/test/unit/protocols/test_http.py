@@ -58,6 +58,34 @@ class HttpTests(HttpCase):
         transport.feed(GET % b"/", step=1)
         self.assertIn(b"the page", transport.take())
 
+    def test_empty_lines_may_precede_first_request(self):
+        for lines in (b"\r\n", b"\r\n\r\n"):
+            for step in (0, 1):
+                transport = self.listener("http", "relay").connect()
+                transport.feed(lines + GET % b"/", step=step)
+                self.assertTrue(transport.take().startswith(b"HTTP/1.1 200 "))
+
+    def test_empty_line_may_precede_websocket_handshake(self):
+        transport = self.door.connect()
+        transport.feed(b"\r\n" + request_head())
+        self.assertTrue(transport.take().startswith(b"HTTP/1.1 101 "))
+
+    def test_word_typed_after_empty_line_gets_help(self):
+        transport = self.listener("http", "relay").connect()
+        transport.feed(b"\r\n")
+        transport.feed(b"help\r\n")
+        self.assertTrue(transport.take().startswith(b"this is relay"))
+
+    def test_idle_connection_outlasts_load_balancer(self):
+        """Balancers reuse an idle connection for 60 seconds, and answer 502 if the server closes it first."""
+        door = self.listener(http=Http())
+        transport = door.connect()
+        self.get(transport)
+        door.pass_time(65)
+        self.assertIn(b"the page", self.get(transport))
+        door.pass_time(76)
+        self.assertEqual(door.listener_context.open, 0)
+
     def test_connection_serves_several_requests(self):
         transport = self.door.connect()
         for _ in range(3):

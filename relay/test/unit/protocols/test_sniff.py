@@ -30,6 +30,9 @@ class SniffTests(SynchronousTestCase):
             self.assertEqual(sniff.sniff(method + b" /", ALL_PROTOCOLS), sniff.HTTP)
         self.assertEqual(sniff.sniff(b"get / ", ALL_PROTOCOLS), sniff.UNKNOWN)
 
+    def test_empty_line_may_precede_request_to_proxy(self):
+        self.assertEqual(sniff.sniff(b"\r\nPROPFIND /", ("proxy",)), "proxy")
+
     def test_partial_prefix_is_undecided(self):
         for prefixes in PREFIXES.values():
             for prefix in prefixes:
@@ -37,7 +40,7 @@ class SniffTests(SynchronousTestCase):
                     self.assertIsNone(sniff.sniff(prefix[:end], ALL_PROTOCOLS), prefix[:end])
 
     def test_unknown_protocol_fails_at_first_wrong_byte(self):
-        for data in (b"\x00", b"\xd2RLX", b"GEX", b"\x16\x02", b" {", b"\r\n", b"SSH-2.0"):
+        for data in (b"\x00", b"\xd2RLX", b"GEX", b"\x16\x02", b" {", b"\r\n{", b"SSH-2.0"):
             self.assertEqual(sniff.sniff(data, ALL_PROTOCOLS), sniff.UNKNOWN, data)
 
     def test_disabled_protocol_is_unknown(self):
