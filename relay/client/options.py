@@ -80,7 +80,7 @@ class KcpSettings(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         key: A passphrase, or ``hex:`` followed by 64 hexadecimal digits.
         profile: ``default``, ``game`` or ``bulk``.
-        mtu: The maximum datagram size in bytes.
+        mtu: The size of the largest datagram to send, in bytes. Larger ones are accepted.
     """
 
     cipher: str = "aes-256-gcm"
@@ -92,7 +92,7 @@ class KcpSettings(msgspec.Struct, frozen=True, kw_only=True):
     ``10/3`` adds 3 parity packets to every 10 data packets. ``off`` disables error correction, and ``profile`` uses the
     profile's default.
     """
-    mtu: int = 1400
+    mtu: int = 1200
 
     def __repr__(self) -> str:
         return f"<KcpSettings {self.cipher} {self.profile}>"  # Omits the key.

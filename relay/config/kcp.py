@@ -33,7 +33,9 @@ class Kcp(Section, frozen=True, kw_only=True):
             "`10/3`; received ones are recognised without it",
         ),
     ] = "profile"
-    mtu: Annotated[int, Meta(ge=128, le=1500, description="largest datagram that relay sends")] = 1400
+    mtu: Annotated[
+        int, Meta(ge=128, le=1500, description="largest datagram that relay sends; larger ones are accepted")
+    ] = 1200
     window: Annotated[
         int, Meta(ge=0, le=65_535, description="unacknowledged segments in each direction; 0: the profile's value")
     ] = 0

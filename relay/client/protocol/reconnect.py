@@ -174,7 +174,7 @@ def _parse_kcp(url: str) -> Address:
     for name in settings:
         if name not in KCP_KEYS:
             raise ConfigError(f"{base_url}: unknown kcp option {name}; expected {', '.join(sorted(KCP_KEYS))} or form")
-    if not settings.get("mtu", "1400").isdecimal():
+    if "mtu" in settings and not settings["mtu"].isdecimal():
         raise ConfigError(f"{base_url}: mtu must be a number of bytes")
     return msgspec.structs.replace(_parse(f"{base_url}?form={encoding}"), kcp=tuple(sorted(settings.items())))
 

@@ -35,6 +35,10 @@ HALF: Final = 0x8000_0000
 DATAGRAM_BYTES_MAX: Final = 1500
 """The maximum KCP datagram size: the Ethernet MTU, as in kcp-go."""
 MTU_DEFAULT: Final = 1400
+"""KCP's usual datagram size, which also limits a message to ``FRAGMENTS_MAX`` such datagrams outside stream mode.
+
+relay's listeners and clients use stream mode, which has no such limit, and their settings choose a smaller size.
+"""
 FRAGMENTS_MAX: Final = 255
 WINDOW_MAX: Final = 65_535
 

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import os
 import random
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.client.options import KcpSettings
+from relay.client.transports.kcp import options_of as client_options_of
 from relay.config import Limits, Slow, Timing
 from relay.config.kcp import Kcp
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
 from relay.protocols.kcp.endpoint import cipher_for, options_of
-from relay.test.support.fixtures.kcp import HOME, Client, KcpHarness
+from relay.test.support.fixtures.kcp import HOME, KEY, Client, KcpHarness
 from relay.test.support.fixtures.listener import binary_stream, json_lines, publication
 from relay.wire import kinds
 from relay.wire.binary import encode_stream
 from relay.wire.kcp import smux
+from relay.wire.kcp.options import PROFILES
 from relay.wire.kcp.session import KcpSession
 
 OTHER_ADDRESS = ("198.51.100.9", 50_000)
@@ -399,3 +403,25 @@ class SettingsTests(SynchronousTestCase):
             cipher_for(Kcp())
         self.assertTrue(cipher_for(Kcp(key="secret")).authenticated)
         self.assertEqual(cipher_for(Kcp(cipher="null")).overhead, 0)
+
+
+class PacketSizeTests(SynchronousTestCase):
+    UDP_PAYLOAD_BYTES_MAX = 1280 - 40 - 8  # without the headers of IPv6 and UDP
+
+    def test_default_datagrams_fit_smallest_ipv6_path(self):
+        for profile in PROFILES:
+            server, client = Kcp(key=KEY, profile=profile), KcpSettings(key=KEY, profile=profile)
+            for options in (options_of(server), client_options_of(client)):
+                session = KcpSession(1, options, cipher_for(server), os.urandom)
+                session.send(bytes(10_000))
+                self.assertLessEqual(max(map(len, session.flush(0))), self.UDP_PAYLOAD_BYTES_MAX)
+
+    def test_message_beyond_fragments_and_window_passes_with_peer_of_larger_datagrams(self):
+        """The message needs more than 255 fragments, and more than the peer's window."""
+        world = KcpHarness()
+        client = Client(world, options=options_of(Kcp(mtu=1400, window=256)))
+        message = publication(body=random.Random(1).randbytes(700_000))
+        client.send(binary_stream(publication()))
+        client.send(encode_stream(message))
+        world.pass_time(5)
+        self.assertTrue(client.got == encode_frames(publication(), message))
