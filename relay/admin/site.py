@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection, Iterable
 from http import HTTPStatus
 from importlib.resources import files
@@ -69,11 +70,16 @@ WEBSOCKET: Final = b'const WEBSOCKET = "./ws";'
 """The line of relay.js that holds the WebSocket URL. The URL is relative, because a proxy may add a path prefix."""
 SITE_LOGIN: Final = b"export const SITE_LOGIN = false;"
 """The line of the console's api.js that says whether it uses the login of the application's site."""
+_DOC_COMMENT: Final = re.compile(rb"^ */\*\*.*?\*/", re.MULTILINE | re.DOTALL)
+"""Matches a JSDoc comment that starts a line. These make up a sixth of the console's compressed size."""
 
 
 def read_static_file(name: str, websocket: str, has_site_login: bool = False) -> bytes:
     """Read a static file from the package, substituting the listener's WebSocket path and the way to sign in."""
     content = (_PACKAGE / name).read_bytes()
+    if name.startswith(CONSOLE_PAGES) and name.endswith(".js"):
+        # The line breaks stay, so that the line numbers in a browser's errors match the source.
+        content = _DOC_COMMENT.sub(lambda comment: b"\n" * comment[0].count(b"\n"), content)
     if has_site_login:
         content = content.replace(SITE_LOGIN, SITE_LOGIN.replace(b"false", b"true"))
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
