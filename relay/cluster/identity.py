@@ -14,6 +14,9 @@ cluster directory::
     founders     The voters that bootstrapped the cluster. Set after the bootstrap, or when this node joins.
     level        The cluster's feature level (see ``feature_level``). A file with a level has version 2. Older
                  releases, which do not know about feature levels, accept only version 1 and so refuse the directory.
+    roster       Identifies a cluster that was founded by discovery (see ``membership.founding``). A founder has it
+                 before ``founders``, from the moment of its pledge.
+    barred_by    The founders of a running cluster that this node met while it was waiting to found one.
 
 All parent directories are synced before the file is first written. Otherwise a power failure could lose one of those
 directories, and the file with it.
@@ -26,7 +29,7 @@ refuses the handshake. If all the voters are new, they record each other's incar
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -60,6 +63,8 @@ class NodeIdentity:
     used: bool = False
     peer_incarnations: dict[int, bytes] = attrs.field(factory=dict)
     level: int = 0
+    roster: str = ""
+    barred_by: tuple[int, ...] = ()
 
     @property
     def incarnation_number(self) -> int:
@@ -91,6 +96,24 @@ class NodeIdentity:
         self.founders = tuple(sorted(founders))
         self.save()
 
+    def record_pledge(self, roster: str, other_founders: Mapping[int, bytes]) -> None:
+        """Record that this node will found a cluster only with the nodes that have these incarnations."""
+        self._commit(roster=roster, peer_incarnations=dict(other_founders))
+
+    def record_founding(self, founders: Iterable[int], roster: str) -> None:
+        """Record the cluster that this node has founded or joined."""
+        self._commit(founders=tuple(sorted(founders)), roster=roster)
+
+    def record_bar(self, founders: Iterable[int]) -> None:
+        """Record that a cluster with these founders exists already, so that this node never founds one."""
+        self._commit(barred_by=tuple(founders))
+
+    def _commit(self, **changes: Any) -> None:
+        """Save changes before they take effect, so that no hello announces what a crash could undo."""
+        attrs.evolve(self, **changes).save()
+        for name, value in changes.items():
+            setattr(self, name, value)
+
     def mark_used(self) -> None:
         """Record that the log is in use."""
         if not self.used:
@@ -115,6 +138,8 @@ class NodeIdentity:
             "known": {str(node): incarnation.hex() for node, incarnation in sorted(self.peer_incarnations.items())},
             "level": self.level,
         }
+        if self.roster or self.barred_by:
+            content |= {"roster": self.roster, "barred_by": list(self.barred_by)}
         atomic_write(self.path, json.dumps(content, indent=1).encode() + b"\n")
 
 
@@ -168,6 +193,8 @@ def _parse(path: Path, content: Any) -> NodeIdentity:
             used=bool(content["used"]),
             peer_incarnations={int(node): bytes.fromhex(digits) for node, digits in content["known"].items()},
             level=int(content.get("level", 0)),
+            roster=str(content.get("roster", "")),
+            barred_by=tuple(int(node) for node in content.get("barred_by", ())),
         )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise ConfigError(f"{path}: not a valid node identity file: {error}") from None

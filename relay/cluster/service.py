@@ -4,7 +4,8 @@ The steps are:
 
 1. ``startService`` checks that the Raft log belongs to this node's identity, and starts the links.
 2. If this node is one of the cluster's founding voters, and its data directory is empty, it waits for a handshake
-   with each of the other founding voters. This is called bootstrapping. All other nodes skip this step.
+   with each of the other founding voters. This is called bootstrapping. With ``cluster.size`` instead of ``peers``,
+   every node with an empty data directory waits, until ``membership.founding`` lets it go on.
 3. ``_start_groups`` prepares and checks the Raft groups, starts their threads and ticks, and calls ``on_started``.
 4. At shutdown, ``stopService`` transfers leadership away, stops the groups, links and threads, and closes the log.
 """
@@ -34,6 +35,7 @@ from relay.cluster.links.handshake import (
     ANY_NODE,
     MESSAGES,
     NONCE_BYTES,
+    PROBE,
     RAFT,
     REFUSED_CLUSTER,
     REFUSED_INCARNATION,
@@ -45,16 +47,18 @@ from relay.cluster.links.handshake import (
 )
 from relay.cluster.links.transport import AcceptFactory, LinkOptions
 from relay.cluster.membership.dynamic_members import KV_GROUP, DynamicMembers
+from relay.cluster.membership.founding import Founding, size_feature
 from relay.cluster.membership.join_tokens import read_token, token_claims_of
 from relay.cluster.membership.peer_finder import DialBackTransport
 from relay.cluster.membership.removed_nodes import RemovedNodes
+from relay.cluster.membership.roster import is_other_cluster, roster_feature, roster_of
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.options import GroupOptions, options_for
 from relay.cluster.multiraft.startup import mark_log, prepare_log
 from relay.cluster.routing.peers import MessageOptions
 from relay.config.cluster import MEMBERS, Cluster
-from relay.errors import RelayError
+from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRegistry, IStateMachine
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.node_ids import NodeId
@@ -133,7 +137,7 @@ class ClusterService(Service):
         self.level = FeatureLevel() if config.alone else FeatureLevel(identity.level)
         self.level.on_raised.append(self._level_raised)
         self.groups: MultiRaft | None = None
-        self.founders = tuple(sorted(peer.node for peer in config.peers if peer.voter))
+        self.founders = config.founders
         self.clock = clock or ClusterClock(identity.node, time.time, time.monotonic)
         self.clock.update_agreed_time(self.founders)
         self.storage = storage
@@ -155,7 +159,6 @@ class ClusterService(Service):
         """
         self._port: Any = None
         self._poller: LoopingCall | None = None  # polls for removed nodes
-        self._registries = registries
 
         if config.token:
             _, self._secret = read_token(str(config.token))
@@ -170,6 +173,15 @@ class ClusterService(Service):
         self.dynamic_members = DynamicMembers(
             config, self.transport, self.message_links, self._random.random, self.clock.now, self.abort
         )
+        self.founding: Founding | None = None
+        """Finds the other nodes, if the configuration has ``size`` instead of ``peers``."""
+        self._member_registries = registries
+        if config.size:
+            transports = (self.transport, self.message_links)
+            self.founding = Founding(
+                config, identity, self.boot, transports, registries, self._finish_bootstrap, self.abort
+            )
+            self._member_registries = ()  # A registry reports to one listener, and members need only the announcements.
 
     def _create_transport(self, purpose: int, options: LinkOptions) -> DialBackTransport:
         previous_secret = str(self.config.previous_secret).encode()
@@ -208,16 +220,14 @@ class ClusterService(Service):
                     self.message_links.add(peer.node, peer.address)
             self.transport.start()
             self.message_links.start()
-            self.dynamic_members.start(self._registries, self._port_number())
+            self.dynamic_members.start(self._member_registries, self._port_number())
 
-            is_new_founder = not identity.founders and identity.node in self.founders
-            if not is_new_founder or self.founders == (identity.node,):
-                self._start_groups()
+            if self.founding is None:
+                self._start_with_peers()
             else:
-                log.info(
-                    "a new voter: waiting for the other founding voters, {nodes}",
-                    nodes=", ".join(str(node) for node in self.founders if node != identity.node),
-                )
+                if not self.founding.is_waiting:
+                    self._start_groups()
+                self.founding.start(self._port_number())
         except RelayError as error:
             self.abort(str(error))
 
@@ -231,6 +241,8 @@ class ClusterService(Service):
                 self._poller.stop()
             if self.groups is not None:
                 self.groups.stop()
+            if self.founding is not None:
+                self.founding.stop()
             self.dynamic_members.stop()
             self.transport.stop()
             self.message_links.stop()
@@ -245,6 +257,29 @@ class ClusterService(Service):
         return stopped
 
     # --- start-up -----------------------------------------------------------------------------------------------------
+
+    def _start_with_peers(self) -> None:
+        """Start the Raft groups, unless this node must first meet the other founders in ``peers``."""
+        identity = self.identity
+        if identity.roster and not identity.founders and identity.node in self.founders:
+            raise ConfigError(
+                "cluster.peers: this node has agreed to found a cluster by discovery; keep cluster.size until it runs"
+            )
+        is_new_founder = not identity.founders and identity.node in self.founders
+        if not is_new_founder or self.founders == (identity.node,):
+            self._start_groups()
+        else:
+            log.info(
+                "a new voter: waiting for the other founding voters, {nodes}",
+                nodes=", ".join(str(node) for node in self.founders if node != identity.node),
+            )
+
+    def _finish_bootstrap(self) -> None:
+        """Start the Raft groups, now that the wait for the other founders is over."""
+        try:
+            self._start_groups()
+        except RelayError as error:
+            self.abort(str(error))
 
     def _listen(self) -> None:
         endpoint = serverFromString(self._reactor, self.config.listen)
@@ -294,8 +329,9 @@ class ClusterService(Service):
             level=self.level,
         )
         groups.inbound.on_clock = self.clock.reading_received
+        listed_voters = self.founders if self.config.peers else ()
         for number, machine in self._machines.items():
-            groups.add(number, machine, voters=self.founders)
+            groups.add(number, machine, voters=listed_voters)
         self.groups = groups
 
         removed = RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders)
@@ -326,6 +362,11 @@ class ClusterService(Service):
     def _compare_clocks(self) -> None:
         voters = () if self.groups is None else self.groups.groups[KV_GROUP].status().voters
         self.clock.update_agreed_time(voters or self.founders)
+
+    def absent_nodes(self) -> set[NodeId]:
+        """Return the nodes that this one has failed to reach or to discover."""
+        undiscovered = () if self.founding is None else self.founding.undiscovered_nodes()
+        return self.transport.absent_nodes().union(undiscovered)
 
     def abort(self, why: str) -> None:
         """Log ``why`` and shut the node down."""
@@ -359,6 +400,10 @@ class ClusterService(Service):
         features = [*self.features, self.clock.handshake_feature]
         if self.dynamic_members.token_claims is not None:
             features.append(self.dynamic_members.token_claims.feature)
+        if self.config.size:
+            features.append(size_feature(self.config.size))
+        if identity.roster:
+            features.append(roster_feature(identity.roster))
 
         own_address = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
@@ -382,6 +427,14 @@ class ClusterService(Service):
         identity = self.identity
         if hello.cluster != identity.cluster:
             return REFUSED_CLUSTER, f"node {hello.node} is in cluster {hello.cluster!r}, not {identity.cluster!r}"
+        if hello.purpose == PROBE:
+            is_member = hello.node in MEMBERS or token_claims_of(hello) is not None or self.config.is_member
+            return (REFUSED_NODE, "non-voting members take no part in founding") if is_member else None
+        if self.founding is not None and self.founding.is_waiting:
+            return REFUSED_CLUSTER, f"node {identity.node} has not founded or joined a cluster yet"
+        # This precedes the check of the incarnation, whose refusal would shut down a node of the other cluster.
+        if is_other_cluster(identity, hello):
+            return REFUSED_CLUSTER, f"nodes {hello.node} and {identity.node} are in two clusters with the same name"
         if hello.to not in (identity.node, ANY_NODE) or hello.node == identity.node:
             return REFUSED_NODE, f"node {hello.node} wants node {hello.to}, this is node {identity.node}"
         if not self.config.alone:
@@ -396,11 +449,19 @@ class ClusterService(Service):
         return (REFUSED_INCARNATION, reason) if reason else None
 
     def _handshake_done(self, hello: Hello) -> None:
+        if hello.purpose == PROBE:
+            if self.founding is not None:
+                self.founding.survey.probe_received(hello)
+            return
+
         self.clock.handshake_received(hello.node, hello.features)
         if hello.node in MEMBERS:
             self.dynamic_members.hello_received(hello)
             return  # a member never returns with the same ID
 
+        roster = roster_of(hello)
+        if roster and not self.identity.roster and self.identity.node not in self.founders:
+            self.identity.record_founding(self.identity.founders, roster)
         self.identity.record_peer(hello.node, hello.incarnation)
         self.peer_features[hello.node] = hello.features
         if self.groups is None and hello.founders and hello.founders != self.founders:
@@ -412,10 +473,7 @@ class ClusterService(Service):
 
         missing_founders = set(self.founders) - {self.identity.node} - self.peer_features.keys()
         if self.groups is None and self.running and not missing_founders:
-            try:
-                self._start_groups()
-            except RelayError as error:
-                self.abort(str(error))
+            self._finish_bootstrap()
 
     def _link_refused(self, node: NodeId, error: LinkRefused) -> None:
         """Shut down if a peer has proved that this node's data directory was replaced."""

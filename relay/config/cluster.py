@@ -21,6 +21,8 @@ from relay.config.types import (
 
 MEMBERS: Final = range(900_000_000_000, 1_000_000_000_000)
 """The range from which non-voting members choose their node IDs."""
+FOUNDERS_MAX: Final = 64
+"""The number of founders that fit into the link handshake."""
 
 _LIMITS = Limits()
 
@@ -169,7 +171,17 @@ class Cluster(Section, frozen=True, kw_only=True):
 
     name: Annotated[Name, Meta(description="the cluster's name, the same on all nodes")] = "relay"
     node: Annotated[
-        int, Meta(ge=0, le=WHOLE_MAX, description="this node's id, one of `peers`; 0: a non-voting member")
+        int,
+        Meta(ge=0, le=WHOLE_MAX, description="this node's id, which `peers` must list if set; 0: a non-voting member"),
+    ] = 0
+    size: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=FOUNDERS_MAX,
+            description="instead of `peers`: the nodes 1 to `size` find each other through `find` and found the "
+            "cluster, and nodes with higher ids join it later. Keep it when the cluster grows",
+        ),
     ] = 0
     listen: Annotated[
         str,
@@ -181,15 +193,15 @@ class Cluster(Section, frozen=True, kw_only=True):
     peers: Annotated[
         tuple[ClusterPeer, ...],
         Meta(
-            description="all nodes except non-voting members, including this one; empty: this node is a non-voting "
-            "member and needs `find`"
+            description="all nodes except non-voting members, including this one; empty: this node needs `find`, "
+            "and is a non-voting member unless it has `size`"
         ),
     ] = ()
     find: Annotated[
         tuple[Text, ...],
         Meta(
-            description="where a non-voting member looks for the cluster; see `mesh.find`. The nodes in `peers` "
-            "advertise themselves in the same places"
+            description="where a node without `peers` looks for the others; see `mesh.find`. All nodes except "
+            "non-voting members advertise themselves in the same places"
         ),
         DIALED,
     ] = ()
@@ -298,7 +310,14 @@ class Cluster(Section, frozen=True, kw_only=True):
     @property
     def is_member(self) -> bool:
         """Whether this node is a non-voting member, which joins without being listed in ``peers``."""
-        return not self.peers
+        return not self.peers and not self.size
+
+    @property
+    def founders(self) -> tuple[int, ...]:
+        """The voters that found the cluster, if it does not exist yet."""
+        if self.size:
+            return tuple(range(1, self.size + 1))
+        return tuple(sorted(peer.node for peer in self.peers if peer.voter))
 
     @property
     def alone(self) -> bool:

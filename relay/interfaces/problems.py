@@ -13,6 +13,7 @@ ProblemKind = Literal[
     "disk",
     "divergence",
     "eviction",
+    "founding",
     "import",
     "majority",
     "missing-node",

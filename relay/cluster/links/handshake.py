@@ -55,8 +55,8 @@ each without its length. X is the key derivation function of ``docs/integrations
     secrets = X(S, "link dialler", 32) and X(S, "link acceptor", 32)
 
 The proofs cover both public keys, and records do not help in guessing the secret. Data that arrives together with a
-proof ends the link. ``purpose`` is 1 for Raft and 2 for messages. Forging the refusal of a version gains nothing,
-because version 2 has the same security.
+proof ends the link. ``purpose`` is 1 for Raft, 2 for messages and 100 for a probe. Forging the refusal of a version
+gains nothing, because version 2 has the same security.
 """
 
 from __future__ import annotations
@@ -80,7 +80,9 @@ RAFT: Final = 1
 """The value of ``Hello.purpose`` for a link that carries Raft traffic."""
 MESSAGES: Final = 2
 """The value of ``Hello.purpose`` for a link that carries client messages."""
-PURPOSES: Final = (RAFT, MESSAGES)
+PROBE: Final = 100
+"""The value of ``Hello.purpose`` for a connection that only exchanges hellos, and is closed after the handshake."""
+PURPOSES: Final = (RAFT, MESSAGES, PROBE)
 ANY_NODE: Final = 1 << 62
 """A placeholder for the ID of the dialled node, used when only its address is known. Any node may then respond."""
 NONCE_BYTES: Final = 16

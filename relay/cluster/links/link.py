@@ -131,10 +131,14 @@ class _Link(Protocol):
         """Send the reason for a failed handshake, and close the connection."""
         if self.ended:
             return
-        self.ended = True
-        assert self.transport is not None
         if isinstance(error, LinkRefused) and not error.by_peer:
             self.write_clear(refusal_frame(error))
+        self.close()
+
+    def close(self) -> None:
+        """Stop receiving, and close the connection once the handshake's frames have been sent."""
+        self.ended = True
+        assert self.transport is not None
         self.transport.loseConnection()
 
     def feed_handshake(self, data: bytes) -> Hello | None:

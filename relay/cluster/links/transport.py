@@ -48,6 +48,7 @@ from zope.interface import implementer
 
 from relay.cluster.links.frames import KEEPALIVE
 from relay.cluster.links.handshake import (
+    PROBE,
     RAFT,
     REFUSED_SECRET,
     REFUSED_VERSION,
@@ -262,6 +263,10 @@ class TcpTransport:
 
     def _link_accepted(self, link: IncomingLink, hello: Hello) -> None:
         self._on_hello(hello)
+        if hello.purpose == PROBE:
+            link.close()
+            return
+
         owner = self.siblings.get(hello.purpose, self)
         link.received = owner._receive
         link.deframer.frame_bytes_max = owner.options.frame_bytes_max
@@ -299,9 +304,13 @@ class TcpTransport:
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
     def create_handshake(
-        self, node: NodeId = 0, version: int = VERSION, *, use_previous_secret: bool = False
+        self, node: NodeId = 0, version: int = VERSION, *, purpose: int = 0, use_previous_secret: bool = False
     ) -> Handshake:
-        """Create the handshake for a link to ``node``, or for an incoming link if ``node`` is 0."""
+        """Create the handshake for a link to ``node``, or for an incoming link if ``node`` is 0.
+
+        Args:
+            purpose: What the link is for, if that is not this transport's traffic.
+        """
         ephemeral = self._random_bytes(KEY_BYTES) if self._secret else b""
         return Handshake(
             self._secret,
@@ -309,7 +318,7 @@ class TcpTransport:
             self._hello,
             self._check,
             node,
-            self.purpose,
+            purpose or self.purpose,
             version,
             secret_for=self._previous_secret_for if use_previous_secret else self._secret_for,
             previous_secret_for=self._previous_secret_for,

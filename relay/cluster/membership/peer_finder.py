@@ -27,7 +27,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.cluster.links.frames import LANES
-from relay.cluster.links.handshake import ANY_NODE, Handshake, Hello
+from relay.cluster.links.handshake import ANY_NODE, PROBE, Handshake, Hello, LinkRefused
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.transport import TcpTransport
 from relay.cluster.routing.multihop.codec import HUB, PathAdvertisement
@@ -72,7 +72,7 @@ class DialBackTransport(TcpTransport):
         return {node for node in incoming_nodes if self.is_established(node)}
 
     def _link_accepted(self, link: IncomingLink, hello: Hello) -> None:
-        if hello.node == self._node:
+        if hello.node == self._node and hello.purpose != PROBE:
             link.end()  # this node found itself
             return
 
@@ -83,7 +83,7 @@ class DialBackTransport(TcpTransport):
             address = endpoint_of(format_host_port(host, port)) if host and 0 < port <= PORT_MAX else ""
             hello = msgspec.structs.replace(hello, address=address)
             dialer = self.siblings.get(hello.purpose, self).dialers.get(hello.node)
-            if dialer is not None and dialer.link is None and address:
+            if dialer is not None and dialer.link is None and address and hello.purpose != PROBE:
                 dialer.address = address  # an address learned from another node may be valid only on that node
         super()._link_accepted(link, hello)
 
@@ -133,6 +133,9 @@ class AddressProbe:
     """Connects to an address once to learn which node is there.
 
     The result is passed to ``done(node, reason)``. On failure, ``node`` is 0 and ``reason`` says why.
+
+    Attributes:
+        refusal: The code with which the other side refused the handshake, or 0.
     """
 
     def __init__(
@@ -142,6 +145,7 @@ class AddressProbe:
         reactor: IReactor,
         done: Callable[[int, str], object],
     ) -> None:
+        self.refusal = 0
         self._done = done
         self._node = 0
         self._link: OutgoingLink | None = None
@@ -174,6 +178,8 @@ class AddressProbe:
         link.end()
 
     def _link_lost(self, link: OutgoingLink, error: RemoteProtocolError | None) -> None:
+        if isinstance(error, LinkRefused) and error.by_peer:
+            self.refusal = error.refusal
         self._finish(str(error or "it closed the connection or did not respond"))
 
     def _failed(self, failure: Failure) -> None:
@@ -281,7 +287,7 @@ class PeerFinder:
     def dial(self, path: PathAdvertisement) -> None:
         """Dial a node at the address that a peer advertised."""
         links = self._links
-        if links.is_established(path.node) or path.node in links.dropped or not _is_tcp(path.address):
+        if links.is_established(path.node) or path.node in links.dropped or not is_tcp_endpoint(path.address):
             return
         if path.node in links.dialers or len(links.dialers) < self._options.nodes_max:
             links.dial_at(path.node, path.address)
@@ -322,7 +328,7 @@ def endpoint_of(address: str) -> str:
     return format_endpoint("tcp", *host_and_port(address))
 
 
-def _is_tcp(address: str) -> bool:
+def is_tcp_endpoint(address: str) -> bool:
     """Return whether ``address`` is a valid TCP endpoint, the only kind accepted from other nodes."""
     try:
         parse_endpoint(address)

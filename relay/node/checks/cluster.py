@@ -60,9 +60,31 @@ def check_cluster(config: Config) -> Iterator[str]:
 
     if cluster.is_member:
         yield from _check_joining_member(cluster)
+    elif cluster.size:
+        yield from _check_size(cluster)
     else:
         yield from _check_peers(cluster)
     yield from _check_discovery("cluster", cluster, config)
+
+
+def _check_size(cluster: Cluster) -> Iterator[str]:
+    if cluster.peers:
+        yield "cluster.size: give the number of founders or list them in cluster.peers, not both"
+    if cluster.size == 1:
+        yield (
+            "cluster.size: expected at least 2, because a single founder would found a new cluster whenever its data "
+            "directory is empty; for a cluster of one node, list it in cluster.peers"
+        )
+    if not cluster.node:
+        yield f"cluster.node: missing: give each founder its own number from 1 to {cluster.size}"
+    elif cluster.node in MEMBERS:
+        yield f"cluster.node: {MEMBERS[0]} to {MEMBERS[-1]} are reserved for non-voting members"
+    if not cluster.find:
+        yield "cluster.find: missing: with cluster.size, say where the nodes are: multicast, registry or HOST:PORT"
+    if not cluster.listen:
+        yield "cluster.listen: missing: set the address on which to accept other nodes, such as tcp:7400"
+    if cluster.token:
+        yield "cluster.token: only for non-voting members; a node with cluster.size needs cluster.secret"
 
 
 def _check_peers(cluster: Cluster) -> Iterator[str]:
@@ -92,8 +114,8 @@ def _check_peers(cluster: Cluster) -> Iterator[str]:
 def _check_joining_member(cluster: Cluster) -> Iterator[str]:
     if cluster.node or not cluster.find:
         yield (
-            "cluster.peers: missing: name all nodes there; or, for a member that joins a running cluster, set "
-            "cluster.find and leave out cluster.node"
+            "cluster.peers: missing: name all nodes there, or set cluster.size and cluster.find; or, for a member that "
+            "joins a running cluster, set cluster.find and leave out cluster.node"
         )
     if cluster.token and cluster.secret:
         yield "cluster.token: give a token or cluster.secret, not both"

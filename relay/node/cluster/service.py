@@ -28,6 +28,7 @@ from relay.cluster.routing.multihop.codec import HUB, LEAF
 from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.cluster.routing.peers import MessageOptions, options_for
 from relay.cluster.routing.remote_history import READ_BYTES_MAX
+from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.cluster.routing.worker_transport import PrimaryWorkerTransport
 from relay.cluster.slots import import_plan
 from relay.config import Config
@@ -167,7 +168,7 @@ class ClusterNodeService(NodeService):
             section.node in (service.identity.founders or service.founders),
             lambda: service.groups,
             None if self.stores is None else self.stores.slots,
-            service.transport.absent_nodes,
+            service.absent_nodes,
             reactor.seconds,
             section.unready_after_s,
             section.startup_grace,
@@ -220,7 +221,18 @@ class ClusterNodeService(NodeService):
 
         section = self._service.config
         within_s = math.inf if section.is_member else section.messages.meeting_s
-        self.exchange.remote_nodes.startup.begin(self._expected_nodes, within_s)
+        startup = self.exchange.remote_nodes.startup
+        founding = self._service.founding
+        if founding is None:
+            startup.begin(self._expected_nodes, within_s)
+            return
+
+        discovery_ends_s = self._reactor.seconds() + DISCOVERY_S
+        startup.begin_with_discovery(
+            self._expected_nodes,
+            lambda: founding.survey.is_exploring or self._reactor.seconds() < discovery_ends_s,
+            within_s,
+        )
 
     def _expected_nodes(self) -> list[int]:
         """Return the nodes that this node must wait for at start-up before it serves clients.
@@ -290,6 +302,10 @@ class ClusterNodeService(NodeService):
 
     def problems(self) -> Iterator[Problem]:
         """Yield this node's problems with cluster membership, its clock and the replicated stores."""
+        founding = self._service.founding
+        if founding is not None and founding.trouble:
+            # Whether a waiting founder is ready is a matter of ``startup_grace``, which ``ClusterHealth`` applies.
+            yield Problem("founding", founding.trouble, unready=founding.is_waiting and not founding.is_founder)
         yield from self._health.problems()
         yield from self._service.clock.problems()
         if self.stores is not None:
@@ -316,7 +332,7 @@ class ClusterNodeService(NodeService):
         The numbers come from the Raft log, or from the configuration while the node is starting.
         """
         if self._coordination.keys is None:
-            return [peer.node for peer in self._service.config.peers]
+            return [peer.node for peer in self._service.config.peers] or self._service.founders
         status = self._coordination.keys.group.status()
         return [node for node in (*status.voters, *status.learners) if node not in MEMBERS]
 

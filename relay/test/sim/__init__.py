@@ -25,6 +25,7 @@ events, which a hash verifies. ``python -m relay.test.sim`` runs seeds, replays 
 - ``world``: one complete run and its final checks.
 - ``shrink``: minimizes a failing run.
 - ``worlds``: the messaging simulations (``messages``, ``moves``, ``slots``, ``queues`` and ``partitions``).
+- ``founding``: nodes that found a cluster by discovery, on the simulated TCP of ``hosts``.
 - ``plants``: the mutants (deliberate bugs, called plants in the code), which ``loader`` applies.
 - ``mutants``: runs each mutant against the unit tests and the simulator.
 

@@ -6,7 +6,7 @@ not counted, because they say nothing about the simulator.
 
 The Raft layers are ``core``, ``groups``, ``kv`` and ``store``. The messaging layers are ``links``, ``directory``,
 ``moves``, ``slots`` and ``queues``. ``UNIT_TESTS`` lists each layer's unit tests, and ``WORLDS`` lists the simulations
-for the messaging layers.
+for the messaging layers, and for ``founding``.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Final
 from relay.test.sim import (
     plants_core,
     plants_directory,
+    plants_founding,
     plants_groups,
     plants_kv,
     plants_links,
@@ -63,6 +64,7 @@ UNIT_TESTS: Final = {
         "test_queue_failover",
         "test_session_migration",
     ),
+    "founding": ("test_founding",),
 }
 """The unit test modules for each layer."""
 WORLDS: Final = {
@@ -71,6 +73,7 @@ WORLDS: Final = {
     "moves": ("moves", "messages", "partitions"),
     "slots": ("slots",),
     "queues": ("queues",),
+    "founding": ("founding",),
 }
 """The simulations for each messaging layer. The other layers use the Raft simulation."""
 
@@ -151,6 +154,7 @@ def _collect_plants() -> dict[str, Plant]:
         ("moves", "relay", plants_moves.PLANTS),
         ("slots", "relay", plants_slots.PLANTS),
         ("queues", "relay", plants_queues.PLANTS),
+        ("founding", "relay.cluster", plants_founding.PLANTS),
     ):
         for name, module, old, new in definitions:
             assert name not in plants, name

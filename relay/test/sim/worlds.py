@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 
-WORLDS: Final = ("messages", "moves", "slots", "queues", "partitions")
+WORLDS: Final = ("messages", "moves", "slots", "queues", "partitions", "founding")
 """Modules in this package, each of which defines a class ``World(seed)`` with ``run`` and ``counts``."""
 
 

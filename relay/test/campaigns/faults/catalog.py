@@ -28,7 +28,7 @@ from relay.test.campaigns.faults.locks import Locks
 from relay.test.campaigns.faults.messages import Messages
 from relay.test.campaigns.faults.mqtt import MqttDevices
 from relay.test.campaigns.faults.presence import Presence
-from relay.test.campaigns.faults.raft_cluster import RaftCluster, SmallLog
+from relay.test.campaigns.faults.raft_cluster import DiscoveredCluster, RaftCluster, SmallLog
 from relay.test.campaigns.faults.redis_deployments import RedisCluster, RedisHistories, Sentinel, SingleRedis
 from relay.test.campaigns.faults.retained import RetainedValues
 from relay.test.campaigns.faults.retries import Retries
@@ -45,6 +45,7 @@ DEPLOYMENTS: Final = {
     "single": SingleNode,
     "workers": Workers,
     "cluster": RaftCluster,
+    "discovery": DiscoveredCluster,
     "small-log": SmallLog,
     "redis": SingleRedis,
     "sentinel": Sentinel,
@@ -136,6 +137,7 @@ _FAULTS: Final = (
     *_of_both("sync-slow", disk_faults.slow_syncs, "disk", "strace"),
     Fault("sync-slow-redis", partial(disk_faults.slow_syncs, role="redis"), "redis store", "strace"),
     *_of_both("erased", member_faults.erase, "raft"),
+    Fault("erased-founder", partial(member_faults.erase, role="leader"), "discovery"),
     Fault("stale-follower", member_faults.restore_old_copy, "raft"),
     Fault("wrong-file", member_faults.wrong_file, "raft"),
     Fault("wrong-secret", member_faults.wrong_secret, "raft"),

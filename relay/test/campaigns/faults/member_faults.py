@@ -17,7 +17,7 @@ async def erase(scene: Scene, role: str) -> None:
     await scene.hold()
     await asyncio.to_thread(shutil.rmtree, node.data)
     node.data.mkdir()
-    await scene.refuses(node, "came back with another data directory")
+    await scene.refuses(node, "came back with another data directory", "has met a running cluster")
     await scene.replace(node)
 
 

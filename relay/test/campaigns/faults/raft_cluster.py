@@ -14,6 +14,7 @@ from relay.test.campaigns.faults.raft_logs import log_differences
 
 GROUPS: Final = (1, 2, 3, 4)
 """The Raft groups. The first stores the keys, and the others store channels and queues."""
+FOUNDERS: Final = 3
 SNAPSHOT_LOG_BYTES: Final = 1 << 20
 """Small enough for snapshots and log compaction to occur within one round under a heavy load."""
 SMALL_LOG_BYTES: Final = 256 << 20
@@ -28,7 +29,7 @@ class RaftCluster(NetworkedDeployment):
 
     def __init__(self, options: argparse.Namespace, *, namespaces: bool) -> None:
         super().__init__(options, namespaces=namespaces)
-        self.voters = {1, 2, 3}
+        self.voters = set(range(1, FOUNDERS + 1))
 
     def settings_for(self, node: FaultNode) -> dict[str, Any]:
         peers = [
@@ -110,6 +111,18 @@ class RaftCluster(NetworkedDeployment):
             if time.monotonic() > until:
                 raise TimeoutError(f"no leader: {statuses}")
             await asyncio.sleep(POLL_S)
+
+
+class DiscoveredCluster(RaftCluster):
+    """A cluster whose nodes find each other without ``peers``."""
+
+    parts: ClassVar = {"node", "peers", "discovery"}
+
+    def settings_for(self, node: FaultNode) -> dict[str, Any]:
+        settings = super().settings_for(node)
+        find = [f"{self._host_of(peer)}:{peer.port}" for peer in self.nodes.values()]
+        settings["cluster"] |= {"peers": [], "size": FOUNDERS, "find": find, "look_s": 0.5}
+        return settings
 
 
 class SmallLog(RaftCluster):
