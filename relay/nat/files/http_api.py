@@ -1,9 +1,9 @@
 """The file store's HTTP API: tus 1.0.0 uploads (https://tus.io) and range downloads (RFC 9110 section 14).
 
-POST /files         Start an upload. Takes ``Upload-Length``, and ``Upload-Metadata`` with ``filename`` and
-                    optionally ``to`` and ``keep_s``. The body may contain the start of the file.
+POST /files         Start an upload. Takes ``Upload-Length`` or ``Upload-Defer-Length: 1``, and ``Upload-Metadata`` with
+                    ``filename`` and optionally ``to`` and ``keep_s``. The body may contain the start of the file.
 HEAD /files/ID      With ``Tus-Resumable``, return the upload offset.
-PATCH /files/ID     Append data.
+PATCH /files/ID     Append data. ``Upload-Length`` declares a length that was deferred.
 DELETE /files/ID    Delete the file.
 GET /files/ID       Download the file or one range. The sender and the recipient may do this, and so may anyone
                     who passes the file's secret key as ``?key=``.
@@ -27,16 +27,16 @@ from relay.core.identity import Identity
 from relay.http.message import NO_STORE, Handler, Headers, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
 from relay.http.static_memory import etag_matches
-from relay.nat.files.partial_file import PartialFile
 from relay.nat.files.store import PATH, FileRepository, StoredFile
 from relay.wire.files import PIECE_BYTES, SIZE_MAX, safe_file_name
 
 VERSION: Final = b"1.0.0"
 UPLOAD_MEDIA_TYPE: Final = b"application/offset+octet-stream"
 TUS_HEADERS: Final[Headers] = [(b"Tus-Resumable", VERSION)]
+DEFERRED_LENGTH: Final = (b"Upload-Defer-Length", b"1")
 EXPOSED_HEADERS: Final = (
     b"Location, Upload-Offset, Upload-Length, Upload-Expires, Upload-Metadata, Tus-Resumable, Tus-Version, "
-    b"Tus-Max-Size, Tus-Extension, Content-Range, Content-Disposition, ETag"
+    b"Tus-Max-Size, Tus-Extension, Content-Range, Content-Disposition, ETag, Upload-Defer-Length"
 )
 DOWNLOAD_HEADERS: Final[Headers] = [
     (b"Content-Type", b"application/octet-stream"),
@@ -131,7 +131,7 @@ class FileHttpApi:
     async def _options(self, request: Request) -> Response:
         headers = [
             (b"Tus-Version", VERSION),
-            (b"Tus-Extension", b"creation,creation-with-upload,expiration,termination"),
+            (b"Tus-Extension", b"creation,creation-defer-length,creation-with-upload,expiration,termination"),
             (b"Tus-Max-Size", b"%d" % self._store.config.user_bytes_max),
             (b"Access-Control-Allow-Methods", b"GET, HEAD, POST, PATCH, DELETE"),
             (b"Access-Control-Allow-Headers", request.all(b"access-control-request-headers")),
@@ -142,7 +142,7 @@ class FileHttpApi:
         identity = await self._authenticate(request)
         repository = self._store
         metadata = _parse_metadata(request)
-        size = _parse_number(request.get(b"upload-length"), "Upload-Length")
+        size = _parse_initial_length(request)
         keep_s = metadata.get("keep_s", "0").encode()
         name = safe_file_name(metadata.get("filename") or metadata.get("name", ""))
         recipient = metadata.get("to", identity.user)
@@ -156,7 +156,7 @@ class FileHttpApi:
         headers = []
         if request.media_type == UPLOAD_MEDIA_TYPE:
             headers.append(await self._receive(request, stored, 0))
-        elif not size:
+        elif size == 0:
             await repository.finish_upload(stored)
 
         # The location is relative, so that it works behind a proxy that adds a prefix.
@@ -178,10 +178,11 @@ class FileHttpApi:
         stored = await self._find_upload(request)
         record = stored.record
         offset = record.size if record.whole else await repository.sync_upload(stored)
-        if offset == record.size:
+        if _has_all_bytes(stored, offset):
             await repository.finish_upload(stored)  # the request with the last bytes may have been interrupted
 
-        headers = [(b"Upload-Offset", b"%d" % offset), (b"Upload-Length", b"%d" % record.size), NO_STORE]
+        length = DEFERRED_LENGTH if record.is_length_deferred else (b"Upload-Length", b"%d" % record.size)
+        headers = [(b"Upload-Offset", b"%d" % offset), length, NO_STORE]
         if record.tus_metadata:
             headers.append((b"Upload-Metadata", record.tus_metadata.encode("latin-1")))
         return Response(headers=[*headers, _expires_header(stored)])
@@ -197,12 +198,17 @@ class FileHttpApi:
     async def _receive(self, request: Request, stored: StoredFile, offset: int) -> tuple[bytes, bytes]:
         """Append the request's body at ``offset``, and return the ``Upload-Offset`` header for the response."""
         repository = self._store
-        await repository.write(stored, partial(_append, offset, b""))
+        await repository.append(stored, offset, b"")  # A request with a wrong offset must change nothing.
+        length = request.get(b"upload-length")
+        if length is not None and stored.record.length_state != "declared":
+            await repository.declare_length(stored, _parse_number(length, "Upload-Length"))
+        await repository.reserve(stored, offset + int(request.get(b"content-length") or 0))
+
         async for data in request:
-            await repository.write(stored, partial(_append, offset, data))
+            await repository.append(stored, offset, data)
             offset += len(data)
 
-        if offset == stored.record.size:
+        if _has_all_bytes(stored, offset):
             await repository.finish_upload(stored)
         else:
             await repository.sync_upload(stored)
@@ -257,10 +263,8 @@ def _key_parameter(stored: StoredFile) -> bytes:
     return f"key={stored.record.key}".encode()
 
 
-def _append(offset: int, data: bytes, part: PartialFile) -> None:
-    if offset != part.offset:
-        raise errors.Conflict(f"the upload has {part.offset} bytes, not {offset}; ask with HEAD")
-    part.append(data)
+def _has_all_bytes(stored: StoredFile, offset: int) -> bool:
+    return not stored.record.is_length_deferred and offset == stored.record.size
 
 
 async def _read_pieces(
@@ -302,6 +306,18 @@ def _parse_number(value: bytes | None, header_name: str) -> int:
     if value is None or not _NUMBER.fullmatch(value):
         raise HttpError(HTTPStatus.BAD_REQUEST, f"{header_name} must be a whole number")
     return int(value)
+
+
+def _parse_initial_length(request: Request) -> int | None:
+    """Return the length with which an upload is created, or None if it is deferred."""
+    length = request.get(b"upload-length")
+    if length is not None:
+        return _parse_number(length, "Upload-Length")
+    if request.get(b"upload-concat") is not None:
+        raise HttpError(HTTPStatus.BAD_REQUEST, "uploads cannot be concatenated; turn parallel uploads off")
+    if request.get(b"upload-defer-length") != b"1":
+        raise HttpError(HTTPStatus.BAD_REQUEST, "send Upload-Length, or Upload-Defer-Length: 1 if it is not known yet")
+    return None
 
 
 def _parse_metadata(request: Request) -> dict[str, str]:

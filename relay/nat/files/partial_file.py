@@ -60,6 +60,15 @@ def open_regular_file(path: Path, flags: int) -> int:
     return descriptor
 
 
+def write_all_at(descriptor: int, data: bytes | memoryview, offset: int) -> None:
+    """Write all of ``data`` at ``offset``. Raises ``RelayError``."""
+    with translate_disk_errors():
+        while data:
+            written = platforms.write_at(descriptor, data, offset)
+            data = data[written:]
+            offset += written
+
+
 def hash_chunks(descriptor: int, size: int) -> bytes:
     """Return the concatenated hashes of all chunks of a file. Raises ``OSError``."""
     return b"".join([_hash_chunk(descriptor, size, chunk) for chunk in range(chunks_of(size))])
@@ -121,7 +130,7 @@ class PartialFile:
         elif piece.offset != received_bytes:
             raise BadBody(f"a piece of chunk {chunk} is missing", temporary=True)
         hasher.update(piece.data)
-        self._write_at(piece.data, chunk * CHUNK_BYTES + piece.offset)
+        write_all_at(self._descriptor, piece.data, chunk * CHUNK_BYTES + piece.offset)
         if end < chunk_bytes(self.size, chunk):
             self._partial_chunks[chunk] = end, hasher
             if len(self._partial_chunks) > PARTIAL_CHUNKS_MAX:
@@ -131,7 +140,7 @@ class PartialFile:
         digest = hasher.digest()
         if piece.digest not in (None, digest):
             raise BadBody(f"chunk {chunk} does not match its hash; the file may have changed", temporary=True)
-        self._write_at(digest, self.size + chunk * HASH_BYTES)
+        write_all_at(self._descriptor, digest, self.size + chunk * HASH_BYTES)
         self._hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
         self.verified_bytes += end
 
@@ -217,10 +226,3 @@ class PartialFile:
                 hashes[chunk * HASH_BYTES : (chunk + 1) * HASH_BYTES] = digest
                 self.verified_bytes += chunk_bytes(self.size, chunk)
         return hashes
-
-    def _write_at(self, data: bytes | memoryview, offset: int) -> None:
-        with translate_disk_errors():
-            while data:
-                written = platforms.write_at(self._descriptor, data, offset)
-                data = data[written:]
-                offset += written

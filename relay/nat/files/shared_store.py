@@ -19,7 +19,7 @@ from relay import errors
 from relay.config.file_store import FileStore
 from relay.core.internode.interfaces import PeerRequests
 from relay.nat.files.partial_file import translate_disk_errors
-from relay.nat.files.store import DELETED, FileMetadata, FileRepository, InThread, StoredFile
+from relay.nat.files.store import DELETED, FileMetadata, FileRepository, InThread, StoredFile, decode_metadata
 from relay.util.atomic_write import TEMPORARY_SUFFIX
 
 T = TypeVar("T")
@@ -97,7 +97,7 @@ class SharedFileRepository(FileRepository):
         """Adopt the changes of other processes. Raises ``NotFound`` if the file has been removed."""
         record = stored.record
         saved = self._read_metadata(record.id)
-        has_changed = saved is None or (saved.offset, saved.whole) != (record.offset, record.whole)
+        has_changed = saved is None or _progress_of(saved) != _progress_of(record)
         if has_changed and stored.partial_file is not None:
             stored.partial_file.close()
             stored.partial_file = None
@@ -106,6 +106,8 @@ class SharedFileRepository(FileRepository):
             raise errors.NotFound(DELETED)
 
         record.offset = saved.offset
+        record.size = saved.size
+        record.length_state = saved.length_state
         record.root = saved.root
         record.whole = saved.whole
         if saved.whole or saved.expires_at > record.expires_at:
@@ -116,7 +118,7 @@ class SharedFileRepository(FileRepository):
     def _read_metadata(self, file_id: str) -> FileMetadata | None:
         with translate_disk_errors():
             try:
-                return msgspec.json.decode((self._directory / f"{file_id}.json").read_bytes(), type=FileMetadata)
+                return decode_metadata((self._directory / f"{file_id}.json").read_bytes())
             except (FileNotFoundError, msgspec.DecodeError):  # ``load`` reports damaged metadata.
                 return None
 
@@ -129,3 +131,8 @@ class SharedFileRepository(FileRepository):
             with suppress(FileNotFoundError):
                 if path.stat().st_mtime < self._unix_time() - ABANDONED_S:
                     path.unlink()
+
+
+def _progress_of(record: FileMetadata) -> tuple[object, ...]:
+    """Return the fields whose change by another process makes this process's open file out of date."""
+    return record.offset, record.length_state, record.whole

@@ -3,6 +3,9 @@
 A file's content is stored under its ID, in ``PartialFile`` format. Its metadata is stored in ``ID.json``, which is
 written first and deleted last. Disk operations run in a thread. The operations on any one file run in the order in
 which they were requested. A file's full size counts against the quotas as soon as its upload starts.
+
+An HTTP upload may defer its length. It is then a ``GrowingFile``, and its ``size`` is the space reserved so far. Space
+is reserved before it is written, on disk too, so the quotas also hold after a crash.
 """
 
 from __future__ import annotations
@@ -10,8 +13,9 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import attrs
 import msgspec
@@ -22,6 +26,7 @@ from relay import errors
 from relay.config.file_store import FileStore
 from relay.core.authorization import require
 from relay.core.identity import Identity
+from relay.nat.files.growing_file import GrowingFile
 from relay.nat.files.partial_file import PartialFile, check_free_space, open_regular_file, translate_disk_errors
 from relay.util.atomic_write import TEMPORARY_SUFFIX, atomic_write
 from relay.wire.files import StoredFileInfo, check_file_name
@@ -38,6 +43,7 @@ DELETED: Final = "the file was deleted meanwhile"
 ALREADY_COMPLETE: Final = "the file is already complete"
 
 InThread = Callable[[Callable[[], Any]], Deferred[Any]]
+OpenUpload = PartialFile | GrowingFile
 
 
 class FileMetadata(msgspec.Struct):
@@ -50,6 +56,7 @@ class FileMetadata(msgspec.Struct):
         offset: The number of bytes of an HTTP upload that are synced to disk.
         whole: Whether the file is complete.
         tus_metadata: The ``Upload-Metadata`` header of an HTTP upload.
+        length_state: Whether ``size`` was declared when the upload started, is still deferred, or was declared later.
     """
 
     id: str
@@ -65,6 +72,12 @@ class FileMetadata(msgspec.Struct):
     offset: int = 0
     whole: bool = False
     tus_metadata: str = ""
+    length_state: Literal["declared", "deferred", "declared_later"] = "declared"
+
+    @property
+    def is_length_deferred(self) -> bool:
+        """Whether ``size`` is only the space reserved so far."""
+        return self.length_state == "deferred"
 
     def info(self) -> StoredFileInfo:
         """Return the description that the sender and recipient see."""
@@ -74,19 +87,41 @@ class FileMetadata(msgspec.Struct):
         )
 
 
+class _DeferredUpload(msgspec.Struct):
+    """Wraps the stored metadata of an upload whose length is deferred.
+
+    A node of an older version that shares the directory cannot decode this form, and leaves the file alone. Given the
+    plain form, it would take the reserved size for the length, and deliver a part of the file as the whole.
+    """
+
+    deferred: FileMetadata | None = None
+
+
+def decode_metadata(data: bytes) -> FileMetadata:
+    """Decode the content of an ``ID.json`` file. Raises ``msgspec.DecodeError``."""
+    return msgspec.json.decode(data, type=_DeferredUpload).deferred or msgspec.json.decode(data, type=FileMetadata)
+
+
 @attrs.define(eq=False)
 class StoredFile:
     """The runtime state of a stored file.
 
-    ``lock`` serializes access to the partial file ``part``. ``used_at`` is None until the first write.
+    ``lock`` serializes access to ``partial_file``. ``used_at`` is None until the first write. ``requested_sizes`` are
+    the sizes that have passed the quotas, but are not in ``record`` yet.
     """
 
     record: FileMetadata
     lock: DeferredLock = attrs.field(factory=DeferredLock)
-    partial_file: PartialFile | None = None
+    partial_file: OpenUpload | None = None
     used_at: float | None = None
     removed: bool = False
     is_on_disk: bool = True
+    requested_sizes: list[int] = attrs.field(factory=list)
+
+    @property
+    def counted_bytes(self) -> int:
+        """The size that counts against the quotas."""
+        return max((self.record.size, *self.requested_sizes))
 
 
 class FileRepository:
@@ -117,7 +152,7 @@ class FileRepository:
         self._remove_temporary_files()
         for path in self._directory.glob("*.json"):
             try:
-                self.files[path.stem] = StoredFile(msgspec.json.decode(path.read_bytes(), type=FileMetadata))
+                self.files[path.stem] = StoredFile(decode_metadata(path.read_bytes()))
             except FileNotFoundError:
                 continue  # Another process has just removed it.
             except msgspec.DecodeError as error:
@@ -128,12 +163,12 @@ class FileRepository:
             path.unlink()
 
     async def _metadata_changed(self, stored: StoredFile) -> None:
-        """Called when a file has been created, completed or removed."""
+        """Called when a file has been created, resized, completed or removed."""
 
     async def start_upload(
-        self, identity: Identity, to: str, name: str, size: int, root: str, keep_s: float, tus_metadata: str = ""
+        self, identity: Identity, to: str, name: str, size: int | None, root: str, keep_s: float, tus_metadata: str = ""
     ) -> StoredFile:
-        """Start an upload.
+        """Start an upload. If ``size`` is None, ``declare_length`` must be called before it can finish.
 
         If the file's hash (``root``) is given and ``identity`` has already offered the same file, return the existing
         upload instead.
@@ -143,16 +178,13 @@ class FileRepository:
             raise errors.BadBody("a stored file needs a recipient; set `to`")
         require(identity.permissions, "push", "user", to)
 
-        sender_files = [
-            stored
-            for stored in self.files.values()
-            if (stored.record.realm, stored.record.sender) == (identity.realm, identity.user)
-        ]
+        sender_files = self._files_of(identity.realm, identity.user)
         for stored in sender_files:
             record = stored.record
             if root and (record.to, record.name, record.size, record.root) == (to, name, size, root):
                 return stored
-        self._check_quotas(sender_files, size)
+        self._check_file_quotas(sender_files)
+        self._check_byte_quotas(sender_files, size or 0)
 
         config = self.config
         id_ = os.urandom(8).hex()
@@ -165,20 +197,18 @@ class FileRepository:
             sender=identity.user,
             to=to,
             name=name,
-            size=size,
+            size=size or 0,
             root=root,
             keep_s=keep_s,
             expires_at=expires_at,
             tus_metadata=tus_metadata,
+            length_state="deferred" if size is None else "declared",
         )
         stored = self.files[id_] = StoredFile(record, is_on_disk=False)
-        reserved_bytes = sum(
-            upload.record.size - (upload.partial_file.verified_bytes if upload.partial_file else 0)
-            for upload in self._open_uploads
-        )
+        needed_bytes = record.size + self._disk_bytes_spoken_for()
 
         def create() -> None:
-            check_free_space(self._directory, size + reserved_bytes + config.free_bytes_min)
+            check_free_space(self._directory, needed_bytes)
             self._save_metadata(stored.record)
             stored.is_on_disk = True
 
@@ -218,6 +248,88 @@ class FileRepository:
 
     async def write(self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
         """Run ``work`` on an unfinished file in a thread, once the earlier operations on that file have completed."""
+
+        def run(part: OpenUpload) -> T:
+            if not isinstance(part, PartialFile):
+                raise errors.Conflict("the upload's length is not known yet; send Upload-Length with a PATCH request")
+            return work(part)
+
+        return await self._run_on_upload(stored, run)
+
+    async def append(self, stored: StoredFile, offset: int, data: bytes) -> None:
+        """Write the next bytes of an HTTP upload. Raises ``Conflict`` unless it has exactly ``offset`` bytes."""
+
+        def append(part: OpenUpload) -> None:
+            if offset != part.offset:
+                raise errors.Conflict(f"the upload has {part.offset} bytes, not {offset}; ask with HEAD")
+            part.append(data)
+
+        if data:
+            # Each reservation is a synced write. Taking a sixteenth more keeps them few for a body of unknown length.
+            end = offset + len(data)
+            await self.reserve(stored, end, spare_bytes=end // 16)
+        await self._run_on_upload(stored, append)
+
+    async def reserve(self, stored: StoredFile, size: int, spare_bytes: int = 0) -> None:
+        """Make room for ``size`` bytes if the upload's length is deferred, and for ``spare_bytes`` if quotas allow."""
+        record = stored.record
+        if not record.is_length_deferred or size <= record.size:
+            return
+        sender_files = self._files_of(record.realm, record.sender)
+        room = self._check_byte_quotas(sender_files, size - stored.counted_bytes)
+        size += max(0, min(spare_bytes, room))
+
+        def save(part: OpenUpload) -> None:
+            if record.is_length_deferred:  # Another request may have declared it meanwhile.
+                self._save_progress(record, part, size=max(size, record.size))
+
+        await self._resize(stored, size, save)
+
+    async def declare_length(self, stored: StoredFile, size: int) -> None:
+        """Set the length of an upload that deferred it. The same length may be declared again."""
+        record = stored.record
+
+        def check_unchanged() -> None:
+            if size != record.size:
+                raise errors.BadBody(f"the upload's length is {record.size}, and cannot be changed")
+
+        def convert(part: OpenUpload) -> None:
+            if not isinstance(part, GrowingFile):
+                check_unchanged()  # Another request has declared it meanwhile.
+                return
+            if size < part.offset:
+                raise errors.BadBody(f"the length cannot be {size}, because the upload has {part.offset} bytes already")
+            part.add_hash_table(size)
+            self._save_progress(record, part, size=size, length_state="declared_later")
+            part.close()
+            stored.partial_file = None
+
+        if not record.is_length_deferred:
+            check_unchanged()
+            return
+        if size > stored.counted_bytes:
+            self._check_byte_quotas(self._files_of(record.realm, record.sender), size - stored.counted_bytes)
+        await self._resize(stored, size, convert)
+
+    async def _resize(self, stored: StoredFile, size: int, save: Callable[[OpenUpload], None]) -> None:
+        """Run ``save``, which records ``size``, if the disk has room. The quotas must just have been checked."""
+        added_bytes = size - stored.record.size
+        needed_bytes = added_bytes + self._disk_bytes_spoken_for()
+
+        def run(part: OpenUpload) -> None:
+            if added_bytes > 0:
+                check_free_space(self._directory, needed_bytes)
+            save(part)
+
+        # Count the size at once, so that another upload cannot take the same room while this one waits for the disk.
+        stored.requested_sizes.append(size)
+        try:
+            await self._run_on_upload(stored, run)
+        finally:
+            stored.requested_sizes.remove(size)
+        await self._metadata_changed(stored)
+
+    async def _run_on_upload(self, stored: StoredFile, work: Callable[[OpenUpload], T]) -> T:
         # Deleted and complete files must not occupy the slots that ``uploads_max`` limits.
         if stored.record.id not in self.files:
             raise errors.NotFound(DELETED)
@@ -237,9 +349,7 @@ class FileRepository:
             if record.whole:
                 raise errors.Conflict(ALREADY_COMPLETE, temporary=True)
             if stored.partial_file is None:
-                stored.partial_file = PartialFile(self._directory / record.id, record.size)
-                if not record.root:
-                    stored.partial_file.resume_at(record.offset)
+                stored.partial_file = self._open(record)
             return work(stored.partial_file)
 
         return await self._run_locked(stored, run)
@@ -247,13 +357,11 @@ class FileRepository:
     async def sync_upload(self, stored: StoredFile) -> int:
         """Sync an HTTP upload to disk and return its offset."""
 
-        def save(part: PartialFile) -> int:
-            part.sync()
-            stored.record.offset = part.offset
-            self._save_metadata(stored.record)
+        def save(part: OpenUpload) -> int:
+            self._save_progress(stored.record, part)
             return part.offset
 
-        return await self.write(stored, save)
+        return await self._run_on_upload(stored, save)
 
     async def finish_upload(self, stored: StoredFile) -> None:
         """Verify a fully received file and make it available to its recipient."""
@@ -325,30 +433,43 @@ class FileRepository:
     async def _expire(self, stored: StoredFile) -> None:
         await self.remove(stored)
 
-    def _check_quotas(self, sender_files: list[StoredFile], size: int) -> None:
+    def _files_of(self, realm: str, sender: str) -> list[StoredFile]:
+        return [
+            stored for stored in self.files.values() if (stored.record.realm, stored.record.sender) == (realm, sender)
+        ]
+
+    def _check_file_quotas(self, sender_files: list[StoredFile]) -> None:
+        _check_quota(len(sender_files) + 1, self.config.user_files_max, "files of one sender", "user_files_max")
+        _check_quota(len(self.files) + 1, self.config.files_max, "files", "files_max")
+
+    def _check_byte_quotas(self, sender_files: list[StoredFile], added_bytes: int) -> int:
+        """Raise ``LimitExceeded`` unless ``added_bytes`` fit the quotas. Return how many more bytes would fit."""
         config = self.config
-        all_files = self.files.values()
-        sender_bytes = sum(stored.record.size for stored in sender_files)
-        limits = (
-            (len(sender_files) + 1, config.user_files_max, "files of one sender", "user_files_max"),
-            (sender_bytes + size, config.user_bytes_max, "bytes of one sender", "user_bytes_max"),
-            (len(all_files) + 1, config.files_max, "files", "files_max"),
-            (sum(stored.record.size for stored in all_files) + size, config.bytes_max, "bytes", "bytes_max"),
-        )
-        for needed, limit, description, setting in limits:
-            if needed > limit:
-                raise errors.LimitExceeded(
-                    f"the node stores at most {limit} {description} (files.{setting})", temporary=False
-                )
+        sender_bytes = added_bytes + sum(stored.counted_bytes for stored in sender_files)
+        all_bytes = added_bytes + sum(stored.counted_bytes for stored in self.files.values())
+        _check_quota(sender_bytes, config.user_bytes_max, "bytes of one sender", "user_bytes_max")
+        _check_quota(all_bytes, config.bytes_max, "bytes", "bytes_max")
+        return min(config.user_bytes_max - sender_bytes, config.bytes_max - all_bytes)
+
+    def _disk_bytes_spoken_for(self) -> int:
+        """Return the free disk space that the open uploads still need, plus the space that must stay free."""
+        expected_bytes = 0
+        for upload in self._open_uploads:
+            part = upload.partial_file  # Read once, because a thread may close it.
+            expected_bytes += upload.counted_bytes - (part.verified_bytes if part else 0)
+        return expected_bytes + self.config.free_bytes_min
 
     async def _close(self, stored: StoredFile) -> None:
         self._open_uploads.discard(stored)
 
         def close() -> None:
             part, stored.partial_file = stored.partial_file, None
-            if part is not None:
-                part.close()
-                if not stored.record.whole:
+            if part is None:
+                return
+            with closing(part):
+                if isinstance(part, GrowingFile):
+                    self._save_progress(stored.record, part)  # It has no hashes from which to recover its offset.
+                elif not stored.record.whole:
                     self._save_metadata(stored.record)
 
         if stored.record.id in self.files:
@@ -365,6 +486,28 @@ class FileRepository:
         stored.lock.run(self._in_thread, run).chainDeferred(result)
         return await result
 
+    def _open(self, record: FileMetadata) -> OpenUpload:
+        if record.is_length_deferred:
+            return GrowingFile(self._directory / record.id, record.offset)
+        part = PartialFile(self._directory / record.id, record.size)
+        if not record.root:
+            part.resume_at(record.offset)
+        return part
+
+    def _save_progress(self, record: FileMetadata, part: OpenUpload, **changes: Any) -> None:
+        """Sync an HTTP upload, and save its offset together with ``changes``. ``record`` changes only on success."""
+        part.sync()
+        changes["offset"] = part.offset
+        self._save_metadata(msgspec.structs.replace(record, **changes))
+        for name, value in changes.items():
+            setattr(record, name, value)
+
     def _save_metadata(self, record: FileMetadata) -> None:
+        content = _DeferredUpload(record) if record.is_length_deferred else record
         with translate_disk_errors():
-            atomic_write(self._directory / f"{record.id}.json", msgspec.json.encode(record))
+            atomic_write(self._directory / f"{record.id}.json", msgspec.json.encode(content))
+
+
+def _check_quota(needed: int, limit: int, description: str, setting: str) -> None:
+    if needed > limit:
+        raise errors.LimitExceeded(f"the node stores at most {limit} {description} (files.{setting})", temporary=False)

@@ -45,12 +45,19 @@ class HttpTests(Transfers):
 
     @asyncio_test
     async def test_tus_js_client(self) -> None:
-        """The upload is interrupted and resumed, and a client then fetches the file."""
+        await self.upload_with_tus_js_client()
+
+    @asyncio_test
+    async def test_tus_js_client_with_deferred_length(self) -> None:
+        await self.upload_with_tus_js_client("deferred")
+
+    async def upload_with_tus_js_client(self, *options: str) -> None:
+        """Interrupt and resume an upload, and then fetch the file with a client."""
         require("npm")
         modules = await asyncio.to_thread(npm.packages, {"tus-js-client": "4.3.1"})
         script = JS / "tus_upload.mjs"
         argv = ["node", str(script), str(modules), f"{self.node.page}files", token_of("ann"), str(self.file()), "w1"]
-        report = json.loads(await asyncio.to_thread(subprocess.check_output, argv))
+        report = json.loads(await asyncio.to_thread(subprocess.check_output, [*argv, *options]))
         self.assertEqual(report["confirmed"], [1_500_000, 3_000_000, len(CONTENT)])
         receiver = await self.receiver("w1")
         [stored] = await receiver.waiting()
