@@ -28,6 +28,9 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
 @click.option("--port", type=click.IntRange(1, 65_535), help="tcp, udp: the port at the node. Default: any free one.")
 @click.option("--host", default="", help="http: this host instead of NAME.DOMAIN.")
 @click.option("--host-header", default="", metavar="HOST", help="http: send this Host to the service, as in localhost.")
+@click.option(
+    "--rewrite-responses", is_flag=True, help="http: replace the host of --host-header in cookies and all redirects."
+)
 @click.option("--path", default="", help="http: only this path and all below it.")
 @click.option("--to", multiple=True, metavar="USER", help="tcp: no public port; only USER may `relay forward` to it.")
 @click.option(

@@ -27,6 +27,20 @@ class Route(Section, frozen=True, kw_only=True):
     priority: Annotated[int, Meta(ge=-1_000_000, le=1_000_000, description="a higher one comes first")] = 0
     pool: Annotated[Text, Meta(description="name of the pool that answers")]
     strip_prefix: Annotated[bool, Meta(description="remove `path` from the beginning of the request's path")] = False
+    forward_prefix: Annotated[
+        bool,
+        Meta(
+            description="with `strip_prefix`, for a backend that adds the prefix to its own URLs: send `path` in "
+            "`X-Forwarded-Prefix`, and redirect `/app` to `/app/`"
+        ),
+    ] = False
+    rewrite_responses: Annotated[
+        bool,
+        Meta(
+            description="for a backend that does not know its public address: put the public host and the stripped "
+            "prefix into its redirects and cookies, and redirect `/app` to `/app/`"
+        ),
+    ] = False
     https_only: Annotated[bool, Meta(description="redirect requests without TLS to `https://`")] = False
     allow: Annotated[tuple[Text, ...], Meta(description="networks (CIDR) that may use the route; empty: all")] = ()
     deny: Annotated[

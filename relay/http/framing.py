@@ -6,6 +6,7 @@ This module performs no I/O. The server uses it for requests, and the reverse pr
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final, Protocol
 
 LINE_BYTES_MAX: Final = 4096
@@ -56,6 +57,8 @@ class ChunkedFraming:
 
     __slots__ = ("_chunk_bytes_left", "_extension_bytes", "_partial_line", "_state", "done")
 
+    _LINE_END = b"\r\n"
+
     def __init__(self) -> None:
         self.done = False
         self._state = self._read_size_line
@@ -93,12 +96,12 @@ class ChunkedFraming:
                 self._chunk_bytes_left -= len(piece)
                 continue
 
-            end = data.find(b"\r\n", offset)
+            end = data.find(self._LINE_END, offset)
             if end < 0 or (end - offset > LINE_BYTES_MAX and self._state != self._read_trailer):
                 self._buffer_partial_line(data[offset:])
                 return b"".join(pieces), b""
             self._state(data[offset:end])
-            offset = end + 2
+            offset = end + len(self._LINE_END)
         return b"".join(pieces), data[offset:]
 
     def _buffer_partial_line(self, line: bytes) -> None:
@@ -134,3 +137,41 @@ class ChunkedFraming:
         elif _TRAILER.fullmatch(line) is None:
             raise BadFraming("a trailer is not a header line")
         self._count_extension_bytes(len(line))
+
+
+class LenientChunkedFraming(ChunkedFraming):
+    """Decodes a chunked response, in which lines may also end with a bare LF or with spaces, and trailers are anything.
+
+    Parsers disagree about such lines, so this is not for requests. ``on_irregular`` is called for each of them, and the
+    connection must then not be used for another message.
+    """
+
+    __slots__ = ("_on_irregular",)
+
+    _LINE_END = b"\n"
+
+    def __init__(self, on_irregular: Callable[[], None]) -> None:
+        super().__init__()
+        self._on_irregular = on_irregular
+
+    def _without_carriage_return(self, line: bytes) -> bytes:
+        if not line.endswith(b"\r"):
+            self._on_irregular()
+        return line.removesuffix(b"\r")
+
+    def _read_size_line(self, line: bytes) -> None:
+        line = self._without_carriage_return(line)
+        if line.endswith((b" ", b"\t")):
+            self._on_irregular()
+        super()._read_size_line(line.rstrip(b" \t"))
+
+    def _read_chunk_end(self, line: bytes) -> None:
+        super()._read_chunk_end(self._without_carriage_return(line))
+
+    def _read_trailer(self, line: bytes) -> None:
+        line = self._without_carriage_return(line)
+        if line and _TRAILER.fullmatch(line) is None:
+            self._on_irregular()
+            self._count_extension_bytes(len(line))
+        else:
+            super()._read_trailer(line)

@@ -98,6 +98,8 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise ConfigError("udp has no PROXY protocol, no health checks and no Unix sockets")
         if self.host_header and self.kind != "http":
             raise ConfigError("only http tunnels have a Host header")
+        if self.rewrite_responses and self.kind != "http":
+            raise ConfigError("only http tunnels have responses to rewrite")
         if self.to and self.kind != "tcp":
             raise ConfigError("only tcp can be forwarded between clients")
 

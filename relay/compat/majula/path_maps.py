@@ -35,6 +35,7 @@ from relay.nat.proxy import headers, validation
 from relay.nat.proxy.connectors import MAJULA_NODE, TUNNEL, DynamicBackend
 from relay.nat.proxy.frontend import client_of
 from relay.nat.proxy.request import RequestForwarder
+from relay.nat.proxy.rewriting import HostRewriter
 from relay.nat.proxy.routes import normalize_path
 
 if TYPE_CHECKING:
@@ -138,10 +139,11 @@ class PathMaps:
             return None  # The path is ambiguous or the client is not admitted, so the listener rejects the request.
 
         proxy = self._proxy()
-        requested = headers.with_host(requested, path_map.address.encode())
-        return RequestForwarder(
-            connection, head, proxy, proxy.pools[TUNNEL + path_map.name], requested, head.target, address
-        )
+        pool = proxy.pools[TUNNEL + path_map.name]
+        host = path_map.address.encode()
+        requested = headers.with_host(requested, host)
+        rewriter = HostRewriter(requested, host)
+        return RequestForwarder(connection, head, proxy, pool, requested, head.target, address, rewriter)
 
     def _find_map(self, head: ParsedHead) -> _Map | None:
         path = normalize_path(head.path) + "/"

@@ -6,7 +6,7 @@
 
 The diagram shows the modules that a request passes through. The ``proxy`` module holds the active configuration, which
 consists of the operator's routing table and the routes that tunnels add at run time. ``validation`` checks a table and
-``versions`` stores earlier ones. ``headers`` rewrites headers, and ``splice`` handles upgraded connections. ``health``
-checks backends, and ``acme`` obtains certificates. ``drivers`` lets HAProxy or nginx do the forwarding from the same
-table.
+``versions`` stores earlier ones. ``headers`` parses and filters headers, ``rewriting`` maps redirects and cookies to
+the public host and path, and ``splice`` handles upgraded connections. ``health`` checks backends, and ``acme`` obtains
+certificates. ``drivers`` lets HAProxy or nginx do the forwarding from the same table.
 """

@@ -19,6 +19,7 @@ from relay.nat.proxy import headers
 from relay.nat.proxy.acme import CHALLENGE_PATH, serve_challenge
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.request import RequestForwarder
+from relay.nat.proxy.rewriting import HostRewriter, SiteRewriter
 from relay.nat.proxy.routes import RouteEntry, RouteIndex, host_of, match_path
 
 NO_ROUTE: Final = HTTPStatus.NOT_FOUND, "there is no route for this host and path"
@@ -145,14 +146,26 @@ class ProxyFrontend(HttpFactory):
 
         if entry.route.https_only and not match.request_headers.secure:
             location = f"https://{host_of(match.request_headers.host)}{proxy.https_port()}{head.target}"
-            redirect = Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location.encode("latin-1"))])
-            return self._respond_locally(connection, head, redirect)
+            return self._redirect(connection, head, location)
 
-        target = entry.strip_prefix(head.target) if entry.route.strip_prefix else head.target
         request_headers = match.request_headers
+        target = head.target
+        if entry.route.strip_prefix:
+            # Only pages have relative links, and the clients of other requests may not follow a redirect.
+            if entry.needs_final_slash(head.path) and head.method in ("GET", "HEAD") and not request_headers.upgrade:
+                query = f"?{head.query}" if head.query else ""
+                return self._redirect(connection, head, entry.prefix_with_slash + query)
+            target = entry.strip_prefix(target)
+            if entry.route.forward_prefix and entry.stripped_prefix:
+                request_headers = headers.with_prefix(request_headers, entry.stripped_prefix)
+
+        rewriter: HostRewriter | None = None
         if entry.host_header:
             request_headers = headers.with_host(request_headers, entry.host_header)
-        return RequestForwarder(connection, head, proxy, entry.pool, request_headers, target, match.address)
+            rewriter = HostRewriter(request_headers, entry.host_header)
+        if entry.rewrites_responses:
+            rewriter = SiteRewriter(request_headers, entry.host_header, entry.stripped_prefix)
+        return RequestForwarder(connection, head, proxy, entry.pool, request_headers, target, match.address, rewriter)
 
     def find(self, request: Request) -> Route:
         """Return the handler for a response that the proxy generates itself. Called by ``HttpExchange``."""
@@ -162,6 +175,10 @@ class ProxyFrontend(HttpFactory):
     def _match_route(self, connection: HttpConnection, head: ParsedHead) -> RouteMatch:
         address, request_headers = client_of(connection, head, self._address_resolver(), self._admits)
         return RouteMatch(head, self.options, self._proxy.routes, address, request_headers)
+
+    def _redirect(self, connection: HttpConnection, head: ParsedHead, location: str) -> HttpExchange:
+        redirect = Response(b"", HTTPStatus.PERMANENT_REDIRECT, [(b"Location", location.encode("latin-1"))])
+        return self._respond_locally(connection, head, redirect)
 
     def _respond_locally(
         self, connection: HttpConnection, head: ParsedHead, answer: Response | HttpError

@@ -3,7 +3,8 @@
 The proxy always writes its own Content-Length and Transfer-Encoding headers, instead of copying the sender's. It
 removes hop-by-hop headers (RFC 9110 section 7.6.1) from requests. It also removes forwarding headers that the client
 supplied, such as X-Forwarded-For, even if they are spelled with ``_`` instead of ``-``. A response is rejected if its
-length is ambiguous.
+length is ambiguous. Other irregular responses, such as those with bare line feeds, are repaired as nginx does, and
+their connection is not reused.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from relay.http.message import Headers
 
 UNTIL_CLOSED: Final = -2
 """The value of ``ResponseHeaders.length`` for a body that continues until the connection closes."""
+
+NOT_HTTP: Final = "its response is not valid HTTP/1.1"
 
 HOP_BY_HOP: Final = frozenset(
     (
@@ -50,10 +53,13 @@ SET_BY_PROXY: Final = HOP_BY_HOP | {
 """
 
 _SAFE_VALUE: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
+RESPONSE_HEAD_END: Final = re.compile(rb"\n\r?\n")
+_TOKEN: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+")
 _RESPONSE_HEAD: Final = re.compile(
-    rb"HTTP/1\.([01]) (([1-5]\d\d)(?: [\t -~\x80-\xff]*)?)\r\n((?:[\w!#$%&'*+.^`|~-]+:[\t -~\x80-\xff]*\r\n)*)\r\n",
-    re.ASCII,
+    rb"HTTP/1\.([01]) (([1-9]\d\d)(?: [^\0\r\n]*)?)\r\n((?:%b:[^\0\r\n]*\r\n)*)\r\n" % _TOKEN.pattern
 )
+_IRREGULAR_STATUS: Final = re.compile(rb"HTTP/[1-9]\.\d +(\d\d\d)(?!\d)[ \t]*(.*)")
+_IRREGULAR_NAME: Final = re.compile(rb"[!-~\x80-\xff]+")
 
 
 class BadBackendResponse(Exception):
@@ -115,12 +121,18 @@ def with_host(request: RequestHeaders, host: bytes) -> RequestHeaders:
     return msgspec.structs.replace(request, lines=b"Host: %b\r\n%b" % (host, request.lines.partition(b"\r\n")[2]))
 
 
+def with_prefix(request: RequestHeaders, prefix: bytes) -> RequestHeaders:
+    """Return ``request`` with an ``X-Forwarded-Prefix`` header."""
+    return msgspec.structs.replace(request, lines=b"%bX-Forwarded-Prefix: %b\r\n" % (request.lines, prefix))
+
+
 class ResponseHeaders(msgspec.Struct):
     """A backend's parsed response headers.
 
     Attributes:
         lines: The status line and headers for the client, without Content-Length and Transfer-Encoding.
         keep_alive: Whether the backend connection can be reused.
+        framing_error: Why the end of the body cannot be found, or ''. It does not matter if there can be no body.
     """
 
     status: int
@@ -128,6 +140,7 @@ class ResponseHeaders(msgspec.Struct):
     length: int
     keep_alive: bool
     upgrade: bytes
+    framing_error: str
 
 
 def parse_response(head: bytes) -> ResponseHeaders:
@@ -136,9 +149,10 @@ def parse_response(head: bytes) -> ResponseHeaders:
 
 
 def _parse_response(head: bytes) -> ResponseHeaders:
-    match = _RESPONSE_HEAD.fullmatch(head)
+    regular = _RESPONSE_HEAD.fullmatch(head)
+    match = regular or _RESPONSE_HEAD.fullmatch(_repair_head(head))
     if match is None:
-        raise BadBackendResponse("its response is not valid HTTP/1.1")
+        raise BadBackendResponse(NOT_HTTP)
 
     minor_version, status_and_reason, status, header_block = match.groups()
     lines: list[bytes] = []
@@ -155,7 +169,12 @@ def _parse_response(head: bytes) -> ResponseHeaders:
     connection_options = _parse_tokens(hop_headers.get(b"connection", b""))
     if connection_options - {b"close", b"keep-alive", b""}:
         lines = [line for line in lines if line.partition(b":")[0].lower() not in connection_options]
-    length = _body_length(hop_headers.get(b"content-length"), hop_headers.get(b"transfer-encoding"))
+    framing_error = ""
+    try:
+        length = _body_length(hop_headers.get(b"content-length"), hop_headers.get(b"transfer-encoding"))
+    except BadBackendResponse as error:
+        length = UNTIL_CLOSED
+        framing_error = str(error)
     keep_alive = b"close" not in connection_options and (minor_version == b"1" or b"keep-alive" in connection_options)
 
     status_line = b"HTTP/1.1 " + status_and_reason
@@ -165,16 +184,37 @@ def _parse_response(head: bytes) -> ResponseHeaders:
         status=int(status),
         lines=b"\r\n".join([status_line, *lines, b""]),
         length=length,
-        keep_alive=keep_alive,
+        keep_alive=keep_alive and regular is not None and not framing_error,
         upgrade=hop_headers.get(b"upgrade", b""),
+        framing_error=framing_error,
     )
 
 
 _parse_response_cached: Final = lru_cache(maxsize=256)(_parse_response)
 
 
+def _repair_head(head: bytes) -> bytes:
+    """Return the regular form of a response head. Raises ``BadBackendResponse``."""
+    status_line, *header_lines = [line.rstrip(b"\r") for line in head.rstrip(b"\r\n").split(b"\n")]
+    status = _IRREGULAR_STATUS.fullmatch(status_line)
+    if status is None:
+        raise BadBackendResponse(NOT_HTTP)
+
+    lines = [b"HTTP/1.1 %b %b" % status.groups()]
+    for line in header_lines:
+        if line.startswith(b"HTTP/"):
+            continue  # Some scripts print a status line of their own.
+        name, _, value = line.partition(b":")
+        if not _IRREGULAR_NAME.fullmatch(name):
+            raise BadBackendResponse("its response has a folded header, or whitespace in the name of a header")
+        # Other names are dropped, because a client could mistake one for a header that delimits the body.
+        if _TOKEN.fullmatch(name):
+            lines.append(b"%b:%b" % (name, value))
+    return b"\r\n".join([*lines, b"", b""])
+
+
 def _body_length(length: bytes | None, coding: bytes | None) -> int:
-    if coding is not None:
+    if coding is not None and coding.lower() != b"identity":
         if length is not None or coding.lower() != b"chunked":
             raise BadBackendResponse(
                 "its response has a Transfer-Encoding that is not chunked or is combined with Content-Length"
@@ -182,6 +222,11 @@ def _body_length(length: bytes | None, coding: bytes | None) -> int:
         return CHUNKED
     if length is None:
         return UNTIL_CLOSED
+    if b"," in length:
+        values = _parse_tokens(length)
+        if len(values) > 1:
+            raise BadBackendResponse("its response has several values for Content-Length")
+        (length,) = values
     if not length.isdigit() or len(length) > 18:
         raise BadBackendResponse("its response has an invalid Content-Length")
     return int(length)

@@ -13,8 +13,8 @@ from relay.nat.proxy.backend import Backend, BackendConnection
 from relay.nat.proxy.pool import Pool
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
-_STATUS: Final = re.compile(rb"HTTP/1\.[01] (\d\d\d)")
-STATUS_BYTES: Final = len(b"HTTP/1.1 200")
+_STATUS: Final = re.compile(rb"HTTP/\d\.\d +(\d\d\d)")
+STATUS_BYTES: Final = 32
 READ_BYTES_MAX: Final = 65_536
 """The maximum number of bytes to read from the response to a health check.
 

@@ -42,7 +42,7 @@ class Pool:
         self.backends: list[Backend] = []
         self.needs_key = False
         """Whether ``choose`` needs a key."""
-        self.response_counts = [0] * 6
+        self.response_counts = [0] * 10
         self._now = now
         self._changed = changed
         self._ready: list[Backend] = []

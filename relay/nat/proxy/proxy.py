@@ -106,6 +106,7 @@ class Proxy:
         policy: config.Policy = "round_robin",
         limits: config.Pool | None = None,
         host_header: str = "",
+        rewrite_responses: bool = False,
     ) -> None:
         """Register the backends in ``targets`` under the address ``tunnel:NAME``.
 
@@ -114,6 +115,7 @@ class Proxy:
         Args:
             limits: The settings of the route's pool, apart from its name, policy and backends.
             host_header: Replaces the ``Host`` header of the route's requests.
+            rewrite_responses: Takes the place of the route's setting of that name.
 
         Raises:
             BadName: The route is invalid.
@@ -142,7 +144,9 @@ class Proxy:
                 self._dynamic_entries[validation.host_and_path_of(route)] = RouteEntry(route, self.pools[address])
             self._rebuild_index()
         if route is not None:
-            self._dynamic_entries[validation.host_and_path_of(route)].host_header = host_header.encode()
+            entry = self._dynamic_entries[validation.host_and_path_of(route)]
+            entry.host_header = host_header.encode()
+            entry.rewrites_responses = rewrite_responses
 
     def remove_dynamic_route(self, name: str) -> None:
         """Remove the backends and route registered as ``name``. Requests in flight continue."""

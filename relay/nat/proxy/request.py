@@ -25,9 +25,9 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.python.failure import Failure
 
 from relay.http.body import RequestBody
-from relay.http.connection import HEAD_END, HttpConnection
+from relay.http.connection import HttpConnection
 from relay.http.exchange import SLOW
-from relay.http.framing import BadFraming, ChunkedFraming, ContentLengthFraming, Framing
+from relay.http.framing import BadFraming, ContentLengthFraming, Framing, LenientChunkedFraming
 from relay.http.head import CHUNKED, ParsedHead
 from relay.http.message import HttpError
 from relay.http.response_writer import LAST_CHUNK, ResponseWriter, encode_chunk, encode_response_head
@@ -36,6 +36,7 @@ from relay.nat.proxy import headers
 from relay.nat.proxy.backend import Backend, BackendConnection
 from relay.nat.proxy.headers import BadBackendResponse, RequestHeaders, ResponseHeaders, cookie_of
 from relay.nat.proxy.pool import Pool
+from relay.nat.proxy.rewriting import HostRewriter
 from relay.nat.proxy.splice import Splice
 
 if TYPE_CHECKING:
@@ -55,7 +56,8 @@ BACKEND_TIMEOUT: Final = HttpError(HTTPStatus.GATEWAY_TIMEOUT, "the backend did 
 class RequestForwarder:
     """Forwards one request.
 
-    ``target`` is the request target to send to the backend, and ``address`` is the client's address.
+    ``target`` is the request target to send to the backend, and ``address`` is the client's address. ``rewriter``
+    adapts the response's headers if the backend is given another host or path than the client asked for.
     """
 
     __slots__ = (
@@ -78,6 +80,7 @@ class RequestForwarder:
         "_response_buffer",
         "_response_started",
         "_reusable",
+        "_rewriter",
         "_started_at",
         "_status",
         "_target",
@@ -97,6 +100,7 @@ class RequestForwarder:
         request_headers: RequestHeaders,
         target: str,
         address: str,
+        rewriter: HostRewriter | None = None,
     ) -> None:
         self._connection = connection
         self._head = head
@@ -120,6 +124,7 @@ class RequestForwarder:
         self._paused = False
         self._target = target
         self._address = address
+        self._rewriter = rewriter
         self._balancing_key = b""
         self._tried: tuple[Backend, ...] = ()
         self._complete_body: bytes | None = b""
@@ -343,15 +348,17 @@ class RequestForwarder:
     def _read_head(self, data: bytes) -> None:
         limit = self._proxy.options.answer_head_bytes_max
         while True:
-            end = data.find(HEAD_END, 0, limit) + len(HEAD_END)
-            if end < len(HEAD_END):
+            data = data.lstrip(b"\r\n")  # Some servers end the previous response with an extra empty line.
+            empty_line = headers.RESPONSE_HEAD_END.search(data, 0, limit)
+            if empty_line is None:
                 if len(data) >= limit:
                     raise BadBackendResponse(f"its response headers exceed {limit} bytes (proxy.answer_head_bytes_max)")
-                if not b"HTTP/1.".startswith(data[:7]) or b"\n\n" in data:
-                    raise BadBackendResponse("its response is not valid HTTP/1.1")
+                if not b"HTTP/".startswith(data[:5]):
+                    raise BadBackendResponse(headers.NOT_HTTP)
                 self._response_buffer = data
                 return
 
+            end = empty_line.end()
             response = headers.parse_response(data[:end])
             data = data[end:]
             if response.status >= 200:
@@ -368,6 +375,10 @@ class RequestForwarder:
         head = self._head
         length = response.length
         status = response.status
+        is_bodiless = status == 204 or status == 304 or head.method == "HEAD"
+        if response.framing_error and not is_bodiless:
+            raise BadBackendResponse(response.framing_error)
+
         assert self._backend is not None
         self._backend.consecutive_failures = 0
         self._status = status
@@ -375,12 +386,12 @@ class RequestForwarder:
 
         keep_alive = self._can_keep_alive()
         framing_headers = b"Content-Length: %d\r\n" % length if length >= 0 and status != 204 else b""
-        if status == 204 or status == 304 or head.method == "HEAD":
+        if is_bodiless:
             self._framing = ContentLengthFraming(0)
         elif length >= 0:
             self._framing = ContentLengthFraming(length)
         else:
-            self._framing = ChunkedFraming() if length == CHUNKED else None
+            self._framing = LenientChunkedFraming(self._forbid_reuse) if length == CHUNKED else None
             self._chunked = not head.is_http_10
             keep_alive = keep_alive and self._chunked
             framing_headers = b"Transfer-Encoding: chunked\r\n" if self._chunked else b""
@@ -388,7 +399,17 @@ class RequestForwarder:
         self._keep_alive = keep_alive
         if not keep_alive or head.is_http_10:
             framing_headers += b"Connection: keep-alive\r\n" if keep_alive else b"Connection: close\r\n"
-        self._forward_response(b"%b%b%b\r\n" % (response.lines, self._cookie, framing_headers), data)
+        self._forward_response(b"%b%b%b\r\n" % (self._public_lines(response), self._cookie, framing_headers), data)
+
+    def _public_lines(self, response: ResponseHeaders) -> bytes:
+        """Return the status line and headers for the client."""
+        if self._rewriter is None:
+            return response.lines
+        assert self._backend is not None
+        return self._rewriter.rewrite(response.lines, self._backend.target.name)
+
+    def _forbid_reuse(self) -> None:
+        self._reusable = False
 
     def _forward_response(self, start: bytes, data: bytes) -> None:
         """Write ``start`` to the client, followed by the response body bytes in ``data``.
@@ -432,6 +453,7 @@ class RequestForwarder:
         if not self._upgrading or response.upgrade.lower() != self._request_headers.upgrade.lower():
             raise BadBackendResponse("it switched to a protocol that the client did not request")
 
+        lines = self._public_lines(response)
         self._status = response.status
         self._pool.response_counts[1] += 1
         upstream = self._release_backend(reusable=False)
@@ -451,7 +473,7 @@ class RequestForwarder:
             proxy.pass_on(transport, Splice(upstream, proxy.wheel, self._pool.options.silence_s, ended), data)
 
         upgrade = b"Connection: upgrade\r\nUpgrade: %b\r\n\r\n" % response.upgrade
-        self._connection.write(response.lines + self._cookie + upgrade + early_data)
+        self._connection.write(lines + self._cookie + upgrade + early_data)
         self._connection.hand_over(take_over)
 
     # --- completion -------------------------------------------------------------------------------------------------

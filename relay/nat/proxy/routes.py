@@ -71,9 +71,25 @@ def normalize_path(path: str) -> str:
 
 
 class RouteEntry:
-    """A route with its pool. If ``host_header`` is set, backends get it instead of the request's host."""
+    """A route with its pool.
 
-    __slots__ = ("host_header", "networks", "pool", "prefix", "prefix_with_slash", "rank", "route")
+    Attributes:
+        host_header: If set, backends get it instead of the request's host.
+        rewrites_responses: The route's ``rewrite_responses``, which a tunnel may change while the route stays.
+        stripped_prefix: The prefix that backends do not see in the path, if any.
+    """
+
+    __slots__ = (
+        "host_header",
+        "networks",
+        "pool",
+        "prefix",
+        "prefix_with_slash",
+        "rank",
+        "rewrites_responses",
+        "route",
+        "stripped_prefix",
+    )
 
     def __init__(self, route: Route, pool: Pool) -> None:
         self.route = route
@@ -81,8 +97,15 @@ class RouteEntry:
         self.host_header = b""
         self.prefix = host_and_path_of(route)[1]
         self.prefix_with_slash = self.prefix + "/"
+        self.stripped_prefix = self.prefix.encode() if route.strip_prefix else b""
+        self.rewrites_responses = route.rewrite_responses
         self.rank = rank_of(route)
         self.networks = NetworkFilter(route.allow, route.deny) if route.allow or route.deny else None
+
+    def needs_final_slash(self, path: str) -> bool:
+        """Return whether ``path`` is the bare prefix of a site, at which the site's relative links would miss it."""
+        is_site = self.rewrites_responses or self.route.forward_prefix
+        return is_site and normalize_path(path) == self.prefix
 
     def strip_prefix(self, target: str) -> str:
         """Remove the route's path prefix from a request target."""

@@ -76,6 +76,8 @@ def route_problems(route: Route) -> Iterator[str]:
         yield f"host: expected a lower-case name without a port, optionally after *., got {route.host[:80]!r}"
     if len(route.path) > PATH_LETTERS_MAX or not _PATH.fullmatch(route.path):
         yield f"path: expected a path such as /api/v1, of letters, digits and _.~@:+=,- only, got {route.path[:80]!r}"
+    if route.forward_prefix and not route.strip_prefix:
+        yield "forward_prefix: needs strip_prefix; without it, the backend receives the whole path"
     for name, networks in (("allow", route.allow), ("deny", route.deny)):
         for index, network in enumerate(networks):
             try:

@@ -74,8 +74,11 @@ class HttpIngress(Ingress):
             name=pool, body_bytes_max=config.body_bytes_max, answer_s=config.answer_s, silence_s=config.silence_s
         )
         backends = list(self._backends.values())
+        # A client that has taken the endpoint over may want other headers than the one that created it.
+        current = next((tunnel.request for tunnel in self._backends), request)
+        policy = POLICIES[request.balance]
         self._proxy.add_dynamic_route(
-            request.name, backends, route, POLICIES[request.balance], limits, request.host_header
+            request.name, backends, route, policy, limits, current.host_header, current.rewrite_responses
         )
 
 

@@ -40,7 +40,9 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         target: The destination, which is shown to operators.
         announced: Whether the tunnel client tells its local service the source address of each stream. If so, the node
             must not reuse one stream for several external clients.
-        host_header: The ``Host`` header that the service of an HTTP tunnel gets, or '' for the public host.
+        host_header: The ``Host`` header that the service of an HTTP tunnel gets, or '' for the public host. A
+            ``Location`` that names it is rewritten to the public host.
+        rewrite_responses: Whether to rewrite the service's cookies too, and its redirects to any port of that host.
     """
 
     kind: Kind
@@ -56,6 +58,7 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     target: Short = ""
     announced: bool = False
     host_header: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9._:\[\]-]*\Z")] = ""
+    rewrite_responses: bool = False
 
 
 class TunnelGrant(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -249,6 +249,8 @@ class ExternalProxyDriver:
     def _can_serve(self, route: config.Route, pool: config.Pool) -> bool:
         if route.allow or route.deny or route.https_only or pool.policy not in self.policies:
             return False
+        if route.forward_prefix or route.rewrite_responses:
+            return False
         if route.strip_prefix and route.path.count("/") > STRIP_SEGMENTS_MAX:
             return False
         return all(_is_socket_address(backend.address) for backend in pool.backends)

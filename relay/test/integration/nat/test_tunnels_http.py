@@ -37,6 +37,14 @@ def site(name: bytes, proxied: bool = False) -> Handler:
     return serve
 
 
+async def redirect_to_login(reader: Reader, writer: Writer) -> None:
+    """Respond with a redirect and a cookie for the host that the request names."""
+    while head := await reader.readuntil(b"\r\n\r\n"):
+        host = re.findall(rb"\r\nHost: (.*)\r\n", head)[0]
+        headers = b"Location: http://%b/login\r\nSet-Cookie: a=1; Domain=%b\r\n" % (host, host)
+        writer.write(b"HTTP/1.1 302 Found\r\n%bContent-Length: 0\r\n\r\n" % headers)
+
+
 class HttpTunnelTests(Scene):
     async def expose_site(self, tunnels: Tunnels, site_name: bytes, **fields: Any) -> Tunnel:
         return await self.expose(tunnels, site(site_name, "proxy_protocol" in fields), kind="http", **fields)
@@ -49,6 +57,7 @@ class HttpTunnelTests(Scene):
             try:
                 connection.request("GET" if body is None else "POST", path, body, {"Host": host, **headers})
                 answer = connection.getresponse()
+                self.headers = answer.headers
                 self.cookie = answer.getheader("Set-Cookie", "").partition(";")[0]
                 return answer.status, answer.read()
             finally:
@@ -70,6 +79,26 @@ class HttpTunnelTests(Scene):
         command.process.terminate()
         self.assertEqual(await command.process.wait(), 0)
         self.assertEqual((await self.get("demo.localhost"))[0], 404)
+
+    @asyncio_test
+    async def test_redirect_to_substituted_host_leads_to_public_host(self) -> None:
+        await self.expose(
+            await self.tunnels("ann"), redirect_to_login, kind="http", name="dev", host_header="localhost"
+        )
+        await self.get("dev.localhost")
+        self.assertEqual(
+            (self.headers["Location"], self.headers["Set-Cookie"]),
+            ("http://dev.localhost/login", "a=1; Domain=localhost"),
+        )
+
+    @asyncio_test
+    async def test_command_that_takes_tunnel_over_can_rewrite_cookies(self) -> None:
+        await self.expose(await self.tunnels("ann"), redirect_to_login, kind="http", name="next")
+        options = ("--user", "ann", "--name", "next", "--host-header", "localhost", "--rewrite-responses")
+        command = await self.command("expose", "http", str(await self.service(redirect_to_login)), *options)
+        await command.event("open")
+        await self.get("next.localhost")
+        self.assertEqual(self.headers["Set-Cookie"], "a=1")
 
     @asyncio_test
     async def test_large_bodies_and_websockets(self) -> None:

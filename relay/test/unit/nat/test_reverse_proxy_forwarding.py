@@ -178,7 +178,11 @@ class AnswerTests(ProxyCase):
             first + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
             first + b"A: b\r\n c\r\n\r\n",
             first + b"Transfer-Encoding: gzip\r\n\r\n",
-            first + b"A: b\nB: c\r\n\r\n",
+            first + b"A: b\rB: c\r\n\r\n",
+            first + b"Transfer-Encoding : chunked\r\n\r\n",
+            first + b"Content-Length: 1\nTransfer-Encoding: chunked\n\n",
+            first + b"Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n\r\n",
+            first + b"Transfer-Encoding: identity\r\nTransfer-Encoding: chunked\r\n\r\n",
             first + b"A: " + b"x" * 70_000,
             CHUNKED_HEAD + b"zz\r\n",
             b"SSH-2.0\r\n",
@@ -188,6 +192,37 @@ class AnswerTests(ProxyCase):
             client, backend = self.start_request()
             backend.send(data)
             self.assertEqual((status(client), backend.disconnected), (502, True), data[:80])
+
+    def test_irregular_response_is_repaired_and_ends_backend_connection(self):
+        chunked = CHUNKED_HEAD + b"2\r\nok\r\n0\r\n\r\n"
+        for data, repaired in (
+            (b"HTTP/1.1 200 OK\nContent-Length: 2\n\nok", OK),
+            (b"HTTP/1.1  200 OK\r\nContent-Length: 2\r\n\r\nok", OK),
+            (b"HTTP/1.1 200 OK\r\nTransfer-Encoding\xa0: chunked\r\nContent-Length: 2\r\n\r\nok", OK),
+            (b"HTTP/1.1 403.1 No\r\nContent-Length: 0\r\n\r\n", b"HTTP/1.1 403 .1 No\r\nContent-Length: 0\r\n\r\n"),
+            (CHUNKED_HEAD + b"2\nok\n0\n\n", chunked),
+            (CHUNKED_HEAD + b"2 \r\nok\r\n0\r\n\r\n", chunked),
+            (CHUNKED_HEAD + b"2\r\nok\r\n0\r\nno trailer\r\n\r\n", chunked),
+        ):
+            client, backend = self.start_request()
+            backend.send(data)
+            self.assertEqual((client.take(), backend.disconnected), (repaired, True), data)
+
+    def test_response_with_bare_line_feeds_may_arrive_byte_by_byte(self):
+        client, backend = self.start_request()
+        for byte in b"HTTP/1.1 200 OK\nTransfer-Encoding: chunked\r\n\n1\na\r\n0\r\n\n":
+            backend.send(bytes([byte]))
+        self.assertEqual(client.take(), CHUNKED_HEAD + b"1\r\na\r\n0\r\n\r\n")
+
+    def test_regular_chunks_keep_backend_connection(self):
+        _, backend = self.start_request()
+        backend.send(CHUNKED_HEAD + b"2;a=b\r\nok\r\n0\r\nX-Sum: 1\r\n\r\n")
+        self.assertFalse(backend.disconnecting)
+
+    def test_conflicting_framing_does_not_matter_without_body(self):
+        client, backend = self.start_request(method="HEAD")
+        backend.send(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nTransfer-Encoding: chunked\r\n\r\n")
+        self.assertEqual((client.take(), backend.disconnected), (b"HTTP/1.1 200 OK\r\n\r\n", True))
 
     def test_extra_bytes_do_not_reach_next_client(self):
         for parts in ([OK + OK], [OK, OK]):
