@@ -351,6 +351,12 @@ class Application:
                 return method
         return None
 
+    def is_streaming(self, name: str) -> bool:
+        """Return whether calls to ``name`` are answered by an asynchronous generator."""
+        route = self._routes.get(name)
+        method = (route and route.puller) or self.unknown_method(name, "puller")
+        return method is not None and method.stream
+
     @property
     def running(self) -> int:
         """The number of handlers that have started and are waiting for an asynchronous result."""

@@ -2,17 +2,34 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
+from typing import Final
+
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 
 from relay.compat.registry import plugins_for
 from relay.config import Config
 from relay.core.sessions.admission import ConnectionAdmission
+from relay.core.sessions.call_drain import CallDrain
 from relay.core.sessions.memory_budget import MemoryBudget
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
-from relay.node.service import NodeService, NodeServices
+from relay.node.data_layout import has_other_nodes
+from relay.node.service import POLL_S, NodeService, NodeServices, wait_while
+from relay.protocols.http.server import HttpServer
 from relay.util.process_limits import resident_bytes
 from relay.wire import kinds
+
+STAGE_QUESTION: Final = "stop stage"
+
+
+class StopStage(IntEnum):
+    """How far a worker has come with its shutdown."""
+
+    AWAITING_CALLS = 0
+    CLOSING = 1
+    FINISHED = 2
 
 
 class AdmissionService(NodeService):
@@ -31,6 +48,11 @@ class AdmissionService(NodeService):
         core = node[CoreService]
         self.admission = ConnectionAdmission(core.hub, core.router, core.sessions, node[AuthService].identify)
         self.admission.set_listeners(node.config.listeners)
+        self._node = node
+        self._calls: CallDrain | None = None
+        self._is_finished = False
+        self._others_stage = StopStage.AWAITING_CALLS
+        node.process.on_question(node, STAGE_QUESTION, self._stop_stage)
 
     def startService(self) -> None:
         """Start enforcing the memory budget on the admitted clients."""
@@ -54,14 +76,62 @@ class AdmissionService(NodeService):
             connection.close(kinds.UNAVAILABLE, text)
 
     def drain(self) -> Deferred[None]:
-        """Disconnect all clients and migrate their sessions to other nodes."""
+        """Answer the running calls, disconnect all clients and migrate their sessions to other nodes."""
         return Deferred.fromCoroutine(self._drain())
 
+    async def finish_running_calls(self) -> None:
+        """While the node drains, wait for the calls that are running now, within ``timing.handover_max_s``."""
+        calls = self._calls
+        if calls is not None:
+            calls.await_running_calls()
+            await wait_while(self._node.reactor, lambda: calls.has_awaited_calls, calls.deadline_s)
+
     async def _drain(self) -> None:
+        node = self._node
         hub = self.admission.hub
         timing = hub.config.timing
-        deadline_s = hub.clock.seconds() + timing.handover_max_s
-        await self.admission.drain()
+        calls = self._calls = CallDrain(
+            self.admission,
+            has_other_nodes=has_other_nodes(node.config),
+            is_streaming=node[CoreService].application.is_streaming,
+            are_others_busy=lambda: self._others_stage == StopStage.AWAITING_CALLS,
+        )
+        Deferred.fromCoroutine(self._follow_other_workers(calls.deadline_s))
+
+        await self.admission.drain(calls)
         if hub.migrations is not None:
-            remaining_s = deadline_s - hub.clock.seconds()
+            remaining_s = calls.deadline_s - hub.clock.seconds()
             await hub.migrations.hand_over(timing.handover_s, max(remaining_s, timing.handover_s))
+        await self._finish_http_requests(calls.deadline_s)
+        self._is_finished = True
+
+        # The other workers' clients may depend on this one's handlers, stores and connections.
+        await wait_while(node.reactor, lambda: self._others_stage != StopStage.FINISHED, calls.deadline_s)
+
+    async def _finish_http_requests(self, deadline_s: float) -> None:
+        """Start no more HTTP requests, and answer those that have begun. The reverse proxy has a drain of its own."""
+        contexts = self._node[CoreService].listener_contexts.values()
+        servers = [context.http for context in contexts if isinstance(context.http, HttpServer)]
+        for server in servers:
+            server.close()
+        await self.finish_running_calls()
+
+        reactor = self._node.reactor
+        deadline_s = min(deadline_s, reactor.seconds() + self._node.config.timing.close_timeout_s)
+        await wait_while(reactor, lambda: any(server.is_answering for server in servers), deadline_s)
+
+    def _stop_stage(self) -> StopStage:
+        if self._is_finished or not self._node.is_draining:  # A worker that keeps running is not waited for.
+            return StopStage.FINISHED
+        if self._calls is None or self._calls.has_awaited_calls:
+            return StopStage.AWAITING_CALLS
+        return StopStage.CLOSING
+
+    async def _follow_other_workers(self, deadline_s: float) -> None:
+        """Keep ``_others_stage`` up to date until all the other workers have finished."""
+        while self._node.reactor.seconds() < deadline_s:
+            stages = await self._node.process.ask_others(self._node, STAGE_QUESTION)
+            self._others_stage = StopStage(min(stages, default=StopStage.FINISHED))
+            if self._others_stage == StopStage.FINISHED:
+                return
+            await deferLater(self._node.reactor, POLL_S)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.config import Config
@@ -41,6 +42,13 @@ ServiceT = TypeVar("ServiceT", bound="NodeService")
 
 TICK_S: Final = 1.0
 """The interval between calls to ``NodeService.tick``, in seconds."""
+POLL_S: Final = 0.02
+
+
+async def wait_while(reactor: IReactor, is_busy: Callable[[], bool], deadline_s: float) -> None:
+    """Wait until ``is_busy`` returns False, or until the reactor's time is ``deadline_s``."""
+    while is_busy() and reactor.seconds() < deadline_s:
+        await deferLater(reactor, POLL_S)
 
 
 class NodeService(Service):
@@ -155,6 +163,7 @@ class NodeServices(MultiService):
         self.owns_data = self.process.owns_data
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.is_draining = False
+        self.has_drained = False
 
         self._services: list[NodeService] = []
         self._by_class: dict[type, NodeService] = {}
@@ -238,7 +247,11 @@ class NodeServices(MultiService):
     def drain(self) -> Deferred[None]:
         """Drain the services in reverse order, and return a Deferred that fires when all have finished."""
         self.is_draining = True
-        return Deferred.fromCoroutine(self._call_in_reverse("drain"))
+        return Deferred.fromCoroutine(self._drain())
+
+    async def _drain(self) -> None:
+        await self._call_in_reverse("drain")
+        self.has_drained = True
 
     def stopService(self) -> Deferred[None]:
         """Stop the services in reverse order, and return a Deferred that fires when all have stopped."""

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from socket import socket
 from typing import TYPE_CHECKING, Any
 
+from twisted.internet.defer import Deferred, succeed
+
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config, Listener
 from relay.core.stores import Stores, local_histories
@@ -87,6 +89,13 @@ class SingleProcess:
 
     def notify_others(self, node: NodeServices, method: str, *arguments: object) -> None:
         """Send a notice to the node's other processes."""
+
+    def on_question(self, node: NodeServices, question: str, answer: Callable[[], int]) -> None:
+        """Have ``answer`` respond to each such question from another process of the node."""
+
+    def ask_others(self, node: NodeServices, question: str) -> Deferred[list[int]]:
+        """Return the answers of the node's other processes, leaving out those that cannot be reached."""
+        return succeed([])
 
     def reopen_other_logs(self, node: NodeServices) -> None:
         """Make the processes that this one has started reopen the log file."""

@@ -6,7 +6,7 @@ late, and never early. If more deadlines are due than fit in a time slice, the r
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -113,6 +113,10 @@ class TimerWheel:
 
     def __len__(self) -> int:
         return sum(map(len, self._buckets.values()))
+
+    def __iter__(self) -> Iterator[TimerEntry]:
+        for bucket in self._buckets.values():
+            yield from bucket
 
     def _tick(self) -> None:
         now_slot = int(self.clock.seconds() / self.tick_s)

@@ -138,6 +138,7 @@ class FastPath:
     __slots__ = (
         "_has_inspectors",
         "_journal_filters",
+        "_leaves_calls",
         "_publish_templates",
         "_router",
         "calls_max",
@@ -166,6 +167,7 @@ class FastPath:
         self.store_backlogs = router.sequencer.backlogs
         self.paths = [0] * len(PATHS)
         self._router = router
+        self._leaves_calls = False
         self._journal_filters = router.channels.journal.filters
         self._journal_filters.on_changed.append(self.refresh)
         hub.stored_subscriptions.on_changed.append(self._drop_routes_to)
@@ -176,6 +178,11 @@ class FastPath:
             self.routes.clear()
         else:
             self.routes.pop(bytes([kinds.PUBLISH]) + name.encode(), None)
+
+    def leave_calls_to_python(self) -> None:
+        """Route no more calls from this process's clients in C, because a stopping node must refuse some of them."""
+        self._leaves_calls = True
+        self.refresh()
 
     def refresh(self) -> None:
         """Drop the cached routes and reread the limits after the configuration, hooks or observers changed."""
@@ -253,6 +260,7 @@ class FastPath:
         elif kind == kinds.PUSH:
             route.is_eligible = not any(names.matches(push.pattern, name) for push in config.pushes)
         else:
+            route.inspected = self._leaves_calls
             route.local = self.hub.local_providers.get(name)
             if IDirectProvider.providedBy(route.local):
                 route.direct = IDirectProvider(route.local).direct(config.limits.frame_bytes_max)

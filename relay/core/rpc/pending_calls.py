@@ -44,7 +44,10 @@ REQUEST_FLAGS: Final = kinds.MORE | FORWARDED_FLAGS
 class PendingCall(TimerEntry):
     """Base class for a call in flight. It handles the caller's side, and subclasses handle the provider's."""
 
-    __slots__ = ("caller", "done", "hub", "seq")
+    __slots__ = ("_has_partial_reply", "caller", "done", "hub", "seq")
+
+    _has_partial_reply: bool
+    """Set by the first partial reply. Until then it is unset, which saves each call an assignment, in C too."""
 
     def __init__(self, hub: Hub, caller: Session | None, seq: int) -> None:
         self.bucket = None  # inlines TimerEntry.__init__ to save a function call
@@ -54,6 +57,11 @@ class PendingCall(TimerEntry):
         self.done = False
         if caller is not None:
             caller.outgoing_calls[seq] = self
+
+    @property
+    def awaits_single_reply(self) -> bool:
+        """Whether this process is timing the call, and the call is not known to be a stream in either direction."""
+        return self.bucket is not None and not self.stream_name() and not hasattr(self, "_has_partial_reply")
 
     def stream_name(self) -> str:
         """Return the call's name if further chunks of it are expected, and otherwise ""."""
@@ -82,6 +90,7 @@ class PendingCall(TimerEntry):
             reply = self.hub.adapt_filters(reply, self.caller)
 
         if flags & kinds.MORE:
+            self._has_partial_reply = True
             self.send_to_caller(reply)
             return
         self.finish()
@@ -352,6 +361,7 @@ class HandlerCall(PendingCall):
         except errors.RelayError as error:
             raise ValueError(f"the reply cannot be sent: {error}") from error
         if more:
+            self._has_partial_reply = True
             return
         # Fast path: answered before ``wait``.
         if self.bucket is None:

@@ -101,6 +101,8 @@ class ProcedureRouter:
         """For each session, the number of register requests that are waiting for other nodes."""
         self._registered: Counter[str] = Counter()
         """The number of registrations of each name in all realms. Patterns are counted under ``ANY_PATTERN``."""
+        self.withdrawn_sessions: set[Session] = set()
+        """The sessions of a stopping node that only finish their running calls."""
 
     def may_be_registered(self, name: str) -> bool:
         """Return False if no session in any realm provides ``name``. True means only that a session might."""
@@ -276,6 +278,7 @@ class ProcedureRouter:
             raise errors.NoReceiver(NOT_CONNECTED)
         # Prefer the newest connected session, and use a disconnected one only if there is no other.
         target = next((candidate for candidate in sessions if candidate.peer is not None), sessions[0])
+        self.check_not_withdrawn(target)
         self.send_call(session, message, target, None, deadline_s)
 
     def send_call(
@@ -505,6 +508,17 @@ class ProcedureRouter:
         return True
 
     # --- disconnects ----------------------------------------------------------------------------------------------
+
+    def withdraw(self, session: Session) -> None:
+        """Route no more calls to a session that is about to be closed. It can still answer those that it has."""
+        self.withdrawn_sessions.add(session)
+        for key in list(session.registrations):
+            self.remove_provider(session, key)
+
+    def check_not_withdrawn(self, session: Session) -> None:
+        """Raise ``NoReceiver`` if a call that names ``session`` or its user would be lost."""
+        if session in self.withdrawn_sessions:
+            raise errors.NoReceiver("the receiver's node is stopping", temporary=True)
 
     def provider_disconnected(self, provider: Session, unsent: int) -> None:
         """Fail the calls that never reached a provider before it disconnected.

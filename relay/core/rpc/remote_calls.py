@@ -364,6 +364,7 @@ class RemoteCallRouter:
             if not sessions:
                 raise errors.NoReceiver(NOT_CONNECTED)
             provider = next((session for session in sessions if session.peer is not None), sessions[0])
+            self._procedures.check_not_withdrawn(provider)
         if len(provider.incoming_calls) >= hub.config.limits.pending_pulls_max:
             raise errors.LimitExceeded(
                 f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit"

@@ -1,6 +1,7 @@
 """Connections and sessions: admission, resumption, send buffers, wills and persistence.
 
 admission, drain            accepting connections, and disconnecting them gradually
+call_drain                  finishing the running calls before a stopping node disconnects
 connection, welcome         the handshake and heartbeats of one connection
 login                       the steps from a hello to an open session
 rate_limit, outbox          inbound rate limits and the outbound send buffer

@@ -21,6 +21,7 @@ from relay.core.auth.verification import Identify, Purpose, Verdict, verify
 from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import grant_for
 from relay.core.fastpath.route_cache import create_fast_path
+from relay.core.sessions.call_drain import STOPPING, CallDrain
 from relay.core.sessions.connection import AUTHENTICATING, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.sessions.drain import Drain, GradualDisconnect
 from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
@@ -54,6 +55,7 @@ The limit prevents all the clients from reconnecting to the other nodes at once.
 """
 GOODBYES_S_MAX: Final = 3.0
 """The default time limit for disconnecting all clients. It fits in a container's 10-second shutdown grace period."""
+POLL_S: Final = 0.02
 
 
 @implementer(IAdmission)
@@ -111,7 +113,7 @@ class ConnectionAdmission:
 
         if self._is_stopping:
             # It was admitted before shutdown began and was still in protocol detection.
-            self.hub.clock.callLater(0, connection.close, kinds.DRAIN, "the node is stopping")
+            self.hub.clock.callLater(0, connection.close, kinds.DRAIN, STOPPING)
         elif self.hub.remote_nodes is not None and not self.hub.remote_nodes.startup.is_finished:
             connection.is_awaiting_admission = True
             peer.pause("meeting")
@@ -303,29 +305,35 @@ class ConnectionAdmission:
         """Disconnect a client and ask it to reconnect within ``after_s`` seconds, preferably to the address ``to``."""
         connection.close(kinds.DRAIN, text, int(after_s * 1000), to)
 
-    def drain(self) -> Deferred[None]:
-        """Stop admitting connections and close the open ones gradually.
+    def drain(self, calls: CallDrain | None = None) -> Deferred[None]:
+        """Stop admitting connections and close the open ones gradually, each when its running calls are answered.
 
         The result fires when all connections have closed, or when the timeout expires.
         """
+        clock = self.hub.clock
         self._is_stopping = True
         self.draining.cancel()
+        calls = calls or CallDrain(self)
+        calls.await_running_calls()
         done: Deferred[None] = Deferred()
-        started_s = self.hub.clock.seconds()
-        disconnect_s = self._disconnect_all()
-        deadline = started_s + disconnect_s + self.hub.config.timing.close_timeout_s
+        last_goodbye_s = clock.seconds() + self._disconnect_all(calls)
 
         def poll() -> None:
-            if not self.connections or self.hub.clock.seconds() >= deadline:
+            nonlocal last_goodbye_s
+            now_s = clock.seconds()
+            if calls.is_holding:
+                last_goodbye_s = max(last_goodbye_s, now_s)
+                calls.close_released()
+            if not self.connections or now_s >= last_goodbye_s + self.hub.config.timing.close_timeout_s:
                 done.callback(None)
             else:
-                self.hub.clock.callLater(0.02, poll)
+                clock.callLater(POLL_S, poll)
 
         poll()
         return done
 
-    def _disconnect_all(self) -> float:
-        """Start disconnecting clients one by one, and return the maximum time that it will take.
+    def _disconnect_all(self, calls: CallDrain) -> float:
+        """Give the clients their turns to be disconnected, and return the maximum time until the last turn.
 
         If the sessions can migrate to other nodes, the clients are asked to reconnect immediately. In that case they
         are disconnected only as fast as the other nodes can take over their sessions. Otherwise a client could time out
@@ -345,13 +353,20 @@ class ConnectionAdmission:
             duration_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
 
         def disconnect(connection: Connection, remaining_s: float) -> None:
-            self.disconnect(connection, "the node is stopping", after_s=remaining_s if migrations is None else 0.0)
+            after_s = remaining_s if migrations is None else 0.0
+            calls.close_when_answered(connection, partial(self.disconnect, connection, STOPPING, after_s=after_s))
 
-        disconnects = GradualDisconnect(clock, self.connections, duration_s, disconnect)
+        # Providers go last, so that the calls which other clients make before their turn still find them.
+        connections = sorted(self.connections, key=_is_provider)
+        disconnects = GradualDisconnect(clock, connections, duration_s, disconnect)
         if migrations is None:
             return duration_s
         disconnects.pause_while(migrations.congestion_check(), longest_s - duration_s)
         return longest_s
+
+
+def _is_provider(connection: Connection) -> bool:
+    return connection.session is not None and bool(connection.session.registrations)
 
 
 def _check_identity_may_change(session: Session) -> None:

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final
 
 import attrs
 from twisted.internet.defer import Deferred
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.config import Config
@@ -24,8 +23,7 @@ from relay.node.checks.components import find_component_role
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.in_process.component_session import ComponentConnection, import_component
-from relay.node.in_process.service import POLL_S
-from relay.node.service import NodeService, NodeServices
+from relay.node.service import NodeService, NodeServices, wait_while
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IDelayedCall
@@ -167,5 +165,4 @@ class ComponentService(NodeService):
     async def _wait_while(self, is_busy: Callable[[], bool]) -> None:
         reactor = self._node.reactor
         deadline_s = reactor.seconds() + self._node.config.timing.close_timeout_s
-        while is_busy() and reactor.seconds() < deadline_s:
-            await deferLater(reactor, POLL_S)
+        await wait_while(reactor, is_busy, deadline_s)

@@ -117,10 +117,14 @@ class InProcessService(NodeService):
             client._suspend_consumers(self._is_draining())
 
     def drain(self) -> Deferred[None]:
-        """Wait for each client's jobs and incoming calls, for at most its ``close_timeout_s``."""
+        """Wait for each client's jobs, for at most its ``close_timeout_s``, and for the calls that are running."""
+        return Deferred.fromCoroutine(self._drain())
+
+    async def _drain(self) -> None:
         self._update_consumers()
-        finished = [Deferred.fromCoroutine(self._finish_work(client)) for client in list(self._clients)]
-        return gatherResults(finished).addCallback(lambda _: None)
+        await gatherResults([Deferred.fromCoroutine(self._finish_work(client)) for client in list(self._clients)])
+        # Other nodes could call these clients, and the components, until their procedures were withdrawn.
+        await self._node[AdmissionService].finish_running_calls()
 
     async def _finish_work(self, client: Client) -> None:
         reactor = self._node.reactor

@@ -6,7 +6,10 @@ from collections.abc import Callable
 from socket import socket
 from typing import Any
 
+from twisted.internet.defer import Deferred, gatherResults
+
 from relay.admin.handlers.cluster import ClusterBackend
+from relay.cluster.routing.internal_rpc import Answer
 from relay.config import Config, Listener
 from relay.config.types import WHOLE_MAX
 from relay.core.stores import Stores
@@ -66,6 +69,23 @@ class _Worker(SingleProcess):
 
     def notify_others(self, node: NodeServices, method: str, *arguments: object) -> None:
         node[WorkerLinkService].rpc.notify_all(self.count, method, arguments)
+
+    def on_question(self, node: NodeServices, question: str, answer: Callable[[], int]) -> None:
+        def handle(worker: int, content: None, respond: Answer) -> None:
+            # A command that worker 0 sent earlier on the control channel may be read later in this iteration.
+            node.reactor.callLater(0, lambda: respond(int(answer()), None))
+
+        node[WorkerLinkService].rpc.register(question, None, handle)
+
+    def ask_others(self, node: NodeServices, question: str) -> Deferred[list[int]]:
+        def ask(worker: int) -> Deferred[int | None]:
+            answered: Deferred[int | None] = Deferred()
+            node[WorkerLinkService].rpc.request(worker, question, None, int, lambda value, _: answered.callback(value))
+            return answered
+
+        answers = [ask(worker) for worker in range(self.count) if worker != self.number]
+        gathered = gatherResults(answers, consumeErrors=True)
+        return gathered.addCallback(lambda values: [value for value in values if value is not None])
 
 
 class PrimaryWorker(_Worker):

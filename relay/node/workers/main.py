@@ -115,6 +115,8 @@ class WorkerProcess:
     def _message_received(self, message: ControlMessage, files: list[int]) -> None:
         if message.what == "drain":
             self._drain()
+        elif message.what == "stop":
+            self._stop()
         elif message.what == "reopen":
             self._writer.close()
         elif not self._draining:

@@ -223,6 +223,9 @@ class WorkerSupervisor(NodeService):
         super().stopService()
         if not self.stopping:
             self.drain()
+        elif not self._node.has_drained:  # A second signal has cut the drain short.
+            for worker in self.workers:
+                worker.send_control("stop")
         self.identity.sockets.retain(())
 
         ended: Deferred[None] = Deferred()

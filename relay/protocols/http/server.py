@@ -19,15 +19,18 @@ from typing import Any, Final
 from relay.dialects.registry import OWN_UPGRADES
 from relay.http import client_address
 from relay.http.connection import HEAD_END, HttpConnection, HttpFactory, HttpOptions, RequestProcessor
+from relay.http.exchange import HttpExchange
 from relay.http.head import ParsedHead
 from relay.http.message import TAKEN_OVER, Headers, HttpError, HttpPeer, Request, Response
 from relay.http.site import NOT_FOUND_ROUTE, Route, RouteFinder, rejecting_route
 from relay.protocols.disabled_protocols import report_upgrade
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol
+from relay.wire import kinds
 
 NOT_ADMITTED: Final = rejecting_route(
     HTTPStatus.FORBIDDEN, "this address may not connect (allow and deny of the listener)"
 )
+STOPPING: Final = rejecting_route(HTTPStatus.SERVICE_UNAVAILABLE, "the node is stopping")
 UPGRADE: Final = re.compile(rb"\r\nupgrade[ \t]*:[^\r\n]*\bwebsocket\b", re.IGNORECASE)
 
 
@@ -111,16 +114,19 @@ class AdmittedRoutes:
         self._routes = routes
 
     def find(self, request: Request) -> Route:
-        return self._routes.find(request) if _is_admitted(self._context, request) else NOT_ADMITTED
+        return _refusal_for(self._context, request) or self._routes.find(request)
 
 
-def _is_admitted(context: ListenerContext, request: Request) -> bool:
-    """Return whether the client behind a trusted proxy may connect. Return True if there is no such proxy.
+def _refusal_for(context: ListenerContext, request: Request) -> Route | None:
+    """Return the route that refuses the client behind a trusted proxy, or None if it may connect or has no proxy.
 
     The proxy's own address was checked when it connected.
     """
     address = request.caller.address
-    return address == request.client.host or not context.gate.admit(address, context.name)
+    reason = 0 if address == request.client.host else context.gate.admit(address, context.name)
+    if not reason:
+        return None
+    return STOPPING if reason == kinds.UNAVAILABLE else NOT_ADMITTED
 
 
 Divert = Callable[[HttpConnection, ParsedHead], RequestProcessor | None]
@@ -165,6 +171,15 @@ class HttpServer:
         """Start no further request, and close each connection once it has none in progress."""
         self._factory.close()
 
+    @property
+    def is_answering(self) -> bool:
+        """Whether a request is waiting for its response to begin, or a response for its client to read it."""
+        return any(
+            connection.writer.blocked
+            or (isinstance(connection.exchange, HttpExchange) and not connection.exchange.headers_sent)
+            for connection in self._factory.connections
+        )
+
     def serve(self, pending: PendingConnection) -> HttpConnection:
         """Create the protocol for a new connection."""
         listener_context = self._listener_context
@@ -186,9 +201,8 @@ class HttpServer:
 
         listener_context = self._listener_context
         if listener_context.address_resolver.trusts(request.client.host):
-            if not _is_admitted(listener_context, request):
-                return NOT_ADMITTED
-            return self._find_uncached(request)  # not cached, because admission must be checked for each request
+            # The route is not cached, because admission must be checked for each request.
+            return _refusal_for(listener_context, request) or self._find_uncached(request)
 
         cache.route = self._find_uncached(request)
         cache.route_for = method_and_path

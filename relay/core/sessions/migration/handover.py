@@ -73,7 +73,7 @@ class ShutdownHandover:
         migrations = self._migrations
         now_s = self._clock.seconds()
         waiting = [session for session in migrations.hub.sessions.values() if migrations.can_migrate(session)]
-        departed = (move for by_name in migrations.departed.values() for move in by_name.values())
+        departed = [move for by_name in migrations.departed.values() for move in by_name.values()]
         forwarding_count = sum(move.busy or not move.arrived for move in departed)
         if (len(waiting), forwarding_count) < self._remaining_counts:
             self._remaining_counts = len(waiting), forwarding_count
@@ -83,7 +83,9 @@ class ShutdownHandover:
         if is_busy:
             self._idle_rounds = 0
 
-        has_timed_out = now_s >= min(self._progressed_at_s + self._timeout_s, self._until_s)
+        # A call shows no progress until it is answered.
+        is_stalled = now_s >= self._progressed_at_s + self._timeout_s and not any(map(_has_running_call, departed))
+        has_timed_out = is_stalled or now_s >= self._until_s
         is_over = self._is_last_node or self._idle_rounds >= IDLE_ROUNDS or has_timed_out
         if is_over or not self._query_nodes(idle=not is_busy):
             if waiting:
@@ -150,3 +152,11 @@ class ShutdownHandover:
         if not self._next_nodes:
             self._next_nodes.extend(1 << bit for bit in range(eligible_mask.bit_length()) if eligible_mask >> bit & 1)
         return self._next_nodes.popleft()
+
+
+def _has_running_call(move: OutgoingMigration) -> bool:
+    """Return whether a call from or to a session that has left still passes through this node. Streams do not count."""
+    session = move.session
+    return any(
+        call.awaits_single_reply for call in (*session.outgoing_calls.values(), *session.incoming_calls.values())
+    )

@@ -1,0 +1,206 @@
+"""Lets the running calls finish before a stopping node closes its connections.
+
+Each connection has its turn (``relay.core.sessions.drain``), and is served as usual until then. If it has no running
+call at its turn, it is closed at once. Otherwise it is held:
+
+    session can migrate ───▶ served as usual ──(the calls of its turn have ended)──────────────────────────▶ closed
+    any other session ─────▶ new calls refused ──(all awaited calls have ended)──▶ withdrawn ──(is idle)──▶ closed
+
+The *awaited* calls are those that ran when the stop began, and those that each connection had at its turn. Their
+handlers may call further procedures. A provider therefore stays until all of them have ended, even if it is idle, and a
+held session may still call while it is answering a call. A *withdrawn* session receives no new calls, so that steady
+traffic cannot keep it busy.
+
+A stream does not count as running, because nothing shows whether it will ever end.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+import attrs
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.rpc.pending_calls import HandlerCall, PendingCall
+from relay.core.sessions.drain import BATCH_MAX
+from relay.core.sessions.internal_session import InternalSession
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.sessions.admission import ConnectionAdmission
+    from relay.core.sessions.connection import Connection
+    from relay.core.sessions.session import Session
+
+log = Logger(namespace="relay.core.gate")
+
+STOPPING: Final = "the node is stopping"
+
+
+@attrs.define(eq=False)
+class _HeldConnection:
+    """A connection whose turn has come.
+
+    Attributes:
+        close: Sends the goodbye frame, and closes the connection.
+        calls: The calls that it had at its turn, or None while earlier frames are waiting for a hook or a store.
+    """
+
+    connection: Connection
+    session: Session
+    close: Callable[[], None]
+    migrates: bool
+    calls: list[PendingCall] | None = None
+
+
+class CallDrain:
+    """Holds the connections of a stopping process until their calls are answered, or ``deadline_s`` has come.
+
+    Args:
+        has_other_nodes: False if the other processes are only this node's workers, which are stopping too.
+        is_streaming: Returns whether the handler for a name streams its replies, even if it has sent none yet.
+        are_others_busy: Returns whether another worker still awaits calls, which may need this one's providers.
+    """
+
+    def __init__(
+        self,
+        admission: ConnectionAdmission,
+        has_other_nodes: bool = True,
+        is_streaming: Callable[[str], bool] = lambda name: False,
+        are_others_busy: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._admission = admission
+        self._hub = admission.hub
+        self._router = admission.router
+        self._has_other_nodes = has_other_nodes
+        self._is_streaming = is_streaming
+        self._are_others_busy = are_others_busy
+        self._awaited: deque[PendingCall] = deque()
+        self._held: dict[Connection, _HeldConnection] = {}
+        self._refused_callers: set[Session] = set()
+        self._route_call = self._router.handlers[kinds.PULL]
+        self.deadline_s = self._hub.clock.seconds() + self._hub.config.timing.handover_max_s
+
+    # --- calls ----------------------------------------------------------------------------------------------------
+
+    def await_running_calls(self) -> None:
+        """Add every call that is running now to the awaited ones, including those of HTTP clients and other nodes."""
+        self._awaited += self._running(entry for entry in self._hub.wheel if isinstance(entry, PendingCall))
+
+    @property
+    def has_awaited_calls(self) -> bool:
+        """Whether an awaited call is still running, and there is time left for it."""
+        awaited = self._awaited
+        while awaited and not self._is_running(awaited[0]):
+            awaited.popleft()
+        return bool(awaited) and self._hub.clock.seconds() < self.deadline_s
+
+    def _is_running(self, call: PendingCall) -> bool:
+        if not call.awaits_single_reply:
+            return False
+        if isinstance(call, HandlerCall) and self._is_streaming(call.name):
+            return False
+        # If a disconnected caller can still get its reply, on another node, ``ShutdownHandover`` waits for that.
+        caller = call.caller
+        return caller is None or caller.peer is not None or isinstance(caller, InternalSession)
+
+    def _running(self, calls: Iterable[PendingCall]) -> list[PendingCall]:
+        return [call for call in calls if self._is_running(call)]
+
+    def _calls_of(self, session: Session) -> list[PendingCall]:
+        return self._running(chain(session.outgoing_calls.values(), session.incoming_calls.values()))
+
+    def _route_unless_refused(self, session: Session, message: Message) -> None:
+        is_new = message.seq not in session.outgoing_calls
+        if is_new and session in self._refused_callers and not self._running(session.incoming_calls.values()):
+            raise errors.Unavailable(STOPPING, outcome="not_done")
+        self._route_call(session, message)
+
+    def _refuse_new_calls(self, session: Session) -> None:
+        if not self._refused_callers:
+            # The check is installed only now, so that it costs a running node nothing.
+            self._router.handlers[kinds.PULL] = self._route_unless_refused
+            if self._admission.fast_path is not None:
+                self._admission.fast_path.leave_calls_to_python()
+        self._refused_callers.add(session)
+
+    # --- connections ----------------------------------------------------------------------------------------------
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether any connection whose turn has come is still open."""
+        return bool(self._held)
+
+    def close_when_answered(self, connection: Connection, close: Callable[[], None]) -> None:
+        """Call ``close`` once no running call needs ``connection``, which may be at once."""
+        session = connection.session
+        if session is None:
+            close()
+            return
+
+        held = _HeldConnection(connection, session, close, self._can_migrate(session))
+        self._held[connection] = held
+        if held.migrates:
+            self._begin_holding(held)  # Its waiting frames are handled while it migrates.
+        else:
+            self._router.call_after_frames(session, lambda: self._begin_holding(held))
+        self._close_if_released(held)
+
+    def close_released(self) -> None:
+        """Close the held connections that are no longer needed. Call this periodically."""
+        closed_count = 0
+        for held in list(self._held.values()):
+            closed_count += self._close_if_released(held)
+            if closed_count >= BATCH_MAX:
+                return
+
+    def _can_migrate(self, session: Session) -> bool:
+        migrations = self._hub.migrations
+        if migrations is None or not self._has_other_nodes or not self._hub.config.timing.handover_s:
+            return False
+        return migrations.can_migrate(session) and migrations.has_successors()
+
+    def _begin_holding(self, held: _HeldConnection) -> None:
+        held.calls = self._calls_of(held.session)
+        self._awaited += held.calls
+
+    def _close_if_released(self, held: _HeldConnection) -> bool:
+        """Close the connection unless it must stay, and return whether it is closed."""
+        session = held.session
+        if not held.connection.is_closed:
+            # A migration needs time of its own, in which the session's calls can still finish.
+            deadline_s = self.deadline_s - (self._hub.config.timing.handover_s if held.migrates else 0.0)
+            if self._hub.clock.seconds() < deadline_s and self._must_stay(held):
+                return False
+            if not held.migrates and self._running(session.outgoing_calls.values()):
+                log.warn("{session!r} is closed with unanswered calls (timing.handover_max_s)", session=session)
+            held.close()
+
+        del self._held[held.connection]
+        if session in self._router.procedures.withdrawn_sessions and self._hub.migrations is not None:
+            # If another process resumed it, its client would not know that its registrations are gone.
+            self._admission.sessions.close(session, kinds.DRAIN, STOPPING)
+        return True
+
+    def _must_stay(self, held: _HeldConnection) -> bool:
+        """Return whether the connection is still needed. If so, keep it from getting more work."""
+        if held.calls is None:
+            return True
+        session = held.session
+        may_be_called = self.has_awaited_calls or self._are_others_busy()
+        is_needed_provider = may_be_called and bool(session.registrations)
+        if held.migrates:
+            # The providers that stay leave together in the end, so there must be no more than can move at once.
+            has_room = len(self._held) <= self._hub.config.limits.moving_sessions_max
+            return (is_needed_provider and has_room) or any(map(self._is_running, held.calls))
+        if not is_needed_provider and not self._calls_of(session):
+            return False
+
+        self._refuse_new_calls(session)
+        if not may_be_called:
+            self._router.procedures.withdraw(session)
+        return True
