@@ -35,7 +35,7 @@ ACTIONS: Final[dict[Permission, tuple[Action, ...]]] = {
 """Maps each API permission to the session actions that it allows, for the names in the key's ``names`` setting."""
 ADMIN_PROCEDURES: Final = ("$admin.**",)
 """The admin procedures. The dispatcher checks the key's role for each call to one of them."""
-CLUSTER_PROCEDURES: Final = ("$raft.**", "$backup.**", "$config.**")
+CLUSTER_PROCEDURES: Final = ("$raft.**", "$keys.**", "$backup.**", "$config.**")
 """These procedures do not check roles, so only node-wide ``admin`` keys may call them."""
 _KEY_PATTERN: Final = re.compile(rf"{PREFIX}[\w-]{{43}}")
 

@@ -134,7 +134,7 @@ def _group_rows(views: dict[str, ClusterShown]) -> list[dict[str, object]]:
         rows.append(
             {
                 "group": number,
-                "holds": f"{newest.slots} slots" if newest.slots else "keys",
+                "holds": f"{newest.slots} slots" if newest.slots else f"keys {newest.key_group}".strip(),
                 "leader": newest.leader or "none",
                 "term": newest.term,
                 "entries": newest.committed,

@@ -14,6 +14,7 @@ from relay.cli import raft_locks
 from relay.cli.aliases import alias
 from relay.cli.client import connection
 from relay.cli.confirmation import require_confirmation
+from relay.cli.raft_locks import key_group_option
 
 REMOVAL_WARNING: Final = "Remove node {node} from the cluster permanently."
 
@@ -84,6 +85,7 @@ raft.add_command(alias(init, "init"))  # Listed as ``relay cluster init``.
 
 
 @raft.command()
+@key_group_option
 @connection
 def status(**options: Any) -> None:
     """Show the Raft state of each node in --url. Fail if one is unreachable or has no leader."""
@@ -99,6 +101,7 @@ def status(**options: Any) -> None:
     "--revision", type=click.IntRange(min=0), default=None, help="Only if it was last changed at this revision."
 )
 @click.option("--equals", default=None, metavar="TEXT", help="Only if the current value is this text.")
+@key_group_option
 @connection
 def put(**options: Any) -> None:
     """Set KEY to VALUE. If VALUE is omitted or "-", it is read from standard input."""
@@ -110,6 +113,7 @@ def put(**options: Any) -> None:
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--keys", is_flag=True, help="Print only the names.")
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
+@key_group_option
 @connection
 def get(**options: Any) -> None:
     """Print the value of KEY or, with --prefix, one line for each matching key."""
@@ -117,6 +121,7 @@ def get(**options: Any) -> None:
 
 
 @raft.command()
+@key_group_option
 @connection
 def load(**options: Any) -> None:
     """Import the output of "relay raft get --prefix --json" from standard input.
@@ -132,6 +137,7 @@ def load(**options: Any) -> None:
 @click.option(
     "--revision", type=click.IntRange(min=0), default=None, help="Only if it was last changed at this revision."
 )
+@key_group_option
 @connection
 def delete(**options: Any) -> None:
     """Remove KEY."""
@@ -144,6 +150,7 @@ def delete(**options: Any) -> None:
 @click.argument("prefix", required=False, default="")
 @click.option("--revision", type=click.IntRange(min=0), default=0, help="Start at this revision; default: now.")
 @click.option("--count", type=click.IntRange(min=1), default=None, help="Stop after this many changes.")
+@key_group_option
 @connection
 def watch(**options: Any) -> None:
     """Print changes to keys that start with PREFIX (by default all keys).
@@ -181,6 +188,7 @@ def member_remove(**options: Any) -> None:
 
 @raft.command()
 @click.argument("node", type=click.IntRange(min=1), required=False, default=None)
+@key_group_option
 @connection
 def transfer(**options: Any) -> None:
     """Transfer leadership to NODE, or by default to the best candidate."""
@@ -188,6 +196,7 @@ def transfer(**options: Any) -> None:
 
 
 @raft.command()
+@key_group_option
 @connection
 def snapshot(**options: Any) -> None:
     """Make the node take a snapshot and compact its log."""

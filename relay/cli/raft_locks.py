@@ -8,6 +8,21 @@ import click
 
 from relay.cli.client import connection
 from relay.cli.param_types import FiniteRange
+from relay.errors import BadName
+from relay.wire.key_groups import DEFAULT_GROUP, check_group_name
+
+
+def _check_group(context: click.Context, parameter: click.Parameter, name: str) -> str:
+    try:
+        check_group_name(name)
+    except BadName as error:
+        raise click.BadParameter(str(error)) from None
+    return name
+
+
+key_group_option = click.option(
+    "--group", default=DEFAULT_GROUP, metavar="NAME", callback=_check_group, help="Use this one of the key_groups."
+)
 
 
 @click.command()
@@ -28,6 +43,7 @@ from relay.cli.param_types import FiniteRange
     default=None,
     help="Fail if the lock is still taken after this many seconds; default: keep waiting.",
 )
+@key_group_option
 @connection
 def lock(**options: Any) -> None:
     """Run COMMAND while holding the lock NAME, and exit with its status.
@@ -44,6 +60,7 @@ def lock(**options: Any) -> None:
 @click.command()
 @click.argument("name")
 @click.option("--watch", is_flag=True, help="Keep running, and print each new leader.")
+@key_group_option
 @connection
 def election(**options: Any) -> None:
     """Show the leader of the election NAME, or the holder of that lock. Fail if there is none."""

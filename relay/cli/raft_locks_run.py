@@ -34,7 +34,8 @@ async def run_under_lock(client: Client, options: Options) -> int:
     wait_s = math.inf if options["wait_s"] is None else options["wait_s"]
     owner = f"process {os.getpid()} on {socket.gethostname()}"
     try:
-        async with client.election(options["name"]).campaign(owner, ttl_s=options["ttl_s"], wait_s=wait_s) as lock:
+        election = client.key_group(options["group"]).election(options["name"])
+        async with election.campaign(owner, ttl_s=options["ttl_s"], wait_s=wait_s) as lock:
             return await _run_process(options["command"], lock, options["ttl_s"])
     except LeaseLost as error:
         show_error(error, options["as_json"])
@@ -74,7 +75,7 @@ async def _end_process(process: asyncio.subprocess.Process, grace_s: float) -> N
 
 async def show_election(client: Client, options: Options) -> int:
     """Print the leader once, or after every change."""
-    election = client.election(options["name"])
+    election = client.key_group(options["group"]).election(options["name"])
     if options["watch"]:
         async for leader in election.observe():
             _print_leader(leader, options)

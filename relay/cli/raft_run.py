@@ -19,13 +19,14 @@ from relay.client.coordination.values import StoredPair
 from relay.cluster.kv.internal_keys import is_internal
 from relay.cluster.kv.state import RESERVED
 from relay.errors import RelayError
+from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
 
 Reply = dict[str, Any]
 
 
 def run(name: str, options: Options) -> int:
     """Run the named command and return its exit status."""
-    options = {**options, "operates": True}
+    options = {"group": DEFAULT_GROUP, **options, "operates": True}
     if name == "status":
         return _status(options)
     if name in _LEADER_COMMANDS:
@@ -37,10 +38,10 @@ def run(name: str, options: Options) -> int:
     return run_command(write_command(_WRITES[name]), options)
 
 
-async def call_raft(client: Client, name: str, **arguments: Any) -> Reply:
-    """Call ``$raft.name`` with the arguments that are not None, and return the reply."""
+async def call_raft(client: Client, name: str, group: str = DEFAULT_GROUP, **arguments: Any) -> Reply:
+    """Call the procedure ``name`` of a key group with the arguments that are not None, and return the reply."""
     body = {key: value for key, value in arguments.items() if value is not None}
-    reply: Reply = (await client.call(f"$raft.{name}", body)).value
+    reply: Reply = (await client.call(f"{procedure_prefix(group)}.{name}", body)).value
     return reply
 
 
@@ -80,6 +81,7 @@ async def _put(client: Client, options: Options) -> int:
     reply = await call_raft(
         client,
         "put",
+        options["group"],
         key=options["name"],
         value=text,
         data=data,
@@ -107,7 +109,7 @@ async def _load(client: Client, options: Options) -> int:
         if pair.get("lease") or str(key).startswith(RESERVED) or is_internal(str(key)):
             skipped += 1
             continue
-        await call_raft(client, "put", key=key, value=value, data=data)
+        await call_raft(client, "put", options["group"], key=key, value=value, data=data)
         loaded += 1
 
     summary = f"set {loaded} keys; skipped {skipped} keys that belong to leases or to relay itself"
@@ -117,7 +119,7 @@ async def _load(client: Client, options: Options) -> int:
 
 async def _get(client: Client, options: Options) -> int:
     if not options["prefix"]:
-        pair = await call_raft(client, "get", key=options["name"], stale=options["stale"])
+        pair = await call_raft(client, "get", options["group"], key=options["name"], stale=options["stale"])
         if options["as_json"]:
             _print_result(options, pair, "")
         elif options["keys"]:
@@ -128,7 +130,9 @@ async def _get(client: Client, options: Options) -> int:
 
     start = ""
     while True:
-        reply = await call_raft(client, "range", prefix=options["name"], start=start, stale=options["stale"])
+        reply = await call_raft(
+            client, "range", options["group"], prefix=options["name"], start=start, stale=options["stale"]
+        )
         for pair in reply["pairs"]:
             name = _escape(pair["key"])
             _print_result(options, pair, name if options["keys"] else f"{name}\t{_format_value(pair)}")
@@ -139,13 +143,14 @@ async def _get(client: Client, options: Options) -> int:
 
 async def _delete(client: Client, options: Options) -> int:
     selector = {"prefix": options["name"]} if options["prefix"] else {"key": options["name"]}
-    reply = await call_raft(client, "delete", revision=options["revision"], **selector)
+    reply = await call_raft(client, "delete", options["group"], revision=options["revision"], **selector)
     _print_result(options, reply, f"{reply['deleted']} deleted at revision {reply['revision']}")
     return 0 if reply["deleted"] else FAILED
 
 
 async def _watch(client: Client, options: Options) -> int:
-    watch = KeyWatch(StoreCalls(client._driver), options["prefix"], _change_as_json, options["revision"], math.inf)
+    calls = StoreCalls(client._driver, options["group"])
+    watch = KeyWatch(calls, options["prefix"], _change_as_json, options["revision"], math.inf)
     async with watch:
         if not options["revision"] and not options["as_json"]:
             print(f"relay: watching from revision {watch.next_revision}", file=sys.stderr, flush=True)
@@ -216,7 +221,7 @@ def _show_node_status(url: str, options: Options) -> int:
     reply: Reply = {}
 
     async def query_node(client: Client, _: Options) -> int:
-        reply.update(await call_raft(client, "status"))
+        reply.update(await call_raft(client, "status", options["group"]))
         return 0 if reply["leader"] else FAILED
 
     status = run_command(query_node, {**options, "urls": [url]})
@@ -263,7 +268,7 @@ def _run_on_leader(name: str, options: Options) -> int:
 
     async def run_if_leader(client: Client, node_options: Options) -> int:
         nonlocal is_leader
-        is_leader = (await call_raft(client, "status"))["leading"]
+        is_leader = (await call_raft(client, "status", options["group"]))["leading"]
         # Run it on the last node regardless, because its error names the leader.
         is_last_node = node_options["urls"][0] == urls[-1]
         if is_leader or is_last_node:
@@ -296,13 +301,13 @@ def _format_field(value: object) -> str:
 
 
 async def _transfer(client: Client, options: Options) -> int:
-    reply = await call_raft(client, "transfer", node=options["node"])
+    reply = await call_raft(client, "transfer", options["group"], node=options["node"])
     _print_result(options, reply, f"node {reply['leader']} leads")
     return 0
 
 
 async def _snapshot(client: Client, options: Options) -> int:
-    reply = await call_raft(client, "snapshot")
+    reply = await call_raft(client, "snapshot", options["group"])
     _print_result(options, reply, f"snapshot at index {reply['index']}")
     return 0
 

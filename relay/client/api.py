@@ -19,6 +19,7 @@ from relay.client.callbacks import Callbacks
 from relay.client.coordination.calls import StoreCalls
 from relay.client.coordination.config import ConfigStore
 from relay.client.coordination.elections import Election, Lock
+from relay.client.coordination.key_group import KeyGroup
 from relay.client.coordination.keys import Keys
 from relay.client.coordination.leases import TTL_S
 from relay.client.driver import Driver, TokenSource
@@ -631,6 +632,13 @@ class Client(QueueCalls):
     def election(self, name: str) -> Election:
         """Return the leader election called ``name``, to campaign in it or to observe it."""
         return Election(StoreCalls(self._driver), name)
+
+    def key_group(self, name: str) -> KeyGroup:
+        """Return the keys, locks and elections of a group in the node's ``key_groups``, or of the group ``default``.
+
+        If the node has no such group, each use raises ``NoProvider``.
+        """
+        return KeyGroup(StoreCalls(self._driver, name))
 
     # --- the session ----------------------------------------------------------------------------------------------
 

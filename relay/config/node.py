@@ -20,6 +20,7 @@ from relay.config.due import DueCluster
 from relay.config.file_store import FileStore
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.history import ChannelHistory, HistoryLimits
+from relay.config.key_groups import KEY_GROUPS_MAX, KeyGroup
 from relay.config.last_values import LastValues
 from relay.config.limits import Limits, Slow, SlowPolicy
 from relay.config.listener import Http as Http
@@ -178,6 +179,10 @@ class Config(Section, frozen=True, kw_only=True):
         tuple[Schedule, ...], Meta(description="messages that relay puts into queues at regular times"), LIVE
     ] = ()
     store: Store = Store()
+    key_groups: Annotated[
+        tuple[KeyGroup, ...],
+        Meta(max_length=KEY_GROUPS_MAX, description="further spaces of keys and locks, each with its own quota"),
+    ] = ()
     stored_sessions: Annotated[StoredSessions, LIVE] = StoredSessions()
     webhooks: Annotated[
         tuple[Webhook, ...], Meta(description="URLs that relay notifies of sessions, users and members"), LIVE

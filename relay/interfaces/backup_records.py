@@ -130,9 +130,20 @@ class KeyRecord(msgspec.Struct, array_like=True, tag="key"):
     value: bytes
 
 
+class GroupKeyRecord(msgspec.Struct, array_like=True, tag="group key"):
+    """A key of a key group.
+
+    It has a tag of its own, because a reader would ignore a new field, and restore the key into the default group.
+    """
+
+    group: str
+    key: str
+    value: bytes
+
+
 SlotRecord = HistoryRecord | QueueRecord | IdempotencyRecord | LastValueRecord | SessionRecord
 """The record types that are stored in a slot (a storage shard) and not in the key-value store."""
-Record = SlotRecord | KeyRecord
+Record = SlotRecord | KeyRecord | GroupKeyRecord
 
 
 class Origin(msgspec.Struct, frozen=True):
@@ -143,6 +154,7 @@ class Origin(msgspec.Struct, frozen=True):
         size: An estimate of the records' encoded size in bytes, for progress reports.
         queue_floor: The highest message number that a deleted queue has used.
         cluster, created_ms: The name of the cluster that was backed up, and the Unix time of the backup.
+        has_key_groups: Whether the records include a ``GroupKeyRecord``.
     """
 
     id: Whole
@@ -150,3 +162,4 @@ class Origin(msgspec.Struct, frozen=True):
     queue_floor: Whole
     cluster: str = ""
     created_ms: Whole = 0
+    has_key_groups: bool = False

@@ -15,6 +15,7 @@ ProblemKind = Literal[
     "eviction",
     "founding",
     "import",
+    "key-group",
     "majority",
     "missing-node",
     "overload",

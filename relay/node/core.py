@@ -122,12 +122,12 @@ class CoreService(NodeService):
         hub.system_channels[SYSTEM] = SystemTopics(hub, installed_version, statistics).subscribe
         self.listener_contexts: dict[str, ListenerContext] = {}
 
-    def provide(self, instance: object) -> None:
+    def provide(self, instance: object, prefix: str = "") -> None:
         """Expose an internal object's procedures to clients.
 
         ``Hub.system_procedure_guards`` must contain an access check for the prefix of the procedure names.
         """
-        self.application.add(instance, own=True)
+        self.application.add(instance, prefix, own=True)
         self.hub.add_local_providers(self.application.providers())
 
     def http_client(self) -> IAgent:

@@ -26,6 +26,7 @@ from crc32c import crc32c
 
 from relay.errors import BadBody
 from relay.interfaces.backup_records import (
+    GroupKeyRecord,
     HistoryRecord,
     KeyRecord,
     LastValueRecord,
@@ -39,7 +40,9 @@ from relay.store.internal_names import is_internal_queue, is_internal_realm
 from relay.util import platforms
 
 MAGIC: Final = b"RLYBAK\r\n"
-VERSION: Final = 1
+VERSION: Final = 2
+VERSION_WITHOUT_KEY_GROUPS: Final = 1
+"""Written whenever possible, so that earlier releases can restore the backup."""
 RECORD_BYTES_MAX: Final = 1 << 28
 """The maximum size of a record, which is far above the size of any message.
 
@@ -98,13 +101,13 @@ class Contents(msgspec.Struct):
                 self.last_values += 1
             case SessionRecord():
                 self.sessions += record.parts is not None
-            case KeyRecord():
+            case KeyRecord() | GroupKeyRecord():
                 self.keys += 1
 
 
 def encode_backup(origin: Origin, records: Iterable[Record]) -> Iterator[bytes]:
     """Yield the bytes of a backup file, a record at a time."""
-    header = _HEADER.pack(MAGIC, VERSION)
+    header = _HEADER.pack(MAGIC, VERSION if origin.has_key_groups else VERSION_WITHOUT_KEY_GROUPS)
     digest = hashlib.sha256(header)
     yield header
 
@@ -133,7 +136,7 @@ class BackupReader:
         if len(header) < _HEADER.size or not header.startswith(MAGIC):
             raise BadBackup(f"{file.name} is not a backup made by `relay cluster backup`")
         version = _HEADER.unpack(header)[1]
-        if version != VERSION:
+        if version not in (VERSION_WITHOUT_KEY_GROUPS, VERSION):
             raise BadBackup(f"{file.name} has format {version}, but this relay reads {VERSION}; use a newer relay")
 
         self._digest = hashlib.sha256(header)

@@ -1,5 +1,7 @@
 """The SQLite file that holds the key-value store of a single node, as a snapshot and the commands after it.
 
+Each key group has such a file of its own.
+
 Each row has a checksum of its data and position. Format 1, of version 0.4, has no such column and no ``user_version``.
 """
 
@@ -8,12 +10,14 @@ from __future__ import annotations
 import os.path
 import sqlite3
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from relay.errors import ConfigError
 from relay.store.sqlite.checksums import checksum
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_corrupt
+from relay.wire.key_groups import DEFAULT_GROUP, is_group_name
 
 FILE: Final = "keys.db"
 FORMAT: Final = 2
@@ -21,7 +25,9 @@ TABLES: Final = ("snapshot", "commands")
 CACHE_BYTES: Final = 2 << 20
 CHECKPOINT_PAGES: Final = 1000
 
-_CREATE: Final = "CREATE TABLE {} (position INTEGER PRIMARY KEY, data BLOB NOT NULL, checksum INTEGER NOT NULL)"
+_GROUP_PREFIX: Final = "key-group."
+_GROUP_SUFFIX: Final = ".db"
+_CREATE: Final = 'CREATE TABLE "{}" (position INTEGER PRIMARY KEY, data BLOB NOT NULL, checksum INTEGER NOT NULL)'
 _COLUMNS: Final = [("position", "INTEGER", 1), ("data", "BLOB", 0), ("checksum", "INTEGER", 0)]
 _COLUMNS_OF_FORMAT_1: Final = _COLUMNS[:2]
 
@@ -62,9 +68,21 @@ class StoredLog(NamedTuple):
         return snapshot, commands, ""
 
 
-def keys_path_for(store_path: str) -> str:
+def keys_file_name(group: str) -> str:
+    """Return the name of the file that holds a key group."""
+    return FILE if group == DEFAULT_GROUP else f"{_GROUP_PREFIX}{group}{_GROUP_SUFFIX}"
+
+
+def keys_path_for(store_path: str, group: str = DEFAULT_GROUP) -> str:
     """Return the path of the keys that belong to a node's SQLite store."""
-    return os.path.join(os.path.dirname(store_path), FILE)
+    return os.path.join(os.path.dirname(store_path), keys_file_name(group))
+
+
+def stored_key_groups(store_path: str) -> list[str]:
+    """Return the groups, other than the default one, that have a file beside a store. They need not be configured."""
+    paths = Path(store_path).parent.glob(f"{_GROUP_PREFIX}*{_GROUP_SUFFIX}")
+    names = (path.name.removeprefix(_GROUP_PREFIX).removesuffix(_GROUP_SUFFIX) for path in paths)
+    return sorted(name for name in names if is_group_name(name) and name != DEFAULT_GROUP)
 
 
 class KeyLogFile:
@@ -151,16 +169,16 @@ def read_rows(connection: sqlite3.Connection, table: str) -> Iterable[StoredRow]
         return ()
     select = "SELECT rowid, CAST(ifnull(data, '') AS BLOB)"  # Damage can change the type of a value.
     if columns == _COLUMNS_OF_FORMAT_1:
-        return map(_with_checksum, connection.execute(f"{select} FROM {table} ORDER BY rowid"))
-    return connection.execute(f"{select}, ifnull(checksum, -1) FROM {table} ORDER BY rowid")
+        return map(_with_checksum, connection.execute(f'{select} FROM "{table}" ORDER BY rowid'))
+    return connection.execute(f'{select}, ifnull(checksum, -1) FROM "{table}" ORDER BY rowid')
 
 
 def write_tables(connection: sqlite3.Connection, log: StoredLog, prefix: str = "") -> None:
     """Replace the tables with ones of the current format that hold ``log``."""
     for table, rows in zip(TABLES, log, strict=True):
-        connection.execute(f"DROP TABLE IF EXISTS {prefix}{table}")
+        connection.execute(f'DROP TABLE IF EXISTS "{prefix}{table}"')
         connection.execute(_CREATE.format(prefix + table))
-        connection.executemany(f"INSERT INTO {prefix}{table} VALUES (?, ?, ?)", rows)
+        connection.executemany(f'INSERT INTO "{prefix}{table}" VALUES (?, ?, ?)', rows)
 
 
 def _columns_of(connection: sqlite3.Connection, table: str) -> list[tuple[str, str, int]]:

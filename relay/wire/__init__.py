@@ -15,5 +15,6 @@ grpc_*, protobuf*           gRPC framing and Protocol Buffers
 internode, audience         routing data exchanged between nodes
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls
+key_groups                  the names of key groups and of their procedures
 tunnels                     stream multiplexing for tunnels
 """

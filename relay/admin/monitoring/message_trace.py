@@ -61,7 +61,7 @@ READ_KINDS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
 
 They are not traced when they come from the admin API, because the console sends them constantly.
 """
-PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$raft.")
+PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$keys.", "$raft.")
 """The procedures whose arguments are not shown, because the right to trace does not include reading what they store."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 

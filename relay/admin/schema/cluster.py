@@ -55,6 +55,7 @@ class GroupSeen(Reply, frozen=True, kw_only=True):
         tuple[str, ...], field(9, "the previous voters, which still count during a membership change")
     ] = ()
     behind: Annotated[tuple[Lag, ...], field(10, "nodes that lag behind; only the leader reports them")] = ()
+    key_group: Annotated[str, field(11, "name of the key group that it holds, if any")] = ""
 
 
 class ClusterShown(Reply, frozen=True, kw_only=True):

@@ -5,6 +5,7 @@ keys          ``client.keys``: typed reads, conditional writes, transactions and
 transactions  the conditions and steps of a transaction
 leases        a lease that is renewed for as long as a block runs
 elections     ``client.lock`` and ``client.election``
+key_group     ``client.key_group``: keys, locks and elections in a separate space
 config        ``client.config``
 values        converts between Python values and stored bytes
 watch         the base class of watches, which continue after an interruption

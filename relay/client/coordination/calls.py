@@ -1,4 +1,4 @@
-"""Calls the ``$raft`` and ``$config`` procedures."""
+"""Calls the ``$raft``, ``$keys`` and ``$config`` procedures."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from relay.client.subscriptions import Replies
 from relay.errors import DeadlineExceeded, RelayError, Unavailable
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
+from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
 
 T = TypeVar("T")
 
@@ -22,11 +23,26 @@ class StoreCalls:
     """Makes the calls of one client.
 
     It uses the driver and not ``Client``, whose attributes an application's subclass may have replaced.
+
+    Attributes:
+        group: The key group in which keys, leases and elections are used.
     """
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, group: str = DEFAULT_GROUP) -> None:
+        self.group = group
+        self._key_prefix = procedure_prefix(group)
         self.driver = driver
         self.runtime = driver.runtime
+
+    def key_procedure(self, operation: str) -> str:
+        """Return the name of the procedure for ``operation``, such as ``put``, in the key group."""
+        return f"{self._key_prefix}.{operation}"
+
+    async def call_keys(
+        self, operation: str, arguments: dict[str, Any], reply_type: type[T], timeout_s: float | None = None
+    ) -> T:
+        """Like ``call``, for an operation of the key group."""
+        return await self.call(self.key_procedure(operation), arguments, reply_type, timeout_s)
 
     async def call(
         self, name: str, arguments: dict[str, Any], reply_type: type[T], timeout_s: float | None = None

@@ -87,7 +87,7 @@ class Election:
 
     async def leader(self) -> Leader | None:
         """Return the current leader, or None if there is no candidate."""
-        reply = await self._calls.call("$raft.election", {"election": self.name}, _ElectionReply)
+        reply = await self._calls.call_keys("election", {"election": self.name}, _ElectionReply)
         return reply.to_leader()
 
     async def observe(self, *, retry_for_s: float = RETRY_FOR_S) -> AsyncGenerator[Leader | None, None]:
@@ -174,7 +174,7 @@ class Lock(Lease):
             "lease": self.id,
             "value": self._value,
         }
-        reply = await self._calls.call("$raft.campaign", arguments, _ElectionReply)
+        reply = await self._calls.call_keys("campaign", arguments, _ElectionReply)
         self._leader_changed(reply.to_leader())
         self._run_in_background(self._follow_leader())
 

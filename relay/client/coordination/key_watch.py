@@ -73,7 +73,7 @@ class KeyWatch(Watch[T]):
 
     def _open_stream(self, revision: int) -> Replies:
         arguments = {"prefix": self._prefix, "revision": revision, "require_leader": True}
-        return self._calls.open_stream("$raft.watch", arguments, CALL_S)
+        return self._calls.open_stream(self._calls.key_procedure("watch"), arguments, CALL_S)
 
     async def _check_store_is_not_behind(self) -> None:
         """Raise ``Gone`` if the store's revisions have started again. The node would silently wait for ours."""

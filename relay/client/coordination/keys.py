@@ -70,7 +70,7 @@ class Keys:
         Raises:
             NotFound: If the key does not exist.
         """
-        pair = await self._calls.call("$raft.get", {"key": key, "stale": stale}, StoredPair)
+        pair = await self._calls.call_keys("get", {"key": key, "stale": stale}, StoredPair)
         return pair.to_entry(type)
 
     @overload
@@ -82,14 +82,14 @@ class Keys:
     async def range(self, prefix: str, type: Any = str, *, stale: bool = False) -> Entries[Any]:
         """Read all keys that begin with ``prefix``. Many keys take several requests, and may change in between."""
         arguments = {"prefix": prefix, "stale": stale}
-        page = await self._calls.call("$raft.range", arguments, _RangeReply)
+        page = await self._calls.call_keys("range", arguments, _RangeReply)
         entries: Entries[Any] = Entries()
         entries.revision = page.revision
         while True:
             entries.extend(pair.to_entry(type) for pair in page.pairs)
             if not page.next:
                 return entries
-            page = await self._calls.call("$raft.range", {**arguments, "start": page.next}, _RangeReply)
+            page = await self._calls.call_keys("range", {**arguments, "start": page.next}, _RangeReply)
 
     async def put(
         self,
@@ -117,11 +117,11 @@ class Keys:
             "data": encode_value(value),
             "absent": absent,
             "revision": revision,
-            "lease": lease_id(lease),
+            "lease": lease_id(lease, self._calls.group),
         }
         if equals is not None:
             arguments["equals"] = decode_value(encode_value(equals), str, "equals")
-        reply = await self._calls.call("$raft.put", arguments, _WriteReply)
+        reply = await self._calls.call_keys("put", arguments, _WriteReply)
         return reply.revision
 
     async def delete(self, key: str, *, revision: int | None = None) -> bool:
@@ -130,12 +130,12 @@ class Keys:
         Raises:
             Conflict: If ``revision`` is given, and the key was not last changed at that revision.
         """
-        reply = await self._calls.call("$raft.delete", {"key": key, "revision": revision}, _WriteReply)
+        reply = await self._calls.call_keys("delete", {"key": key, "revision": revision}, _WriteReply)
         return bool(reply.deleted)
 
     async def delete_prefix(self, prefix: str) -> int:
         """Delete all keys that begin with ``prefix``, and return their number."""
-        reply = await self._calls.call("$raft.delete", {"prefix": prefix}, _WriteReply)
+        reply = await self._calls.call_keys("delete", {"prefix": prefix}, _WriteReply)
         return reply.deleted
 
     async def transaction(
@@ -152,10 +152,10 @@ class Keys:
         otherwise = list(otherwise)
         arguments = {
             "compare": [condition._arguments for condition in when],
-            "then": [step._arguments() for step in then],
-            "otherwise": [step._arguments() for step in otherwise],
+            "then": [step._arguments(self._calls.group) for step in then],
+            "otherwise": [step._arguments(self._calls.group) for step in otherwise],
         }
-        reply = await self._calls.call("$raft.txn", arguments, _TransactionReply)
+        reply = await self._calls.call_keys("txn", arguments, _TransactionReply)
 
         entries = {}
         for step, output in zip(then if reply.succeeded else otherwise, reply.outputs, strict=True):

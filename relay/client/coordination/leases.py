@@ -110,7 +110,7 @@ class Lease:
 
     async def _grant(self) -> None:
         sent_at = self._now()
-        reply = await self._calls.call("$raft.lease_grant", {"ttl_s": self._ttl_s}, _GrantReply)
+        reply = await self._calls.call_keys("lease_grant", {"ttl_s": self._ttl_s}, _GrantReply)
         self.id = reply.lease
         self._loss = ""
         self._extend(sent_at)
@@ -131,7 +131,7 @@ class Lease:
 
     async def _revoke(self, lease: int) -> None:
         with suppress(RelayError):  # The lease then expires by itself.
-            await self._calls.call("$raft.lease_revoke", {"lease": lease}, dict, REVOKE_TIMEOUT_S)
+            await self._calls.call_keys("lease_revoke", {"lease": lease}, dict, REVOKE_TIMEOUT_S)
 
     async def _keep_renewing(self) -> None:
         while not self._loss:
@@ -144,7 +144,7 @@ class Lease:
         while not self._loss:
             sent_at = self._now()
             try:
-                reply = await self._calls.call("$raft.lease_keep", {"leases": [self.id]}, _RenewalReply, timeout_s)
+                reply = await self._calls.call_keys("lease_keep", {"leases": [self.id]}, _RenewalReply, timeout_s)
             except RelayError as error:
                 self._renewal_error = str(error)
                 if self._calls.can_retry(error):
@@ -195,10 +195,13 @@ class Lease:
             self._background.pop().cancel()
 
 
-def lease_id(lease: Lease | int) -> int:
-    """Return the ID to send for ``lease``. Raises ``ConfigError`` if its block is not running."""
+def lease_id(lease: Lease | int, group: str) -> int:
+    """Return the ID to send for ``lease``. Raises ``ConfigError`` unless it is held, and in the key group ``group``."""
     if isinstance(lease, int):
         return lease
+    if lease._calls.group != group:
+        # Each group numbers its own leases, so the ID could be that of somebody else's lease.
+        raise ConfigError(f"the lease belongs to the key group {lease._calls.group}; take one in {group} instead")
     if not lease.id:
         # The ID 0 would create a key that never expires.
         raise ConfigError("the lease is not held; use it inside its `async with` block")

@@ -80,8 +80,9 @@ class Put(msgspec.Struct, frozen=True):
     value: Any
     lease: Lease | int = 0
 
-    def _arguments(self) -> dict[str, Any]:
-        return {"do": "put", "key": self.key, "data": encode_value(self.value), "lease": lease_id(self.lease)}
+    def _arguments(self, group: str) -> dict[str, Any]:
+        lease = lease_id(self.lease, group)
+        return {"do": "put", "key": self.key, "data": encode_value(self.value), "lease": lease}
 
 
 class Delete(msgspec.Struct, frozen=True):
@@ -90,7 +91,7 @@ class Delete(msgspec.Struct, frozen=True):
     key: str
     prefix: bool = False
 
-    def _arguments(self) -> dict[str, Any]:
+    def _arguments(self, group: str) -> dict[str, Any]:
         return {"do": "delete_prefix" if self.prefix else "delete", "key": self.key}
 
 
@@ -100,7 +101,7 @@ class Get(msgspec.Struct, frozen=True):
     key: str
     type: Any = str
 
-    def _arguments(self) -> dict[str, Any]:
+    def _arguments(self, group: str) -> dict[str, Any]:
         return {"do": "get", "key": self.key}
 
 

@@ -38,9 +38,14 @@ log = Logger(namespace="relay.cluster.timekeeper")
 
 
 class LeaseClock:
-    """Proposes the current time and this node's configured ``limits``, as long as the node leads the Raft group."""
+    """Proposes the current time and this node's configured ``limits``, as long as the node leads the Raft group.
 
-    def __init__(self, machine: KeyValueMachine, keys: KeyValueClient, clock: IReactorTime, limits: Limits) -> None:
+    If ``limits`` is None, the replicated limits stay as they are.
+    """
+
+    def __init__(
+        self, machine: KeyValueMachine, keys: KeyValueClient, clock: IReactorTime, limits: Limits | None
+    ) -> None:
         self._machine = machine
         self._keys = keys
         self._clock = clock
@@ -119,7 +124,7 @@ class LeaseClock:
 
         state = self._machine.state
         now_ms = self.now_ms()
-        if state.limits != self._limits:
+        if self._limits is not None and state.limits != self._limits:
             self._propose(SetLimits(self._limits))
         elif state.leases.needs_time_command(now_ms) or now_ms - state.leases.time_ms >= self._record_interval_ms():
             self._propose(AdvanceTime(now_ms, self._term))

@@ -431,12 +431,39 @@ class KeyValueProcedures:
         }
 
 
-@app.route(PREFIX)
-class ClusterProcedures:
-    """The procedures that inspect and administer the Raft group.
+class LogProcedures:
+    """The procedures that inspect and administer the log of a key-value store.
 
     Args:
         status: Builds this node's status report.
+    """
+
+    def __init__(self, keys: KeyValueClient, status: Callable[[], dict[str, object]]) -> None:
+        self._group = keys.group
+        self._status = status
+
+    @app.pull
+    async def status(self) -> dict[str, object]:
+        """Return this node's view of the Raft group."""
+        return self._status()
+
+    @app.pull
+    async def transfer(self, request: TransferRequest) -> dict[str, int]:
+        """Transfer leadership to the given node, or to the most up-to-date voter if the node is 0."""
+        await as_deferred(lambda done: self._group.transfer(request.node, done))
+        return {"leader": self._group.leader}
+
+    @app.pull
+    async def snapshot(self) -> dict[str, object]:
+        """Take a snapshot on this node now."""
+        return {"index": await as_deferred(self._group.take_snapshot)}
+
+
+@app.route(PREFIX)
+class ClusterProcedures(LogProcedures):
+    """Adds the procedures that change the cluster's membership.
+
+    Args:
         force_remove: Replaces the group's ``remove`` for a forced removal, if the group checks its majority.
     """
 
@@ -446,14 +473,8 @@ class ClusterProcedures:
         status: Callable[[], dict[str, object]],
         force_remove: Callable[..., None] | None = None,
     ) -> None:
-        self._group = keys.group
+        super().__init__(keys, status)
         self._force_remove = force_remove or keys.group.remove
-        self._status = status
-
-    @app.pull
-    async def status(self) -> dict[str, object]:
-        """Return this node's view of the Raft group."""
-        return self._status()
 
     @app.pull
     async def member_add(self, request: NodeRequest) -> dict[str, object]:
@@ -470,17 +491,6 @@ class ClusterProcedures:
         """Remove a node permanently. A removal that would lose the majority is refused, unless it is forced."""
         remove = self._force_remove if request.force else self._group.remove
         return _members_response(await as_deferred(lambda done: remove(request.node, done)))
-
-    @app.pull
-    async def transfer(self, request: TransferRequest) -> dict[str, int]:
-        """Transfer leadership to the given node, or to the most up-to-date voter if the node is 0."""
-        await as_deferred(lambda done: self._group.transfer(request.node, done))
-        return {"leader": self._group.leader}
-
-    @app.pull
-    async def snapshot(self) -> dict[str, object]:
-        """Take a snapshot on this node now."""
-        return {"index": await as_deferred(self._group.take_snapshot)}
 
 
 def _check_key(key: str) -> None:

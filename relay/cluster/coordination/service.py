@@ -99,13 +99,16 @@ class CoordinationService:
 
     def _status(self, group: IRaftGroup) -> dict[str, object]:
         """Build the response to ``$raft.status``."""
+        assert self.keys is not None
+        return {**self.describe_log(group), **self.keys.statistics()}
+
+    def describe_log(self, group: IRaftGroup) -> dict[str, object]:
+        """Return the part of a key-value store's status that describes its Raft group."""
         status: dict[str, object] = attrs.asdict(group.status())
         status["role"] = str(status["role"]).removeprefix("State").lower()
-        assert self.keys is not None
         return {
             "cluster": self._config.name,
             "leading": group.leading,
             **status,
-            **self.keys.statistics(),
             "addresses": {str(peer.node): peer.address for peer in self._config.peers},
         }

@@ -70,7 +70,12 @@ def free_log_space(
         if slot.number in pinning_groups:
             slot.proposer.send(ForgetKeys(0), partial(_take_snapshot, slot.group))
     if keys.group.number in pinning_groups:
-        keys.propose_unnumbered(Txn(()), partial(_take_snapshot, keys.group))
+        compact_keys(keys)
+
+
+def compact_keys(keys: KeyValueClient) -> None:
+    """Append a no-op entry to a key-value store's Raft group, and then take a snapshot."""
+    keys.propose_unnumbered(Txn(()), partial(_take_snapshot, keys.group))
 
 
 def _take_snapshot(group: IRaftGroup, result: object, error: RelayError | None) -> None:

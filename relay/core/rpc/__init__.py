@@ -8,4 +8,5 @@ takeover         replaces the providers on other nodes, for ``force_reregister``
 pending_calls    tracks calls until they are answered
 remote_calls     calls between nodes
 system_access    access control for the server's ``$`` procedures
+key_group_access the same for the procedures of key groups
 """

@@ -33,7 +33,7 @@ IN_PROCESS: Final = "in-process"
 
 ALL_PERMISSIONS: Final = structs.replace(
     EVERYTHING,
-    call=("**", "$raft.**", "$config.**", "$admin.**", "$backup.**", "wamp.**"),
+    call=("**", "$raft.**", "$keys.**", "$config.**", "$admin.**", "$backup.**", "wamp.**"),
     subscribe=("**", "$SYS.**", "wamp.**"),
 )
 """Everything, including the privileged names that ``**`` does not cover."""

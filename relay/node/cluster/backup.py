@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final
@@ -26,7 +26,7 @@ from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.internal_keys import describes_cluster
 from relay.cluster.kv.state import RESERVED, KeyValueState
-from relay.interfaces.backup_records import KeyRecord, Origin, Record
+from relay.interfaces.backup_records import GroupKeyRecord, KeyRecord, Origin, Record
 from relay.store.backup_file import encode_backup
 from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.tools.records import StoreRecords
@@ -45,6 +45,8 @@ LOG_BYTES_MAX: Final = 4 << 30
 While a backup is in progress, the logs grow with everything that the node stores. The backup fails if they exceed the
 limit.
 """
+
+AnyKeyRecord = KeyRecord | GroupKeyRecord
 
 
 class BackupRequest(msgspec.Struct, forbid_unknown_fields=True):
@@ -65,15 +67,21 @@ def key_records(state: KeyValueState) -> list[KeyRecord]:
     ]
 
 
-def create_origin(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords], cluster: str, now_s: float) -> Origin:
+def group_key_records(group: str, state: KeyValueState) -> list[GroupKeyRecord]:
+    """Like ``key_records``, for a key group."""
+    return [GroupKeyRecord(group, record.key, record.value) for record in key_records(state)]
+
+
+def create_origin(keys: Sequence[AnyKeyRecord], stores: Sequence[StoreRecords], cluster: str, now_s: float) -> Origin:
     """Describe a new backup of ``keys`` and ``stores``."""
     size = sum(len(record.key) + len(record.value) for record in keys)
     size += sum(store.size() for store in stores)
     queue_floor = max((store.queue_floor for store in stores), default=0)
-    return Origin(secrets.randbits(62), size, queue_floor, cluster, int(now_s * 1000))
+    has_key_groups = any(isinstance(record, GroupKeyRecord) for record in keys)
+    return Origin(secrets.randbits(62), size, queue_floor, cluster, int(now_s * 1000), has_key_groups)
 
 
-def iter_backup_records(keys: Sequence[KeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
+def iter_backup_records(keys: Sequence[AnyKeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:
     """Yield a backup's records.
 
     Keys come first, because they include the revoked tokens, which a restore should apply as early as possible.
@@ -91,7 +99,7 @@ class BackupStream:
     """The bytes of one backup. Its methods block, and may be called from different threads."""
 
     def __init__(
-        self, keys: Sequence[KeyRecord], paths: Sequence[str], cluster: str, now_s: float, log_bytes_max: int
+        self, keys: Sequence[AnyKeyRecord], paths: Sequence[str], cluster: str, now_s: float, log_bytes_max: int
     ) -> None:
         with ExitStack() as opened:
             stores = [opened.enter_context(closing(StoreRecords(path))) for path in paths]
@@ -143,6 +151,7 @@ class BackupProcedures:
             first waits until the files contain every acknowledged write.
         in_thread: Runs a blocking function in another thread.
         now_s: Returns the Unix time.
+        key_groups: Returns the clients of all key groups, by name.
     """
 
     def __init__(
@@ -153,6 +162,7 @@ class BackupProcedures:
         stores: Callable[[bool], Awaitable[Sequence[str]]],
         in_thread: Callable[..., Awaitable[Any]],
         now_s: Callable[[], float],
+        key_groups: Callable[[], Mapping[str, KeyValueClient]] = dict,
     ) -> None:
         assert config.cluster is not None
         self._cluster = config.cluster.name
@@ -163,6 +173,7 @@ class BackupProcedures:
         self._get_store_paths = stores
         self._in_thread = in_thread
         self._now_s = now_s
+        self._get_key_groups = key_groups
         self._open_backups: dict[str, tuple[BackupStream, IDelayedCall]] = {}
         self._starting_count = 0
 
@@ -179,7 +190,11 @@ class BackupProcedures:
                 await self._keys.read_barrier()
             state = self._keys.state
             local_only = [record for record in self._local_keys() if state.keys.get(record.key) is None]
-            keys = key_records(state) + local_only
+            keys: list[AnyKeyRecord] = [*key_records(state), *local_only]
+            for group, client in self._get_key_groups().items():
+                if not stale:
+                    await client.read_barrier()
+                keys += group_key_records(group, client.state)
             stream: BackupStream = await self._read_in_thread(
                 BackupStream, keys, paths, self._cluster, self._now_s(), log_bytes_max
             )

@@ -30,6 +30,7 @@ from twisted.python.failure import Failure
 
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.procedures import as_deferred
+from relay.cluster.coordination.raft_key_groups import RaftKeyGroups
 from relay.cluster.feature_level import LEVEL_1, FeatureLevel
 from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.cluster.kv.internal_keys import describes_cluster
@@ -40,6 +41,7 @@ from relay.core.sessions import positions
 from relay.errors import RelayError
 from relay.interfaces.backup_records import (
     ROW_BYTES,
+    GroupKeyRecord,
     HistoryRecord,
     KeyRecord,
     Origin,
@@ -92,18 +94,27 @@ class DataImport:
         self._in_thread = in_thread
         self._piece_bytes = min(COMMAND_BYTES_MAX, command_bytes_max // 2)
         self._keys: KeyValueClient | None = None
+        self._key_groups: RaftKeyGroups | None = None
         self._task: Deferred[None] | None = None
         self._stopped = False
         self._percent = 0
         self._blocked_reason = ""
 
-    def start(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord] = ()) -> None:
+    def start(
+        self,
+        keys: KeyValueClient,
+        level: FeatureLevel,
+        own_keys: Sequence[KeyRecord] = (),
+        key_groups: RaftKeyGroups | None = None,
+    ) -> None:
         """Start the import.
 
         ``own_keys`` holds this node's records for the cluster's key-value store, such as its revoked tokens. They are
-        written first, even if no data is staged. Keys that the cluster already has are skipped.
+        written first, even if no data is staged. Keys that the cluster already has are skipped. ``key_groups`` is
+        needed to restore a backup that has any.
         """
         self._keys = keys
+        self._key_groups = key_groups
         self._task = Deferred.fromCoroutine(self._run(keys, level, own_keys))
         self._task.addErrback(self._failed)
 
@@ -204,9 +215,13 @@ class DataImport:
         """
         by_slot: dict[SlotGroup, list[tuple[tuple[int, SlotRecord], int]]] = {}
         key_records = []
+        by_key_group: dict[str, list[KeyRecord]] = {}
         for (position, record), size in batch:
             if isinstance(record, KeyRecord):
                 key_records.append(record)
+                continue
+            if isinstance(record, GroupKeyRecord):
+                by_key_group.setdefault(record.group, []).append(KeyRecord(record.key, record.value))
                 continue
             slot = self._slots.running_group_for(*_routing_key(record))
             if position > stored[slot.number]:
@@ -220,7 +235,16 @@ class DataImport:
 
         if key_records:
             await self._put_missing(keys, key_records)
+        for name, group_records in by_key_group.items():
+            group_keys = await self._retry(partial(self._open_key_group, name))
+            await self._put_missing(group_keys, group_records)
         await gatherResults([Deferred.fromCoroutine(send(slot)) for slot in by_slot], consumeErrors=True)
+
+    async def _open_key_group(self, name: str) -> KeyValueClient:
+        """Return the client of a key group. It is created even if it is not configured, so that no data is skipped."""
+        assert self._key_groups is not None
+        await self._key_groups.create([name])
+        return self._key_groups.client_of(name)
 
     async def _send(self, slot: SlotGroup, command: ImportRecords) -> int:
         """Commit a command in the Raft group ``slot``. Return the position of the group's last imported record."""

@@ -21,16 +21,18 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.cluster import identity
+from relay.cluster.coordination.raft_key_groups import FIRST_KEY_GROUP, registered_groups
 from relay.cluster.coordination.service import KV_GROUP
 from relay.cluster.kv.machine import KeyValueMachine
+from relay.cluster.kv.state import KeyValueState
 from relay.cluster.multiraft.interfaces import RaftStores
-from relay.cluster.multiraft.startup import MARKER_GROUP, prepare_log, restore_group
+from relay.cluster.multiraft.startup import prepare_log, restore_group
 from relay.cluster.raft.types import ENTRY_NORMAL, Entry
 from relay.cluster.slots.state_machine import SlotMachine
 from relay.config.store import Store
 from relay.errors import ConfigError
 from relay.interfaces.backup_records import Origin
-from relay.node.cluster.backup import create_origin, iter_backup_records, key_records
+from relay.node.cluster.backup import AnyKeyRecord, create_origin, group_key_records, iter_backup_records, key_records
 from relay.node.cluster.builder import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
 from relay.node.data_layout import (
     CLUSTER_DIRECTORY,
@@ -148,16 +150,16 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
     The replicas are first copied, and the rest of the Raft log is applied to the copies.
     """
     assert isinstance(stores.log, WriteAheadLog)
-    machine = KeyValueMachine()
-    for entries in _replay(stores, KV_GROUP, machine):
-        machine.apply(entries)
-    keys = key_records(machine.state)
+    state = _replay_keys(stores, KV_GROUP)
+    keys: list[AnyKeyRecord] = [*key_records(state)]
+    for name, group in registered_groups(state).items():
+        keys += group_key_records(name, _replay_keys(stores, group.number))
 
     scratch = target.parent / "replicas"
     scratch.mkdir(mode=0o700)
     # A damaged replica may have been deleted, so also include the groups that appear only in the Raft log.
     numbers = {int(database.stem) for database in (directory / SLOTS_DIRECTORY).glob("*.db") if database.stem.isdigit()}
-    numbers |= {number for number in stores.log.table.numbers() if KV_GROUP < number < MARKER_GROUP}
+    numbers |= {number for number in stores.log.table.numbers() if KV_GROUP < number < FIRST_KEY_GROUP}
     with ExitStack() as opened:
         copies = []
         for done, number in enumerate(sorted(numbers)):
@@ -172,6 +174,14 @@ def _write_backup(directory: Path, stores: RaftStores, target: Path, progress: P
                 file.write(frame)
                 progress("exporting", file.tell(), origin.size)
     shutil.rmtree(scratch)
+
+
+def _replay_keys(stores: RaftStores, number: int) -> KeyValueState:
+    """Return the state of the key-value store in the Raft group ``number``."""
+    machine = KeyValueMachine()
+    for entries in _replay(stores, number, machine):
+        machine.apply(entries)
+    return machine.state
 
 
 def _updated_copy(source: Path, scratch: Path, stores: RaftStores, number: int) -> str:

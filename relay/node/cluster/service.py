@@ -16,8 +16,11 @@ from twisted.python.failure import Failure
 
 from relay.admin.handlers.cluster import Change
 from relay.admin.schema.cluster import ClusterShown, MembersChanged
+from relay.cluster.coordination.key_group import KeyGroupReplica
+from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_elections import RaftElections
+from relay.cluster.coordination.raft_key_groups import RaftKeyGroups
 from relay.cluster.coordination.service import KV_GROUP, NOT_STARTED, CoordinationService
 from relay.cluster.coordination.shared_tables import ReplicatedTables
 from relay.cluster.feature_level import LevelNegotiation
@@ -35,6 +38,7 @@ from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.collaborators import HubCollaborators
+from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.errors import NotFound, Unavailable
@@ -44,7 +48,7 @@ from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.backup import PREFIX as BACKUP_PREFIX
 from relay.node.cluster.backup import BackupProcedures
-from relay.node.cluster.builder import make_cluster, prepare_member
+from relay.node.cluster.builder import log_bytes, make_cluster, prepare_member
 from relay.node.cluster.discovery import create_discovery_backends
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.health import ClusterHealth
@@ -57,6 +61,7 @@ from relay.node.data_layout import is_replicated
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.util.node_ids import NodeId
+from relay.wire import key_groups
 
 log = Logger(namespace="relay.parts")
 
@@ -107,6 +112,8 @@ class ClusterNodeService(NodeService):
             prefix: create_guard(hub, prefix, section.api, NOT_STARTED) for prefix in (PREFIX, BACKUP_PREFIX)
         }
         hub.system_procedure_guards |= self._guards
+        hub.system_procedure_guards[key_groups.NAMESPACE] = KeyGroupGuard(hub, section.api, self._client_of_key_group)
+        self._key_groups: RaftKeyGroups | None = None
         self._backups: BackupProcedures | None = None
 
         options = message_options(config)
@@ -260,6 +267,17 @@ class ClusterNodeService(NodeService):
         """Start the features that depend on replicated state, now that the Raft groups are running."""
         self._coordination.start(groups, self._reactor, self._core.application, self.level)
         assert self._coordination.keys is not None
+        self._key_groups = RaftKeyGroups(
+            self._config.key_groups,
+            self._service.config,
+            groups,
+            self._service.storage.stores,
+            self._coordination.keys,
+            log_bytes=partial(log_bytes, self._service.storage),
+            on_started=self._key_group_started,
+            abort=self._service.abort,
+        )
+        self._key_groups.start()
 
         in_thread = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
         self._core.application.add(AppConfig(self._coordination.keys, in_thread), own=True)
@@ -270,6 +288,7 @@ class ClusterNodeService(NodeService):
             self._store_paths,
             in_thread,
             self._core.hub.unix_time,
+            self._key_groups.all_clients,
         )
         self._core.application.add(self._backups, own=True)
         self._core.hub.add_local_providers(self._core.application.providers())
@@ -282,7 +301,19 @@ class ClusterNodeService(NodeService):
             self._negotiating.clock = self._reactor
             polling = self._negotiating.start(LEVEL_POLL_S)
             polling.addErrback(lambda failure: log.failure("checking the feature level failed", failure))
-            self.stores.start_groups(self._service, groups, self._coordination.keys, self._tables.local_rows())
+            self.stores.start_groups(
+                self._service, groups, self._coordination.keys, self._tables.local_rows(), self._key_groups
+            )
+
+    def _key_group_started(self, replica: KeyGroupReplica) -> None:
+        replica.provide_procedures(self._core.provide, partial(self._coordination.describe_log, replica.keys.group))
+
+    def _client_of_key_group(self, name: str) -> KeyValueClient:
+        if self._key_groups is None:
+            raise Unavailable(NOT_STARTED)
+        if not self.running:
+            raise Unavailable("the node is stopping")
+        return self._key_groups.client_of(name)
 
     async def _store_paths(self, stale: bool) -> list[str]:
         """Return the SQLite files that hold the cluster's histories, queues, last values and sessions."""
@@ -308,6 +339,8 @@ class ClusterNodeService(NodeService):
             yield Problem("founding", founding.trouble, unready=founding.is_waiting and not founding.is_founder)
         yield from self._health.problems()
         yield from self._service.clock.problems()
+        if self._key_groups is not None:
+            yield from self._key_groups.problems()
         if self.stores is not None:
             yield from self.stores.problems()
 
@@ -389,6 +422,8 @@ class ClusterNodeService(NodeService):
         self._coordination.refuse_calls()
         if not self._was_drained:  # A fatal error stops an embedded node at once, and its timers must not remain.
             self._coordination.stop().addErrback(_log_handover_failure)
+        if self._key_groups is not None:
+            self._key_groups.stop()
         if self._negotiating is not None and self._negotiating.running:
             self._negotiating.stop()
 

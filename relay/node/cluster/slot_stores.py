@@ -20,9 +20,9 @@ from twisted.logger import Logger
 
 from relay.cluster.clock import ClusterClock
 from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.raft_key_groups import FIRST_KEY_GROUP, RaftKeyGroups
 from relay.cluster.coordination.service import KV_GROUP
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.multiraft.startup import MARKER_GROUP
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.service import ClusterService
 from relay.cluster.slots import import_plan
@@ -294,7 +294,12 @@ class SlotStores:
         )
 
     def start_groups(
-        self, service: ClusterService, groups: MultiRaft, keys: KeyValueClient, own_keys: Sequence[KeyRecord]
+        self,
+        service: ClusterService,
+        groups: MultiRaft,
+        keys: KeyValueClient,
+        own_keys: Sequence[KeyRecord],
+        key_groups: RaftKeyGroups,
     ) -> None:
         """Start the slots' Raft groups and the data import. Call this once the key-value store is running.
 
@@ -302,13 +307,13 @@ class SlotStores:
         """
         storage = service.storage
         assert isinstance(storage.stores.log, WriteAheadLog)
-        stored = [number for number in storage.stores.log.table.numbers() if KV_GROUP < number < MARKER_GROUP]
+        stored = [number for number in storage.stores.log.table.numbers() if KV_GROUP < number < FIRST_KEY_GROUP]
 
         def importers(voters: Sequence[int]) -> list[int]:
             return import_plan.find_importers({**service.peer_features, groups.node: service.features}, voters)
 
         self.slots.start(groups, storage.stores, keys, lambda: log_bytes(storage), importers, stored)
-        self.imports.start(keys, service.level, own_keys)
+        self.imports.start(keys, service.level, own_keys, key_groups)
 
     async def replica_paths(self, stale: bool) -> list[str]:
         """Return the paths of the replicas' SQLite files.

@@ -168,21 +168,26 @@ def _with_raft_status(description: NodeSeen, status: GroupStatus) -> NodeSeen:
 
 
 def _describe_groups(service: ClusterService, coordination: CoordinationService) -> tuple[GroupSeen, ...]:
-    from relay.cluster.slots.manager import SLOT_MAP_KEY, SlotMap  # only needed in a cluster
+    # These are only needed in a cluster.
+    from relay.cluster.coordination.raft_key_groups import registered_groups
+    from relay.cluster.slots.manager import SLOT_MAP_KEY, SlotMap
 
     assert service.groups is not None
     pair = coordination.machine.state.keys.get(SLOT_MAP_KEY)
     slots = () if pair is None else msgspec.json.decode(pair.value, type=SlotMap).groups
+    names = {entry.number: name for name, entry in registered_groups(coordination.machine.state).items()}
     return tuple(
-        _describe_group(group.status(), slots.count(number)) for number, group in sorted(service.groups.groups.items())
+        _describe_group(group.status(), slots.count(number), names.get(number, ""))
+        for number, group in sorted(service.groups.groups.items())
     )
 
 
-def _describe_group(status: GroupStatus, slots: int) -> GroupSeen:
+def _describe_group(status: GroupStatus, slots: int, key_group: str) -> GroupSeen:
     lags = (Lag(of=str(progress.node), entries=status.last - progress.match) for progress in status.progress)
     return GroupSeen(
         group=status.number,
         slots=slots,
+        key_group=key_group,
         leader=str(status.leader or ""),
         term=status.term,
         committed=status.committed,

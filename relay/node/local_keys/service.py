@@ -1,4 +1,4 @@
-"""The service behind the ``$raft`` and ``$config`` on a node that has neither a cluster nor the Redis store."""
+"""The service behind ``$raft``, ``$keys`` and ``$config`` on a node that has neither a cluster nor the Redis store."""
 
 from __future__ import annotations
 
@@ -6,23 +6,26 @@ import sqlite3
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
+from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
 from relay.errors import ConfigError, Unavailable, Unsupported
 from relay.interfaces.problems import Problem
 from relay.node.core import CoreService
 from relay.node.data_layout import has_separate_stores
 from relay.node.service import NodeService, NodeServices
-from relay.store.key_log import FILE, is_damage, keys_path_for
+from relay.store.key_log import is_damage, keys_file_name, keys_path_for
+from relay.wire import key_groups
+from relay.wire.key_groups import DEFAULT_GROUP
 
 if TYPE_CHECKING:
     from relay.core.rpc.system_access import SystemProcedureGuard
     from relay.core.sessions.session import Session
-    from relay.node.local_keys.store import LocalKeyValueStore
+    from relay.node.local_keys.store import LocalKeyGroup, LocalKeyValueStore
 
 log = Logger()
 
@@ -31,63 +34,68 @@ NOT_SHARED: Final = "these nodes share no key-value store; use store.kind: redis
 
 
 class LocalKeyValueService(NodeService):
-    """Creates the store at the first permitted call, so that it costs nothing on the many nodes that never use it."""
+    """Creates a store at the first permitted call, so that it costs nothing on the many nodes that never use it."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
-        self._store: LocalKeyValueStore | None = None
-        self._damage = ""
+        self._stores: dict[str, LocalKeyValueStore | LocalKeyGroup] = {}
+        self._damage: dict[str, str] = {}  # by key group
         hub = node[CoreService].hub
+        access = node.config.store.keys_api
         for prefix in PREFIXES:
-            guard = create_guard(hub, prefix, node.config.store.keys_api)
-            hub.system_procedure_guards[prefix] = partial(self._check_access, guard)
+            hub.system_procedure_guards[prefix] = partial(self._check_access, create_guard(hub, prefix, access))
+        hub.system_procedure_guards[key_groups.NAMESPACE] = KeyGroupGuard(hub, access, self._open)
 
     def startService(self) -> None:
-        """Open the store if it exists, because its leases run out only while it is open."""
+        """Open the stores that exist, because their leases run out only while they are open."""
         super().startService()
         config = self._node.config
         if config.store.kind == "memory" or has_separate_stores(config):
             return
-        if Path(keys_path_for(str(Path(config.data, config.store.file)))).exists():
+        for group in (DEFAULT_GROUP, *(settings.name for settings in config.key_groups)):
+            if not Path(keys_path_for(str(Path(config.data, config.store.file)), group)).exists():
+                continue
             try:
-                self._open()
+                self._open(group)
             except Unavailable as error:  # The node can serve everything else, and each call tries again.
-                if not self._damage:
+                if group not in self._damage:
                     log.warn("the key-value store is not available: {error}", error=str(error))
 
     def _check_access(self, guard: SystemProcedureGuard, session: Session, name: str) -> None:
         guard(session, name)
         self._open()
 
-    def _open(self) -> None:
+    def _open(self, group: str = DEFAULT_GROUP) -> None:
         if has_separate_stores(self._node.config):
             raise Unsupported(NOT_SHARED)
         if not self.running:
             raise Unavailable("the node is stopping")
-        if self._damage:
-            raise Unavailable(self._damage)
-        if self._store is not None:
+        if group in self._damage:
+            raise Unavailable(self._damage[group])
+        if group in self._stores:
             return
 
-        from relay.node.local_keys.store import LocalKeyValueStore
+        from relay.node.local_keys.store import open_store
 
+        file_name = keys_file_name(group)
         try:
-            self._store = LocalKeyValueStore(self._node)
+            self._stores[group] = open_store(self._node, group)
         except ConfigError as error:
             raise Unavailable(str(error)) from None
         except sqlite3.Error as error:
             if not is_damage(error):
-                raise Unavailable(f"{FILE} in the data directory cannot be opened: {error}") from None
-            self._damage = f"{FILE} is damaged; stop the node, and restore a backup or run `relay store repair`"
-            log.error("{damage} ({error})", damage=self._damage, error=str(error))
-            raise Unavailable(self._damage) from None
+                raise Unavailable(f"{file_name} in the data directory cannot be opened: {error}") from None
+            damage = f"{file_name} is damaged; stop the node, and restore a backup or run `relay store repair`"
+            self._damage[group] = damage
+            log.error("{damage} ({error})", damage=damage, error=str(error))
+            raise Unavailable(damage) from None
 
     def problems(self) -> Iterator[Problem]:
-        """Report a damaged file."""
-        if self._damage:
-            yield Problem("damage", self._damage)
+        """Report the damaged files."""
+        for damage in self._damage.values():
+            yield Problem("damage", damage)
 
-    def stopService(self) -> Deferred[None] | None:
-        """Close the store."""
+    def stopService(self) -> Deferred[Any] | None:
+        """Close the stores."""
         super().stopService()
-        return None if self._store is None else self._store.close()
+        return gatherResults([store.close() for store in self._stores.values()]) if self._stores else None

@@ -1,4 +1,4 @@
-"""Opens a single node's key-value store, and provides its ``$raft`` and ``$config`` procedures."""
+"""Opens a single node's key-value store and key groups, and provides their procedures."""
 
 from __future__ import annotations
 
@@ -8,16 +8,19 @@ from pathlib import Path
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThreadPool
 
+from relay.cluster.coordination.key_group import KeyGroupReplica
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.cluster import ClusterKeys
+from relay.config.key_groups import KeyGroup
 from relay.node.cluster.app_config import AppConfig
 from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices
 from relay.store.key_log import KeyLogFile, keys_path_for
+from relay.wire.key_groups import DEFAULT_GROUP
 
 
 class LocalKeyValueStore:
@@ -25,15 +28,7 @@ class LocalKeyValueStore:
 
     def __init__(self, node: NodeServices) -> None:
         machine = KeyValueMachine()
-        path = ":memory:"
-        if node.config.store.kind != "memory":
-            path = keys_path_for(str(Path(node.config.data, node.config.store.file)))
-        file = KeyLogFile(path)
-        try:
-            self._log = LocalCommandLog(machine, file, node.reactor)
-        except BaseException:
-            file.close()
-            raise
+        self._log = _open_log(node, machine, DEFAULT_GROUP)
 
         defaults = ClusterKeys()
         client = KeyValueClient(machine, self._log, node.reactor, write_timeout_s=defaults.write_timeout_s)
@@ -49,3 +44,38 @@ class LocalKeyValueStore:
         """Stop expiring leases, and close the file."""
         self._lease_clock.stop()
         return self._log.close()
+
+
+class LocalKeyGroup:
+    """An open key group. The constructor raises the errors of ``KeyLogFile``."""
+
+    def __init__(self, node: NodeServices, settings: KeyGroup) -> None:
+        machine = KeyValueMachine()
+        self._log = _open_log(node, machine, settings.name)
+        self._replica = KeyGroupReplica(machine, self._log, node.reactor, settings, ClusterKeys())
+        machine.leader_changed(self._log.node, TERM, True)
+        self._replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": "", **self._log.status()})
+
+    def close(self) -> Deferred[None]:
+        """Stop expiring leases, and close the file."""
+        self._replica.stop()
+        return self._log.close()
+
+
+def open_store(node: NodeServices, group: str) -> LocalKeyValueStore | LocalKeyGroup:
+    """Open the default keys, or a configured key group."""
+    if group == DEFAULT_GROUP:
+        return LocalKeyValueStore(node)
+    return LocalKeyGroup(node, next(settings for settings in node.config.key_groups if settings.name == group))
+
+
+def _open_log(node: NodeServices, machine: KeyValueMachine, group: str) -> LocalCommandLog:
+    path = ":memory:"
+    if node.config.store.kind != "memory":
+        path = keys_path_for(str(Path(node.config.data, node.config.store.file)), group)
+    file = KeyLogFile(path)
+    try:
+        return LocalCommandLog(machine, file, node.reactor)
+    except BaseException:
+        file.close()
+        raise

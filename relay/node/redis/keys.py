@@ -6,12 +6,15 @@ from functools import partial
 
 from twisted.internet.threads import deferToThreadPool
 
+from relay.cluster.coordination.key_group import KeyGroupReplica
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
 from relay.cluster.coordination.shared_tables import ReplicatedTables
 from relay.cluster.kv.machine import KeyValueMachine
+from relay.config.key_groups import KeyGroup
+from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
 from relay.node.auth import AuthService
 from relay.node.cluster.app_config import PREFIX as CONFIG_PREFIX
@@ -21,11 +24,17 @@ from relay.node.core import CoreService
 from relay.node.redis.storage import RedisStorageService
 from relay.node.service import NodeServices
 from relay.redis.state.command_log import RedisCommandLog
+from relay.redis.state.key_group_log import KeyGroupLog
 from relay.redis.state.roster import Roster
+from relay.wire import key_groups
 
 
 class RedisKeyValueStore:
-    """This process's replica of the key-value store, and the procedures and tables that are built on it."""
+    """This process's replica of the key-value store, and the procedures and tables that are built on it.
+
+    Attributes:
+        logs: The log of the default keys, and those of the key groups.
+    """
 
     def __init__(self, node: NodeServices, roster: Roster) -> None:
         config = node.config.redis
@@ -56,14 +65,36 @@ class RedisKeyValueStore:
         core.provide(ClusterProcedures(self.client, self._describe))
         core.provide(AppConfig(self.client, partial(deferToThreadPool, reactor, reactor.getThreadPool())))
 
+        self.logs = [self.log]
+        self._groups = [self._open_group(node, roster, settings) for settings in node.config.key_groups]
+        core.hub.system_procedure_guards[key_groups.NAMESPACE] = KeyGroupGuard(core.hub, config.api)
+
+    def _open_group(self, node: NodeServices, roster: Roster, settings: KeyGroup) -> KeyGroupReplica:
+        assert node.config.redis is not None
+        storage = node[RedisStorageService]
+        machine = KeyValueMachine()
+        log = KeyGroupLog(storage.client, storage.names, machine, roster, node.reactor, settings.name)
+        self.logs.append(log)
+        replica = KeyGroupReplica(machine, log, node.reactor, settings, node.config.redis.keys)
+        replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": self._name, **log.status()})
+        return replica
+
     def load_tables(self) -> None:
         """Apply the revocations and memberships, and follow their changes. Call this once the log has been read."""
         self.tables.start(self.client)
+
+    async def flush(self) -> None:
+        """Wait until the pending writes of all groups have been made. Raises ``RelayError``."""
+        await self.client.read_barrier()
+        for replica in self._groups:
+            await replica.keys.read_barrier()
 
     def stop(self) -> None:
         """Stop writing in the background."""
         self.tables.stop()
         self._lease_clock.stop()
+        for replica in self._groups:
+            replica.stop()
 
     def _describe(self) -> dict[str, object]:
         """Build the response to ``$raft.status``."""

@@ -25,7 +25,7 @@ from relay.node.cluster.backup import key_records
 from relay.node.core import node_id
 from relay.node.data_layout import CLUSTER_DIRECTORY
 from relay.node.local_keys.command_log import restore_machine
-from relay.store.key_log import KeyLogFile, keys_path_for
+from relay.store.key_log import KeyLogFile, keys_path_for, stored_key_groups
 from relay.store.sqlite.file import StoreFile
 from relay.store.sqlite.tools.records import CACHE_BYTES, StoreRecords
 from relay.wire import kinds
@@ -55,6 +55,7 @@ class LocalData:
         self.sessions: list[SessionChange] = []
         self.revocations: list[Revocation] = []
         self.keys: list[records.KeyRecord] = []
+        self.key_groups: defaultdict[str, list[records.KeyRecord]] = defaultdict(list)
         self._paths: list[Path] = []
         self._open_files = ExitStack()
 
@@ -74,6 +75,8 @@ class LocalData:
             self._add(node, record)
         self.revocations += Revocations(directory, time.time, maybeDeferred, writes=False)
         self.keys += _read_keys(keys_path_for(str(path)))
+        for group in stored_key_groups(str(path)):
+            self.key_groups[group] += _read_keys(keys_path_for(str(path), group))
         self._paths.append(path)
 
     def close(self) -> None:

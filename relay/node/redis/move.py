@@ -22,12 +22,13 @@ from relay.cluster.coordination.shared_tables import row_key
 from relay.cluster.kv.commands import Put, SetLimits, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
+from relay.config.key_groups import KeyGroup
 from relay.core.auth.revocation_entries import decode_revocation
 from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
 from relay.core.queues.schedules import LATE_S
-from relay.errors import ConfigError, NotFound, RelayError, Unavailable
-from relay.interfaces.backup_records import QueueRecord
+from relay.errors import ConfigError, Full, NotFound, RelayError, Unavailable
+from relay.interfaces.backup_records import KeyRecord, QueueRecord
 from relay.interfaces.records import (
     DEAD,
     RETRY,
@@ -42,6 +43,7 @@ from relay.node.redis.storage import client_for, key_prefix
 from relay.redis.clock import RedisClock
 from relay.redis.history import RedisHistory
 from relay.redis.state.command_log import RedisCommandLog
+from relay.redis.state.key_group_log import KeyGroupLog
 from relay.redis.state.last_values import RedisLastValues
 from relay.redis.state.outboxes import RedisOutboxes
 from relay.redis.state.queues import RedisQueues
@@ -88,6 +90,8 @@ class DataMove:
         try:
             await self._wait_until_alone()
             await self._move_keys_and_revocations()
+            for group, records in self._data.key_groups.items():
+                await self._move_key_group(group, records)
             await self._move_last_values()
             for name in self._data.histories:
                 await self._move_history(name)
@@ -118,10 +122,7 @@ class DataMove:
         try:
             await keys.read_barrier()
             await keys.execute(SetLimits(with_shared_space(self._limits)))
-            for record in self._data.keys:
-                if keys.state.keys.get(record.key) is None:
-                    await keys.execute(Txn((Put(record.key, record.value),)))
-                    self._counts["keys"] += 1
+            await self._put_missing(keys, self._data.keys)
             for revocation in self._data.revocations:
                 key = row_key(REVOKED, revocation.key.row_name)
                 stored = keys.state.keys.get(key)
@@ -132,6 +133,29 @@ class DataMove:
                     self._counts["revocations"] += 1
         finally:
             log.poller.stop()
+
+    async def _move_key_group(self, name: str, records: Sequence[KeyRecord]) -> None:
+        """Copy a key group. One that is not configured gets the default quota, so that its data is not left behind."""
+        assert self._config.redis is not None
+        settings = next((group for group in self._config.key_groups if group.name == name), KeyGroup(name=name))
+        machine = KeyValueMachine()
+        log = KeyGroupLog(self._client, self._names, machine, self._roster, self._reactor, name)
+        keys = KeyValueClient(machine, log, self._reactor)
+        log.poller.start()
+        try:
+            await keys.read_barrier()
+            await keys.execute(SetLimits(settings.with_other_limits(self._config.redis.keys).limits()))
+            await self._put_missing(keys, records)
+        except Full as error:
+            raise Full(f"key group {name}: {error}") from None
+        finally:
+            log.poller.stop()
+
+    async def _put_missing(self, keys: KeyValueClient, records: Sequence[KeyRecord]) -> None:
+        for record in records:
+            if keys.state.keys.get(record.key) is None:
+                await keys.execute(Txn((Put(record.key, record.value),)))
+                self._counts["keys"] += 1
 
     async def _move_last_values(self) -> None:
         stored_ms: dict[Name, int] = {}

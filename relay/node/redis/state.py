@@ -35,7 +35,7 @@ from relay.node.redis.readiness import Readiness
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.service import NodeService, NodeServices
 from relay.node.sharing import share_sessions
-from relay.redis.state import command_log, last_values, realm_quota, roster
+from relay.redis.state import last_values, realm_quota, roster
 from relay.redis.state.journal_feed import RedisJournalFeed
 from relay.redis.state.outboxes import RedisOutboxes
 from relay.redis.state.queue_partition import FENCED
@@ -107,7 +107,7 @@ class RedisStateService(NodeService):
         name_maintainer = NameTableMaintainer(links.name_table, self._exchange, self._roster, reactor)
         self._followers = {
             roster.TAG: self._roster.poller,
-            command_log.TAG: self.keys.log.poller,
+            **{key_log.tag: key_log.poller for key_log in self.keys.logs},
             "names": name_maintainer.verifier,
         }
         """The pollers of the state that every process has a copy of, by hash tag."""
@@ -241,6 +241,6 @@ class RedisStateService(NodeService):
         await self._exchange.finish_rounds()
         await self._sessions.when_stored()
         await self.outboxes.flush()
-        await self.keys.client.read_barrier()
+        await self.keys.flush()
         # This comes last, because the others then take over whatever Redis has.
         await self._roster.leave()

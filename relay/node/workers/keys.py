@@ -9,6 +9,7 @@ from relay.node.local_keys.service import LocalKeyValueService
 from relay.node.service import NodeServices
 from relay.node.workers.links import WorkerLinkService
 from relay.node.workers.procedures import ProcedureProxy, ProcedureServer
+from relay.wire.key_groups import DEFAULT_GROUP
 
 
 class PrimaryKeyValueService(LocalKeyValueService):
@@ -30,5 +31,5 @@ class SecondaryKeyValueService(LocalKeyValueService):
         classes = (KeyValueProcedures, ClusterProcedures, AppConfig)
         ProcedureProxy(node[CoreService].hub, rpc, node.config.store.keys_api, classes)
 
-    def _open(self) -> None:
+    def _open(self, group: str = DEFAULT_GROUP) -> None:
         """Leave the store to the primary worker."""

@@ -1,4 +1,4 @@
-"""Forwards ``$raft.…``, ``$config.…`` and ``$backup.…`` calls from secondary workers to worker 0.
+"""Forwards ``$raft.…``, ``$keys.…``, ``$config.…`` and ``$backup.…`` calls from secondary workers to worker 0.
 
 Access is checked in the worker to which the client is connected. If a procedure finds a further target in its
 arguments, worker 0 asks that worker about it, because only the real session has a role and a connection.
@@ -17,6 +17,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.app import FORWARDED_CALLER_ID
 from relay.app.routing import routes_of
+from relay.cluster.coordination.key_group import KeyGroupProcedures
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.config._local_access import LocalAccess
@@ -24,6 +25,7 @@ from relay.config.auth import Permit
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
+from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.session import Session
@@ -31,7 +33,7 @@ from relay.interfaces import ILocalProvider, IResponder
 from relay.node.cluster.app_config import AppConfig, check_channel
 from relay.node.cluster.backup import BackupProcedures
 from relay.node.workers.forwarded_caller import ForwardedCaller
-from relay.wire import kinds
+from relay.wire import key_groups, kinds
 from relay.wire.message import Message
 
 ForwardedCall = tuple[int, str, bytes, int, str, str, Permit]
@@ -40,6 +42,11 @@ ChannelCheck = tuple[int, Literal["publish", "subscribe"], str]
 """The ID of a forwarded call, and an action and channel that its caller needs."""
 ReplyBody = tuple[bytes, int]
 CLUSTER_CLASSES = (KeyValueProcedures, ClusterProcedures, AppConfig, BackupProcedures)
+
+
+def _procedure_names(procedures_class: type, prefix: str = "") -> list[str]:
+    routes = routes_of(object.__new__(procedures_class), prefix, own=True)
+    return [name for route in routes for name in route.names]
 
 
 @implementer(ILocalProvider)
@@ -56,10 +63,14 @@ class ProcedureProxy:
         self._pending_calls: dict[int, tuple[Session, IResponder]] = {}
         self._last_call_id = 0
         for procedures_class in classes:
-            routes = routes_of(object.__new__(procedures_class), prefix="", own=True)  # for the names only
-            names = [name for route in routes for name in route.names]
+            names = _procedure_names(procedures_class)
             prefix = names[0].partition(".")[0]
             hub.system_procedure_guards.setdefault(prefix, create_guard(hub, prefix, access))
+            hub.add_local_providers(dict.fromkeys(names, self))
+
+        hub.system_procedure_guards[key_groups.NAMESPACE] = KeyGroupGuard(hub, access)
+        for group in hub.config.key_groups:
+            names = _procedure_names(KeyGroupProcedures, key_groups.procedure_prefix(group.name))
             hub.add_local_providers(dict.fromkeys(names, self))
         rpc.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
         rpc.register("check channel", ChannelCheck, self._check_channel)
@@ -144,7 +155,10 @@ class _RemoteResponder:
 
 
 class ProcedureServer:
-    """Runs forwarded calls in worker 0. ``prepare`` runs before each call, and may raise ``RelayError``."""
+    """Runs forwarded calls in worker 0.
+
+    ``prepare`` runs before each call that is not for a key group, and may raise ``RelayError``.
+    """
 
     def __init__(self, hub: Hub, rpc: InternalRpc, prepare: Callable[[], object] = lambda: None) -> None:
         self._prepare = prepare
@@ -168,7 +182,10 @@ class ProcedureServer:
         guard = self._hub.system_procedure_guards[name.partition(".")[0]]
         if isinstance(guard, SystemProcedureGuard) and guard.unavailable_reason:
             raise errors.Unavailable(guard.unavailable_reason)
-        self._prepare()
+        if isinstance(guard, KeyGroupGuard):
+            guard.prepare_call(name)
+        else:
+            self._prepare()
 
         def end(body: ReplyBody | None, error: errors.RelayError | None) -> None:
             del self._pending_calls[worker, number]

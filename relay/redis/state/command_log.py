@@ -78,14 +78,21 @@ class RedisCommandLog:
     term = TERM
 
     def __init__(
-        self, client: RedisClient, names: str, machine: KeyValueMachine, roster: Roster, clock: IReactorTime
+        self,
+        client: RedisClient,
+        names: str,
+        machine: KeyValueMachine,
+        roster: Roster,
+        clock: IReactorTime,
+        tag: str = TAG,
     ) -> None:
+        self.tag = tag
         self.node = roster.node
         self.leader = 0
         self.leading = False
         self.applied = 0
         self.poller = Poller(self._synchronize, clock)
-        self._keyspace = Keyspace(client, names, TAG)
+        self._keyspace = Keyspace(client, names, tag)
         self._machine = machine
         self._roster = roster
         self._clock = clock
@@ -166,9 +173,13 @@ class RedisCommandLog:
             self._set_leader(0)
             raise error
 
-        self._set_leader(self._roster.assignee(TAG))
+        self._set_leader(await self._find_leader())
         if self.leading and self._bytes_since_snapshot > max(SNAPSHOT_LOG_BYTES, self._machine.state.keys.bytes):
             await self._write_snapshot()
+
+    async def _find_leader(self) -> int:
+        """Return the process that should lead, or 0. Raises ``RelayError``."""
+        return self._roster.assignee(self.tag)
 
     async def _append_time(self) -> dict[int, Done]:
         """Like ``_append_proposals``, for the waiting time command."""

@@ -12,7 +12,7 @@ reject writes from a process that has been replaced.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from hashlib import blake2b
 from typing import Any, Final
 
@@ -83,7 +83,7 @@ class Roster:
     def assignee(self, tag: str) -> NodeId:
         """Return the process that should look after the keys with this hash tag, or 0 if there is none."""
         if tag not in self._assignees:
-            self._assignees[tag] = max(self.nodes, key=lambda node: _weight(tag, node), default=0)
+            self._assignees[tag] = choose_assignee(tag, self.nodes)
         return self._assignees[tag]
 
     def is_assigned_here(self, tag: str) -> bool:
@@ -153,6 +153,11 @@ class Roster:
         self.poller.stop()
         self._lease_ms = 0
         await self.refresh()
+
+
+def choose_assignee(tag: str, nodes: Iterable[NodeId]) -> NodeId:
+    """Return the one of ``nodes`` that should look after the keys with this hash tag, or 0 if there is none."""
+    return max(nodes, key=lambda node: _weight(tag, node), default=0)
 
 
 def _weight(tag: str, node: NodeId) -> bytes:

@@ -25,17 +25,18 @@ from typing import Final
 
 from relay.errors import ConfigError
 from relay.store.filesystem import OsFileSystem
-from relay.store.key_log import keys_path_for
+from relay.store.key_log import keys_path_for, stored_key_groups
 from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import prepare_schema
 from relay.store.sqlite.rollback_markers import advance_counter, generation_of
 from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
-from relay.store.sqlite.tools.keys import add_keys, extract_keys
+from relay.store.sqlite.tools.keys import add_keys, extract_keys, key_groups_in_backup
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
 from relay.store.sqlite.tools.revocations import add_revocations, check_revocations, extract_revocations
 from relay.store.sqlite.tools.side_files import check_side_tables
+from relay.wire.key_groups import DEFAULT_GROUP
 
 PART_SUFFIX: Final = ".part"
 RESTORED_SUFFIX: Final = ".restored"
@@ -70,12 +71,13 @@ def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tup
     finally:
         source.close()
 
-    keys_path = keys_path_for(path)
-    try:
-        add_keys(keys_path, temporary_path)
-    except (ConfigError, sqlite3.Error) as error:
-        remove_database(temporary_path)
-        raise ConfigError(f"{keys_path} cannot be copied to {target}: {error}") from None
+    for group in (DEFAULT_GROUP, *stored_key_groups(path)):
+        keys_path = keys_path_for(path, group)
+        try:
+            add_keys(keys_path, temporary_path, group)
+        except (ConfigError, sqlite3.Error) as error:
+            remove_database(temporary_path)
+            raise ConfigError(f"{keys_path} cannot be copied to {target}: {error}") from None
 
     try:
         add_revocations(revocations, temporary_path)
@@ -127,9 +129,10 @@ def restore(
         _reset_epochs_in(new_path)
         extract_revocations(new_path, revocations)
 
-        keys_path = keys_path_for(path)
-        if extract_keys(new_path, keys_path + RESTORED_SUFFIX):
-            put_in_place(keys_path, keys_path + RESTORED_SUFFIX, REPLACED_SUFFIX)
+        for group in (DEFAULT_GROUP, *key_groups_in_backup(new_path)):
+            keys_path = keys_path_for(path, group)
+            if extract_keys(new_path, keys_path + RESTORED_SUFFIX, group):
+                put_in_place(keys_path, keys_path + RESTORED_SUFFIX, REPLACED_SUFFIX)
         return put_in_place(path, new_path, REPLACED_SUFFIX), report
     finally:
         lock.release()

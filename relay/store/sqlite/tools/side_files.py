@@ -9,7 +9,7 @@ from pathlib import Path
 
 from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
 from relay.errors import ConfigError
-from relay.store.key_log import keys_path_for
+from relay.store.key_log import keys_path_for, stored_key_groups
 from relay.store.sqlite.tools.check import open_store
 from relay.store.sqlite.tools.keys import check_keys, check_keys_in_backup, repair_keys
 from relay.store.sqlite.tools.replace import StoreLock
@@ -19,7 +19,8 @@ from relay.store.sqlite.tools.revocations import check_revocations, check_revoca
 def check_side_files(path: str) -> list[str]:
     """Describe the damage in the files beside the store at ``path``, which need not exist. Raises ``ConfigError``."""
     try:
-        return check_keys(keys_path_for(path)) + check_revocations(_revocations_for(path))
+        problems = [problem for keys_path in _key_files(path) for problem in check_keys(keys_path)]
+        return problems + check_revocations(_revocations_for(path))
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(f"the keys and revocations beside {path} cannot be read: {error}") from None
 
@@ -36,11 +37,16 @@ def repair_side_files(path: str) -> list[str]:
         return []
     lock = StoreLock(path)
     try:
-        return repair_keys(keys_path_for(path)) + repair_revocations(_revocations_for(path))
+        repairs = [repair for keys_path in _key_files(path) for repair in repair_keys(keys_path)]
+        return repairs + repair_revocations(_revocations_for(path))
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(f"the keys and revocations beside {path} cannot be repaired: {error}") from None
     finally:
         lock.release()
+
+
+def _key_files(path: str) -> list[str]:
+    return [keys_path_for(path), *(keys_path_for(path, group) for group in stored_key_groups(path))]
 
 
 def _revocations_for(path: str) -> Path:

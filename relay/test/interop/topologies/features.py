@@ -7,7 +7,7 @@ from relay.backend import Backend
 from relay.client.aio import connect
 from relay.client.files.receiving import Receiver
 from relay.client.files.sending import send
-from relay.errors import ApplicationError, Denied
+from relay.errors import ApplicationError, Conflict, Denied, Full, NoProvider
 from relay.test.interop.topologies.behaviour import (
     SETTLE_S,
     assert_becomes,
@@ -17,7 +17,7 @@ from relay.test.interop.topologies.behaviour import (
     fails_with,
 )
 from relay.test.interop.topologies.endpoints import HOST, SECRET, Balancer, new_user, token_for
-from relay.test.support.polling import until_response
+from relay.test.support.polling import until_response, when_available
 from relay.test.support.scenarios.workers import Values
 
 
@@ -235,3 +235,25 @@ async def watcher_sees_a_lease_expire(fleet):
         while len(events) < 2:
             events += (await anext(replies)).value["events"]
     assert_equal((await watcher.call("$raft.range", {"prefix": "lock"})).value["pairs"], [])
+
+
+@behaviour("keys and elections")
+async def key_group_has_its_own_locks(fleet):
+    holder = await fleet.a.client()
+    rival = await fleet.b.client()
+    async with holder.key_group("orders").election("grouped").campaign("holder"):
+        assert_equal((await rival.key_group("orders").election("grouped").leader()).value, "holder")
+        assert_equal(await rival.election("grouped").leader(), None)
+        assert await fails_with(Conflict, rival.key_group("orders").lock("grouped", wait_s=1).__aenter__())
+
+
+@behaviour("keys and elections")
+async def full_key_group_stops_no_other(fleet):
+    writer = await fleet.a.client()
+    watcher = await fleet.b.client()
+    await when_available(lambda: writer.key_group("tiny").put("only", ""))
+    assert await fails_with(Full, writer.key_group("tiny").put("further", ""))
+    assert await fails_with(NoProvider, writer.key_group("unknown").put("further", ""))
+    async with watcher.key_group("orders").watch("further") as watch:
+        await writer.key_group("orders").put("further", "accepted")
+        assert_equal((await anext(watch)).value, "accepted")

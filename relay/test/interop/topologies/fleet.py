@@ -39,9 +39,10 @@ TOPOLOGIES = {
 }
 """The settings that distinguish each topology. ``Fleet`` adds the addresses."""
 SINGLE_NODE = ("one", "workers")
+WITHOUT_KEYS = ("redis-messages", "mesh", "bus")
 FOUNDERS = 3
 APPLICATION = "relay.test.interop.topologies.application"
-PERMISSIONS = msgspec.json.decode(msgspec.json.encode(EVERYTHING)) | {"call": ["**", "$raft.**"]}
+PERMISSIONS = msgspec.json.decode(msgspec.json.encode(EVERYTHING)) | {"call": ["**", "$raft.**", "$keys.**"]}
 
 
 def settings_of(topology):
@@ -62,6 +63,7 @@ def settings_of(topology):
         },
         "direct": {"turn": {"addresses": [HOST], "allow": [HOST], "allocations_max": 100}},
         "files": {"directory": "files", "free_bytes_min": 0},
+        "key_groups": [] if topology in WITHOUT_KEYS else [{"name": "orders"}, {"name": "tiny", "keys_max": 1}],
         **TOPOLOGIES[topology],
     }
 

@@ -27,6 +27,8 @@ from relay.util.ports import free_port
 
 WAIT_S = 60.0
 SCRAPE_INTERVAL_S = 0.1
+IGNORED_PROBLEMS = [kind for kind in PROBLEM_KINDS if kind not in ("config-source", "key-group")]
+"""The kinds that are left out never make a node unready, and nodes of earlier releases would reject their names."""
 
 
 def twistd_command(config_file: Path, python: str = sys.executable) -> list[str]:
@@ -140,7 +142,7 @@ class NodeProcess(ServerProcess):
         if self.socket:
             with socket.socket(socket.AF_UNIX) as probe:
                 return probe.connect_ex(self.socket) == 0
-        return responds_ok(self.web, f"/readyz?exclude={','.join(PROBLEM_KINDS)}")
+        return responds_ok(self.web, f"/readyz?exclude={','.join(IGNORED_PROBLEMS)}")
 
     def metrics(self) -> dict[str, float]:
         """Return the samples from ``/metrics``, keyed by name and labels."""

@@ -44,6 +44,7 @@ CLIENT_SECTIONS: Final = {
         "relay.client.coordination.transactions:TransactionResult",
         "relay.client.coordination.leases:Lease",
         "relay.client.coordination.leases:LeaseLost",
+        "relay.client.coordination.key_group:KeyGroup",
         "relay.client.coordination.elections:Lock",
         "relay.client.coordination.elections:FencingToken",
         "relay.client.coordination.elections:Election",

@@ -30,7 +30,7 @@ class CommandTests(OnAsyncio, CoordinationCase):
         self.patch(sys, "stderr", self.output)
 
     def lock(self, *command):
-        options = {"name": "job", "command": command, "ttl_s": 2, "wait_s": None, "as_json": False}
+        options = {"name": "job", "command": command, "ttl_s": 2, "wait_s": None, "as_json": False, "group": "default"}
         return self.start(run_under_lock(self.client, options))
 
     def wait_for_process(self, condition):
@@ -42,7 +42,9 @@ class CommandTests(OnAsyncio, CoordinationCase):
             self.pass_time(0.02)
 
     def show(self, as_json=False):
-        return self.wait(show_election(self.other, {"name": "job", "watch": False, "as_json": as_json}))
+        return self.wait(
+            show_election(self.other, {"name": "job", "watch": False, "as_json": as_json, "group": "default"})
+        )
 
     def test_command_gets_the_token_and_gives_the_status(self):
         running = self.lock(sys.executable, "-c", WRITE_TOKEN, str(self.file))
@@ -79,7 +81,7 @@ class CommandTests(OnAsyncio, CoordinationCase):
         self.assertEqual((leader["value"], tuple(leader["token"])), ("ann", lock.token))
 
     def watch(self, client, count, as_json=False):
-        options = {"prefix": "", "revision": 0, "count": count, "as_json": as_json}
+        options = {"prefix": "", "revision": 0, "count": count, "as_json": as_json, "group": "default"}
         watching = self.start(raft_run._watch(client, options))
         self.pass_time(0.1)
         return watching
