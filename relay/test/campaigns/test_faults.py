@@ -23,6 +23,8 @@ class SampleTests(SynchronousTestCase):
 
         self.assertGreater(figures["terms"]["seen"], 1, "no fault had an effect")
         self.assertGreater(figures["keys"]["acknowledged"], 0)
+        self.assertGreater(figures["key_groups"]["acknowledged"], 0)
+        self.assertGreater(figures["key_groups"]["overfilling_attempts"], 0)
         self.assertGreater(figures["mqtt"]["acknowledged"], 0)
         self.assertGreater(figures["jobs"]["cancelled"], 0)
         self.assertGreater(figures["retained"]["publications"], 0)

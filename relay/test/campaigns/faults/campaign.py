@@ -22,6 +22,7 @@ from relay.test.campaigns.faults.catalog import DEPLOYMENTS, FAULTS, WORKLOADS, 
 from relay.test.campaigns.faults.clients import WAIT_S, cancel
 from relay.test.campaigns.faults.deployment import Deployment
 from relay.test.campaigns.faults.holders import has_plugin
+from relay.test.campaigns.faults.key_groups import has_key_groups
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.workload import Workload
 from relay.test.support.requirements import missing
@@ -134,6 +135,8 @@ class Campaign:
     async def _start(self, deployment: Deployment) -> None:
         await deployment.prepare()
         names = [name for name in deployment.workloads if name != "holders" or not self._why_missing("plugin")]
+        if not has_key_groups(self.options.nodes_python):
+            names = [name for name in names if name != "key_groups"]
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()

@@ -23,6 +23,7 @@ from relay.test.campaigns.faults.data_faults import TARGETS
 from relay.test.campaigns.faults.deployment import Deployment, SingleNode, Workers
 from relay.test.campaigns.faults.holders import Holders
 from relay.test.campaigns.faults.jobs import Jobs
+from relay.test.campaigns.faults.key_groups import KeyGroups
 from relay.test.campaigns.faults.keys import Keys
 from relay.test.campaigns.faults.locks import Locks
 from relay.test.campaigns.faults.messages import Messages
@@ -54,6 +55,7 @@ DEPLOYMENTS: Final = {
 }
 WORKLOADS: Final = {
     "keys": Keys,
+    "key_groups": KeyGroups,
     "messages": Messages,
     "mqtt": MqttDevices,
     "retries": Retries,

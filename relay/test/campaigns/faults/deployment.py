@@ -44,6 +44,7 @@ class Deployment:
     parts: ClassVar[set[str]]
     workloads = (
         "keys",
+        "key_groups",
         "messages",
         "mqtt",
         "retries",

@@ -15,6 +15,7 @@ from relay.test.campaigns.faults.clients import CLIENT, WAIT_S, patiently
 from relay.test.campaigns.faults.deployment import Deployment
 from relay.test.campaigns.faults.key_record import SHOWN_MAX, Call, Event, Record
 from relay.test.campaigns.faults.workload import Workload
+from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
 
 KEYS: Final = 8
 """The number of keys that all workers share in a round."""
@@ -33,6 +34,8 @@ PADDING: Final = "-"
 
 class Keys(Workload):
     """The key-value clients of all nodes."""
+
+    group = DEFAULT_GROUP
 
     def __init__(self, deployment: Deployment) -> None:
         super().__init__(deployment)
@@ -60,7 +63,7 @@ class Keys(Workload):
         url = self.deployment.urls[node]
         clients = self._clients[node] = [await connect(url, options=CLIENT) for _ in range(self._workers)]
         self._tasks[node] = [asyncio.create_task(self._work(client)) for client in clients]
-        watcher = self.watchers[node] = Watcher(clients[0])
+        watcher = self.watchers[node] = Watcher(clients[0], self.group)
         self._tasks[node].append(asyncio.create_task(watcher.run()))
 
     async def leave(self, node: int) -> None:
@@ -127,13 +130,15 @@ class Keys(Workload):
         return problems
 
     async def _compare_states(self) -> list[str]:
-        statuses = [await patiently(partial(call_raft, client, "status")) for client, *_ in self._clients.values()]
+        statuses = [
+            await patiently(partial(call_raft, client, "status", self.group)) for client, *_ in self._clients.values()
+        ]
         states = {str([status.get(name) for name in SAME]) for status in statuses}
         return [f"nodes differ in {SAME}: {states}"] if len(states) > 1 else []
 
     async def _call_any_node(self, name: str, **arguments: Any) -> Reply:
         client = self._clients[min(self._clients)][0]
-        return await patiently(partial(call_raft, client, name, **arguments))
+        return await patiently(partial(call_raft, client, name, self.group, **arguments))
 
     async def _quiesce(self) -> None:
         """Pause the workers, and wait until no request is in flight."""
@@ -171,7 +176,7 @@ class Keys(Workload):
         pairs = []
         start = ""
         while True:
-            answer = await patiently(partial(call_raft, client, "range", prefix=self.prefix, start=start))
+            answer = await patiently(partial(call_raft, client, "range", self.group, prefix=self.prefix, start=start))
             pairs += [(pair["key"], pair["value"], pair["revision"]) for pair in answer["pairs"]]
             start = answer["next"]
             if not start:
@@ -224,10 +229,12 @@ class Keys(Workload):
         call = record.begin(key, action, argument, time.monotonic())
         try:
             if action == "read":
-                stored = str((await call_raft(client, "get", key=key))["value"]).rstrip(PADDING)
+                stored = str((await call_raft(client, "get", self.group, key=key))["value"]).rstrip(PADDING)
                 record.end(call, "done", time.monotonic(), stored)
                 return stored
-            answer = await call_raft(client, "put", key=key, value=(call.value + padding), **_condition(call))
+            answer = await call_raft(
+                client, "put", self.group, key=key, value=(call.value + padding), **_condition(call)
+            )
             record.end(call, "done", time.monotonic(), revision=answer["revision"])
             self._revision = max(self._revision, answer["revision"])
             return ""
@@ -257,13 +264,14 @@ def _condition(call: Call) -> dict[str, Any]:
 class Watcher:
     """Records every key change that one node reports, resuming after a lost connection."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, group: str = DEFAULT_GROUP) -> None:
         self.events: list[Event] = []
         self.revision = 1
         """All changes before this revision have been received."""
         self.is_complete = False
         """Whether ``events`` has every change since the start of the round."""
         self._client = client
+        self._procedure = f"{procedure_prefix(group)}.watch"
         self._told = asyncio.Event()
 
     async def run(self) -> None:
@@ -271,7 +279,7 @@ class Watcher:
         while True:
             request = {"prefix": "", "revision": self.revision}
             try:
-                async with self._client.pull_stream("$raft.watch", request, timeout_s=WATCH_S) as answers:
+                async with self._client.pull_stream(self._procedure, request, timeout_s=WATCH_S) as answers:
                     async for answer in answers:
                         if answer.body:
                             self._take(answer.value)

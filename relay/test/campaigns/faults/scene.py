@@ -89,6 +89,7 @@ class Scene:
         self.deployment = deployment
         self.workloads = workloads
         self.keys: Keys | None = workloads.get("keys")
+        self._key_workloads = [workload for workload in workloads.values() if isinstance(workload, Keys)]
         self.messages: Messages | None = workloads.get("messages")
         self.dice = dice
         self.leader = deployment.nodes[leader]
@@ -239,7 +240,8 @@ class Scene:
         others = [other.node for other in cluster.others(node.node)]
         cluster.nodes.pop(node.node)
         cluster.retired.append(node)
-        await self.keys.leave(node.node)
+        for keys in self._key_workloads:
+            await keys.leave(node.node)
         new = await cluster.add(max(node.node, *others) + 1)
         new.start()
         await self.ask_leader(others, "member_add", new.node)
@@ -253,7 +255,8 @@ class Scene:
                 self.problems.append(f"not all groups have node {new.node} in the place of node {node.node}")
                 break
             await asyncio.sleep(4 * LOOK_S)
-        await self.keys.join(new.node)
+        for keys in self._key_workloads:
+            await keys.join(new.node)
 
     async def ask_leader(self, nodes: list[int], name: str, node: int) -> None:
         """Send the request ``name`` about ``node`` to the leader of ``nodes``, retrying while it is rejected."""
