@@ -14,5 +14,9 @@ class ClientTls(Section, frozen=True, kw_only=True):
     ca: Annotated[
         str, Meta(description="PEM file with the trusted CA certificates; empty: the system's"), INPUT_PATH
     ] = ""
-    certificate: Annotated[str, Meta(description="PEM file with relay's own certificate; empty: none"), INPUT_PATH] = ""
+    certificate: Annotated[
+        str,
+        Meta(description="PEM file with relay's own certificate, followed by any intermediates; empty: none"),
+        INPUT_PATH,
+    ] = ""
     key: Annotated[str, Meta(description="PEM file with the key of `certificate`"), INPUT_PATH] = ""

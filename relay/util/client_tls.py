@@ -46,10 +46,15 @@ class TlsContext:
         elif parameters.verifies_name:
             trust_root = ssl.platformTrust()
 
-        own = _load_own_certificate(parameters) if parameters.certificate else None
+        own = None
+        intermediates = None
+        if parameters.certificate:
+            own = _load_own_certificate(parameters)
+            intermediates = _load_intermediates(Path(parameters.certificate))
         self._options = ssl.CertificateOptions(
             privateKey=None if own is None else own.privateKey.original,
             certificate=None if own is None else own.original,
+            extraCertChain=intermediates,
             trustRoot=trust_root,
             acceptableProtocols=parameters.protocols,
         )
@@ -170,3 +175,11 @@ def _load_own_certificate(parameters: TlsParameters) -> ssl.PrivateCertificate:
     except (crypto.Error, VerifyError):
         raise ValueError(f"{parameters.certificate}: expected a certificate and its key in PEM") from None
     return certificate
+
+
+def _load_intermediates(path: Path) -> list[crypto.X509]:
+    """Return the certificates that follow the first in a file. A server that trusts only the root needs them."""
+    if path.read_bytes().count(END_OF_CERTIFICATE) < 2:
+        return []
+    _, *intermediates = _load_bundle(path)
+    return [certificate.original for certificate in intermediates]
