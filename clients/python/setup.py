@@ -32,6 +32,7 @@ INCLUDED = (
     "relay/nat/files/partial_file.py",
     "relay/nat/ice/*.py",
     "relay/util/__init__.py",
+    "relay/util/address_families.py",
     "relay/util/atomic_write.py",
     "relay/util/backoff.py",
     "relay/util/extras.py",

@@ -25,6 +25,7 @@ from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
 from relay.errors import ConfigError, Unavailable
+from relay.util.address_families import ATTEMPT_DELAY_S
 from relay.util.stdlib_tls import create_tls_context
 
 __all__ = ["Client", "ClientOptions", "connect"]
@@ -281,9 +282,10 @@ class AsyncioRuntime:
 
             context = tls_context(self._tls) if address.tls else None
             server_name = (self._tls.server_name or address.host) if address.tls else None
-            await self._loop.create_connection(
-                lambda: _StreamProtocol(adapter), address.host, address.port, ssl=context, server_hostname=server_name
-            )
+            options: dict[str, Any] = {"ssl": context, "server_hostname": server_name}
+            if isinstance(self._loop, asyncio.BaseEventLoop):  # uvloop can only try one address after another.
+                options["happy_eyeballs_delay"] = ATTEMPT_DELAY_S
+            await self._loop.create_connection(lambda: _StreamProtocol(adapter), address.host, address.port, **options)
         except OSError as error:  # also ssl.SSLError and name resolution
             adapter.lost(_describe_error(error))
 

@@ -31,14 +31,13 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.config._server_address import ServerAddress, parse_endpoint
+from relay.util.address_families import ATTEMPT_DELAY_S, alternate_families
 from relay.util.client_tls import TlsContext
 from relay.util.reactor_interface import IReactor
 
 LOOKUP_TIMEOUT_S: Final = 30
 CONNECT_TIMEOUT_S: Final = 3
 """This is short because packets to a replaced host vanish, and only the next attempt looks up its new address."""
-ATTEMPT_DELAY_S: Final = 0.3
-"""How long one IP address of a host may stay silent before the next is tried as well (RFC 8305)."""
 
 
 def dialer_for(reactor: IReactor, address: ServerAddress, tls: TlsContext | None = None) -> IStreamClientEndpoint:
@@ -111,7 +110,7 @@ class _NameEndpoint:
     def _connect_to_any(self, ips: list[str], factory: IProtocolFactory) -> Deferred[IProtocol]:
         if self._address.prefers_ipv4:
             ips = sorted(ips, key=isIPv6Address)
-        endpoints = [_ip_endpoint(self._reactor, self._address, ip, self._timeout_s) for ip in ips]
+        endpoints = [_ip_endpoint(self._reactor, self._address, ip, self._timeout_s) for ip in alternate_families(ips)]
         return _Race(self._reactor, self._address, endpoints, factory).start()
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import zip_longest
 from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
@@ -13,6 +12,7 @@ from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Transport
 from relay.errors import ConfigError
+from relay.util.address_families import alternate_families
 from relay.util.extras import install_hint
 
 if TYPE_CHECKING:
@@ -38,11 +38,7 @@ class DatagramConnection(Transport, Protocol):
 
 def in_turn(places: Iterable[str]) -> list[str]:
     """Return up to ``PLACES_MAX`` addresses in resolver order, alternating IP families (RFC 8305 section 4)."""
-    ips = list(dict.fromkeys(places))
-    first_family = [ip for ip in ips if (":" in ip) == (":" in ips[0])]
-    other_family = [ip for ip in ips if ip not in first_family]
-    interleaved = (ip for pair in zip_longest(first_family, other_family) for ip in pair if ip is not None)
-    return list(interleaved)[:PLACES_MAX]
+    return alternate_families(list(dict.fromkeys(places)))[:PLACES_MAX]
 
 
 class DatagramOpening:

@@ -176,7 +176,8 @@ REQUIREMENTS = {
     "etcd": _program("etcd", "etcd-server"),
     "zookeeper": _file("ZooKeeper", "/usr/share/java/zookeeper.jar", "libzookeeper-java", after=("java",)),
     "micromamba": _program("micromamba", "", label="micromamba, to download servers", hint="see mamba.readthedocs.io"),
-    # Reverse proxies.
+    # Forward and reverse proxies.
+    "tinyproxy": _program("tinyproxy", "tinyproxy-bin", label="Tinyproxy"),
     "caddy": _program("caddy", "caddy", label="Caddy"),
     "haproxy": _program("haproxy", "haproxy", label="HAProxy"),
     "nginx": _program("nginx", "nginx-light"),
@@ -207,6 +208,7 @@ REQUIREMENTS = {
         "a Python that every user may run", _has_unprivileged_python, hint="create .venv with the system's Python"
     ),
     "ipv6": Requirement("IPv6", _has_ipv6, hint="add ::1 to the loopback interface"),
+    "ca-certificates": _file("Debian's CA certificates", "/etc/ssl/certs/ca-certificates.crt", "ca-certificates"),
     "procfs": _file("/proc", "/proc/self/stat", hint="run on Linux"),
     "dev-full": _file("/dev/full", "/dev/full", hint="run on Linux"),
     "checkout": Requirement("relay's repository", _is_checkout, hint="in a clone, use bin/test or pip install -e ."),

@@ -73,12 +73,18 @@ class RecordingServer:
                 self.refusals += 1
 
 
-def server_context(directory, certificate_and_key):
-    """Return a server's TLS context for a pair that ``Authority.issue`` has returned."""
+def server_context(directory, certificate_and_key, client_authority=None):
+    """Return a server's TLS context for a pair that ``Authority.issue`` has returned.
+
+    With ``client_authority``, it demands a certificate of each client, and trusts only that authority.
+    """
     file = directory / "server.pem"
     file.write_bytes(b"".join(certificate_and_key))
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(file)
+    if client_authority is not None:
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.load_verify_locations(cadata=client_authority.certificate.decode())
     return context
 
 
@@ -88,7 +94,8 @@ def dropping_packets(host, port):
 
     Linux does so while a listener's queue is full.
     """
-    with socket.create_server((host, port), backlog=0), socket.create_connection((host, port)):
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.create_server((host, port), family=family, backlog=0), socket.create_connection((host, port)):
         yield
 
 

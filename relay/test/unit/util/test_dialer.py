@@ -45,6 +45,11 @@ class DialerTests(SynchronousTestCase):
         self.reactor.advance(ATTEMPT_DELAY_S)
         self.assertEqual(self.attempted_ips(), ["2001:db8::1", "192.0.2.1"])
 
+    def test_address_families_take_turns(self):
+        self.dial(None, "2001:db8::1", "2001:db8::2", "2001:db8::3", "192.0.2.1")
+        self.reactor.pump([ATTEMPT_DELAY_S] * 3)
+        self.assertEqual(self.attempted_ips(), ["2001:db8::1", "192.0.2.1", "2001:db8::2", "2001:db8::3"])
+
     def test_first_connection_ends_the_other_attempts(self):
         connecting = self.dial(None, "192.0.2.1", "192.0.2.2", "192.0.2.3")
         self.reactor.advance(ATTEMPT_DELAY_S)
