@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 from typing import Final
-from urllib.parse import parse_qsl, quote, unquote, unquote_to_bytes
+from urllib.parse import parse_qsl, quote, unquote, unquote_plus, unquote_to_bytes
 
 import attrs
 import psycopg
@@ -32,6 +33,9 @@ _IGNORED_PARAMETERS: Final = frozenset(
     )
 )
 """Parameters that only tune another client. None that concerns security belongs here."""
+_FILE_PARAMETERS: Final = frozenset(("passfile", "sslcert", "sslcrl", "sslcrldir", "sslkey", "sslrootcert"))
+_PLUS_BETWEEN_OPTIONS: Final = re.compile(r"^-\w\+|\+-")
+"""Matches ``-c+NAME`` and ``VALUE+-c``, but not the plus in ``-cTimeZone=Etc/GMT+3``."""
 _SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
 """From the weakest to the strictest."""
 _EXPECTED: Final = "expected a libpq connection string, such as postgresql://USER:PASSWORD@HOST/DATABASE"
@@ -76,7 +80,7 @@ def _parse_url(location: str, is_jdbc: bool) -> Dsn:
         elif name == "ssl" and value != "true":  # asyncpg's name. libpq knows only ssl=true.
             libpq_pairs.append("sslmode=disable" if value == "false" else f"sslmode={value}")
         elif _parse_with_libpq(f"postgresql:///?{pair}") is not None:
-            libpq_pairs.append(pair)
+            libpq_pairs.append(pair.replace("+", "%20") if _plus_means_space(name, value) else pair)
         elif name not in _IGNORED_PARAMETERS:
             raise ConfigError(_describe_bad_parameter(name, query))
 
@@ -87,6 +91,19 @@ def _parse_url(location: str, is_jdbc: bool) -> Dsn:
     if "sslmode" in parameters:
         parameters["sslmode"] = _strictest_ssl_mode(parameters["sslmode"], dict(parse_qsl(query)), is_jdbc)
     return Dsn(parameters, schema)
+
+
+def _plus_means_space(name: str, value: str) -> bool:
+    """Return whether a parameter's value is encoded as in a form, which is how SQLAlchemy and JDBC write a space.
+
+    For libpq, a plus is a plus. It stays one wherever that can be right, as in a password.
+    """
+    literal = unquote(value)
+    if "+" not in value or " " in literal:
+        return False
+    if name in _FILE_PARAMETERS:
+        return not os.path.exists(literal) and os.path.exists(unquote_plus(value))
+    return name == "options" and _PLUS_BETWEEN_OPTIONS.search(value) is not None
 
 
 def _strictest_ssl_mode(mode: str, query: dict[str, str], is_jdbc: bool) -> str:

@@ -14,6 +14,7 @@ from psycopg import sql
 
 from relay.bridges.brokers.interfaces import IDLE_S
 from relay.bridges.brokers.postgres_dsn import parse_dsn
+from relay.bridges.brokers.postgres_trust import trust_parameters
 from relay.config.bridges import Bridge, Source
 
 # At a stricter isolation level, the snapshot would be older than the lock, and show rows that have been sent. The last
@@ -69,7 +70,7 @@ class OutboxSession:
             "keepalives_idle": timeout_s,
             "tcp_user_timeout": timeout_s * 1000,
         }
-        parameters: dict[str, Any] = {**defaults, **dsn.parameters, **required}
+        parameters: dict[str, Any] = {**defaults, **dsn.parameters, **trust_parameters(dsn.parameters), **required}
         self.connection = psycopg.connect(autocommit=True, prepare_threshold=None, **parameters)
 
         table = sql.Identifier(*self.table)

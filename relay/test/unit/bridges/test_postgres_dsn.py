@@ -1,8 +1,12 @@
 """Connection strings for PostgreSQL, as providers and frameworks print them."""
 
+from pathlib import Path
+from urllib.parse import quote_plus
+
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bridges.brokers.postgres_dsn import parse_dsn
+from relay.bridges.brokers.postgres_trust import trust_parameters
 from relay.errors import ConfigError
 
 LOCATION = "ann:pw@db.example:6432/shop"
@@ -54,6 +58,72 @@ class AcceptedTests(SynchronousTestCase):
 
     def test_repr_omits_the_password(self):
         self.assertNotIn("hunter2", repr(parse_dsn("postgresql://ann:hunter2@db")))
+
+
+class PlusTests(SynchronousTestCase):
+    def value_of(self, name, value):
+        return parse_dsn(f"postgresql+psycopg://db?{name}={value}").parameters[name]
+
+    def test_plus_between_options_is_a_space(self):
+        for options in ("-c search_path=shop", "-cgeqo=off -cTimeZone=Etc/GMT+3", "--geqo=off --jit=off"):
+            self.assertEqual(self.value_of("options", quote_plus(options)), options)
+
+    def test_plus_inside_an_option_is_kept(self):
+        self.assertEqual(self.value_of("options", "-cTimeZone%3DEtc/GMT+3"), "-cTimeZone=Etc/GMT+3")
+
+    def test_plus_is_kept_if_spaces_are_percent_encoded(self):
+        self.assertEqual(self.value_of("options", "-c%20app.signs%3D+-"), "-c app.signs=+-")
+
+    def test_plus_in_a_password_is_kept(self):
+        self.assertEqual(parse_dsn("postgresql://ann:a+-b@db").parameters["password"], "a+-b")
+        self.assertEqual(self.value_of("password", "a+-b"), "a+-b")
+
+    def test_path_with_a_space(self):
+        file = Path(self.mktemp()).with_name("my ca.pem")
+        file.touch()
+        self.assertEqual(self.value_of("sslrootcert", quote_plus(str(file))), str(file))
+
+    def test_path_with_a_plus_comes_first(self):
+        file = Path(self.mktemp()).with_name("my+ca.pem")
+        file.touch()
+        file.with_name("my ca.pem").touch()
+        self.assertEqual(self.value_of("sslrootcert", file), str(file))
+
+
+class TrustTests(SynchronousTestCase):
+    """``test_dialed_settings`` connects with the system's certificates."""
+
+    def setUp(self):
+        self.home = Path(self.mktemp())
+
+    def added_to(self, query, **environment):
+        parameters = parse_dsn(f"postgresql://db?{query}").parameters
+        return trust_parameters(parameters, {"HOME": str(self.home), **environment})
+
+    def test_system_still_implies_that_the_name_is_verified(self):
+        self.assertEqual(self.added_to("sslrootcert=system")["sslmode"], "verify-full")
+
+    def test_system_with_a_weaker_mode_is_left_for_libpq_to_refuse(self):
+        self.assertEqual(self.added_to("sslrootcert=system&sslmode=verify-ca"), {})
+
+    def test_system_is_the_default_if_the_name_is_verified(self):
+        self.assertIn("sslrootcert", self.added_to("sslmode=verify-full"))
+
+    def test_system_is_not_the_default_if_any_name_would_do(self):
+        self.assertEqual(self.added_to("sslmode=verify-ca"), {})
+
+    def test_own_certificates_are_not_replaced(self):
+        self.assertEqual(self.added_to("sslmode=verify-full&sslrootcert=ca.pem"), {})
+        self.assertEqual(self.added_to("sslmode=verify-full", PGSSLROOTCERT="ca.pem"), {})
+        self.assertEqual(self.added_to("sslmode=verify-full&service=shop"), {})
+
+    def test_default_file_of_libpq_is_not_replaced(self):
+        (self.home / ".postgresql").mkdir(parents=True)
+        (self.home / ".postgresql" / "root.crt").touch()
+        self.assertEqual(self.added_to("sslmode=verify-full"), {})
+
+    def test_variables_of_openssl_still_apply(self):
+        self.assertEqual(self.added_to("sslrootcert=system", SSL_CERT_FILE="ca.pem")["sslrootcert"], "system")
 
 
 class SslModeTests(SynchronousTestCase):
