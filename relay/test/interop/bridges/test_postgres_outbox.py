@@ -21,6 +21,8 @@ from relay.test.support.polling import wait_until
 from relay.test.support.servers.postgres_process import PostgresProcess
 from relay.testing import RelayServer
 
+ORDERS = sqlalchemy.Table("orders", sqlalchemy.MetaData())
+USERS = sqlalchemy.Table("users", sqlalchemy.MetaData())
 CENTRIFUGO_TABLE = """
     CREATE TABLE chat_outbox (id bigserial PRIMARY KEY, method text, payload jsonb, partition integer DEFAULT 0)
 """
@@ -214,6 +216,41 @@ class DriverTests(OutboxTestCase):
         session = scoped_session(sessionmaker(self.create_engine()))
         self.addCleanup(session.remove)
         self.check("scoped", session)
+
+    def test_sqlalchemy_session_with_binds(self):
+        engine = self.create_engine()
+        session = scoped_session(sessionmaker(binds={ORDERS: engine, USERS: engine}))
+        self.addCleanup(session.remove)
+        self.check("binds", session)
+
+    def test_sqlalchemy_session_uses_its_default_bind_beside_others(self):
+        with Session(self.create_engine(), binds={USERS: sqlalchemy.create_engine("sqlite://")}) as session:
+            self.check("default_bind", session)
+
+    def test_sqlalchemy_session_with_several_databases_is_refused(self):
+        with Session(binds={ORDERS: self.create_engine(), USERS: sqlalchemy.create_engine("sqlite://")}) as session:
+            error = self.assertRaises(ConfigError, Outbox(session).publish, "several", 1)
+        self.assertIn("session.connection(", str(error))
+
+    def test_sqlalchemy_async_session_with_binds(self):
+        async def run():
+            engine = create_async_engine(self.url("asyncpg"), poolclass=sqlalchemy.NullPool)
+            async with AsyncSession(binds={ORDERS: engine}) as session:
+                await self.check_async("async_binds", session)
+
+        asyncio.run(run())
+
+    def test_psycopg_with_raw_cursors(self):
+        with psycopg.connect(self.postgres.dsn, cursor_factory=psycopg.RawCursor) as connection:
+            self.check("raw", connection)
+
+    def test_async_psycopg_with_raw_cursors(self):
+        async def run():
+            connecting = psycopg.AsyncConnection.connect(self.postgres.dsn, cursor_factory=psycopg.AsyncRawCursor)
+            async with await connecting as connection:
+                await self.check_async("async_raw", connection)
+
+        asyncio.run(run())
 
     def test_sqlalchemy_connection(self):
         with self.create_engine().connect() as connection:
