@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from relay.util.cgroups import cgroup_directories, read_if_present
@@ -15,4 +16,10 @@ def memory_limit_bytes(root: Path = Path("/")) -> int:
         text = read_if_present(directory / "memory.max") or read_if_present(directory / "memory.limit_in_bytes")
         if text.isdigit():  # A cgroup without a limit says "max".
             limits.append(int(text))
+        # With cgroup v1, only this shows the limit of an ancestor that the container cannot see, such as an ECS task.
+        inherited = re.search(
+            r"^hierarchical_memory_limit (\d+)$", read_if_present(directory / "memory.stat"), re.MULTILINE
+        )
+        if inherited:
+            limits.append(int(inherited[1]))
     return min(limits)

@@ -29,6 +29,14 @@ class MemoryLimitTests(SynchronousTestCase):
         files = {"proc/self/cgroup": "4:memory:/docker/abc", "sys/fs/cgroup/memory/memory.limit_in_bytes": "7000"}
         self.assertEqual(self.limit_with(files), 7000)
 
+    def test_cgroup_v1_with_the_limit_on_a_hidden_parent(self):
+        files = {
+            "proc/self/cgroup": "4:memory:/ecs/task/container",
+            "sys/fs/cgroup/memory/memory.limit_in_bytes": str(2**63 - 4096),
+            "sys/fs/cgroup/memory/memory.stat": "cache 1\nhierarchical_memory_limit 9000\nhierarchical_memsw_limit 2",
+        }
+        self.assertEqual(self.limit_with(files), 9000)
+
     def test_unlimited_cgroup_gets_the_memory_of_the_host(self):
         files = {"proc/self/cgroup": "4:memory:/", "sys/fs/cgroup/memory/memory.limit_in_bytes": str(2**63 - 4096)}
         self.assertEqual(self.limit_with(files), self.limit_with({}))
