@@ -1,7 +1,7 @@
 """Combines the metrics of all workers.
 
-Values are summed, with two exceptions: metrics in ``HIGHEST`` use the largest value, and metrics in ``FIRST`` use the
-value from worker 0.
+Counters and histograms are summed by ``CounterTotals``. Gauges are summed over the workers that answer in time, with
+two exceptions: those in ``HIGHEST`` use the largest value, and those in ``FIRST`` use the value from worker 0.
 """
 
 from __future__ import annotations
@@ -18,13 +18,11 @@ from relay.core.hub import Hub
 from relay.errors import RelayError
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
+from relay.node.workers.counter_totals import CUMULATIVE_TYPES, CounterTotals, Row
 from relay.node.workers.links import WorkerLinkService
 
-Row = tuple[str, str, str, list[tuple[str, dict[str, str], float]]]
-"""A metric family's name, help text, type and samples."""
-
 WAIT_S: Final = 2.0
-"""The timeout after which a worker's metrics are skipped."""
+"""The timeout after which a worker's gauges are skipped, and its counters keep their last values."""
 HIGHEST: Final = (
     "relay_event_loop_lag_seconds",
     "relay_event_loop_lag_max_seconds",
@@ -50,19 +48,11 @@ class MetricsAggregator:
         self._links = node[WorkerLinkService]
         self._hub = node[CoreService].hub
         self._families = families
+        self._totals = CounterTotals(node.reactor)
         self._links.rpc.register("metrics", None, self._handle_request)
 
     def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
-        rows = [
-            (
-                family.name,
-                family.documentation,
-                family.type,
-                [(sample.name, sample.labels, sample.value) for sample in family.samples],
-            )
-            for family in self._families()
-        ]
-        answer(rows, None)
+        answer(_to_rows(self._families()), None)
 
     async def collect_all(self) -> Iterable[Metric]:
         """Return the combined metrics of all workers."""
@@ -70,9 +60,11 @@ class MetricsAggregator:
         replies = [rows for _, rows in await DeferredList(pending) if rows is not None]
 
         families = {family.name: family for family in self._families()}
+        self._record_counters(0, _to_rows(families.values()))
+        families |= self._totals.families()
         for rows in replies:
             for name, help_text, kind, samples in rows:
-                if name not in FIRST:
+                if name not in FIRST and kind not in CUMULATIVE_TYPES:
                     _merge_samples(families.setdefault(name, Metric(name, help_text, kind)), samples)
 
         if self._links.exchange.remote_nodes.knows_all_names:  # Otherwise the sums remain.
@@ -85,11 +77,18 @@ class MetricsAggregator:
         pending: Deferred[list[Row] | None] = Deferred()
 
         def done(result: list[Row] | None, error: RelayError | None) -> None:
+            # Record a reply as it arrives. Scrapes may overlap, and end in another order than that of their replies.
+            if result is not None:
+                self._record_counters(worker, result)
             if not pending.called:
                 pending.callback(result)
 
         self._links.rpc.request(worker, "metrics", None, list[Row], done)
         return pending.addTimeout(WAIT_S, self._reactor).addErrback(_ignore_timeout)
+
+    def _record_counters(self, worker: int, rows: list[Row]) -> None:
+        [(_, _, started_at)] = next(samples for name, _, _, samples in rows if name == "process_start_time_seconds")
+        self._totals.record(worker, started_at, rows)
 
     # Users and channels that exist in several workers are counted once.
 
@@ -119,6 +118,14 @@ class MetricsAggregator:
         """Return a bitmask that selects this node's workers from among all connected peers."""
         work = self._links.rpc
         return sum(peer.interest.bit for peer in self._links.exchange.peers.all if work.process_id(peer.node) >= 0)
+
+
+def _to_rows(families: Iterable[Metric]) -> list[Row]:
+    rows = []
+    for family in families:
+        samples = [(sample.name, sample.labels, sample.value) for sample in family.samples]
+        rows.append((family.name, family.documentation, family.type, samples))
+    return rows
 
 
 def _realm_table(hub: Hub, realm: str, attribute: str) -> Any:

@@ -35,7 +35,7 @@ from relay.node.workers import identity
 from relay.node.workers.connection_counts import STEP_S
 from relay.node.workers.identity import worker_count
 from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
-from relay.test.support.polling import until, until_response
+from relay.test.support.polling import until, until_response, wait_until
 from relay.test.support.scenarios.migration import MigrationCase
 from relay.test.support.scenarios.workers import WORKERS, Values, connect_to_each_worker, worker_of
 from relay.test.support.servers.node_process import NodeProcess, running
@@ -335,6 +335,23 @@ class WorkerTests(SynchronousTestCase):
             await connect_to_each_worker(stack, node().tcp)
 
         run_with_exit_stack(body)
+
+    def test_counters_keep_the_share_of_a_replaced_worker(self):
+        def count_publications():
+            return node().metrics()['relay_frames_in_total{kind="publish"}']
+
+        async def body(stack: AsyncExitStack) -> None:
+            for client in await connect_to_each_worker(stack, node().tcp):
+                await client.publish("room.c", "counted")
+
+        run_with_exit_stack(body)
+        wait_until(all_workers_respond, "all workers")
+        before = count_publications()
+        (killed,) = node().child_pids()
+        os.kill(killed, signal.SIGKILL)
+        wait_until(lambda: node().child_pids() not in ([], [killed]) and all_workers_respond(), "the replacement")
+        self.assertGreaterEqual(before, WORKERS)
+        self.assertGreaterEqual(count_publications(), before)
 
     def test_killed_without_gap(self):
         """A subscriber of a channel with history misses nothing when its worker dies."""
