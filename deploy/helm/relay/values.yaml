@@ -9,7 +9,7 @@ image:
 
 # relay's redis section. With an address, the chart creates a Deployment whose pods keep all their state in that Redis.
 redis:
-  address: ""                           # tcp:HOST:PORT or tls:HOST:PORT
+  address:                              # rediss://HOST:PORT, or {env: REDIS_URL} for a variable of the Secret
   # password: {env: REDIS_PASSWORD}     # a variable of the Secret
 
 # With Redis, any number. Without it, 1 is a single node, and 3, 5 or 7 is a cluster.

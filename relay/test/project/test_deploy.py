@@ -282,6 +282,11 @@ class ChartTests(ChartCase):
         version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
         self.assertEqual(yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"], version)
 
+    def test_image_tag_may_be_a_number(self):
+        objects = self.render(image={"repository": "relay", "tag": 20261229})
+        (container,) = objects["StatefulSet", "relay"]["spec"]["template"]["spec"]["containers"]
+        self.assertEqual(container["image"], "relay:20261229")
+
     def test_nodes_find_each_other_before_they_are_ready(self):
         objects = self.render(replicas=5)
         spec = objects["StatefulSet", "relay"]["spec"]
@@ -355,7 +360,7 @@ class ChartTests(ChartCase):
             ({"listeners": {"admin": {"address": "tcp:1"}}}, "listeners.admin.address is set by the chart"),
             ({"config": {"cluster": {"listen": "tcp:1"}}}, "config.cluster.listen is set by the chart"),
             ({"autoscaling": {"enabled": True}}, "autoscaling needs redis.address"),
-            ({"redis": {"address": "redis://redis.example"}}, "tcp|tls"),
+            ({"image": {"repository": "relay", "tag": 12345678901234567890}}, "put image.tag in quotes"),
             ({"config": {"store": {"kind": "redis"}}}, "set the value redis.address"),
             ({"config": {"listeners": []}}, "config.listeners is set by the chart"),
         ):
@@ -500,6 +505,12 @@ class RedisChartTests(ChartCase):
         objects = self.render(redis=redis_values()["redis"], replicas=2)
         self.assertEqual(objects["Deployment", "relay"]["spec"]["replicas"], 2)
         self.assertNotIn(("HorizontalPodAutoscaler", "relay"), objects)
+
+    def test_address_takes_the_forms_that_relay_does(self):
+        environment = self.secrets | {"REDIS_URL": "rediss://:password@redis.example"}
+        for address in ("redis://redis.example", "rediss://redis.example:6380", {"env": "REDIS_URL"}):
+            config = self.checked(config_text(self.render(redis={"address": address})), environment)
+            self.assertIn("redis.example", config.redis.address)
 
     def test_two_pods_share_redis(self):
         redis = self.started(RedisProcess("--requirepass", self.secrets["REDIS_PASSWORD"]))

@@ -15,6 +15,18 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 
+{{/* The image's tag. Helm reads an unquoted 20261229 as a float, which it would print as 2.0261229e+07. */}}
+{{- define "relay.imageTag" -}}
+{{- $tag := .Values.image.tag | default .Chart.AppVersion -}}
+{{- if not (kindIs "float64" $tag) -}}
+  {{- $tag -}}
+{{- else if lt $tag 1e15 -}}
+  {{- toJson $tag -}}
+{{- else -}}
+  {{- fail "put image.tag in quotes; as a number, it has lost digits" -}}
+{{- end -}}
+{{- end -}}
+
 {{/* "true" if the pods form a Raft cluster, and otherwise empty. */}}
 {{- define "relay.clustered" -}}
 {{- if and (gt (int .Values.replicas) 1) (not .Values.redis.address) }}true{{ end -}}

@@ -39,7 +39,7 @@ spec:
   containers:
     - name: relay
       {{- $repository := required "set image.repository to the image that you built" .Values.image.repository }}
-      image: {{ printf "%s:%v" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+      image: {{ printf "%s:%s" $repository (include "relay.imageTag" .) | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       {{- if and $clustered .Values.nodes }}
       # Replaces the pod's ordinal by its node number.
