@@ -17,6 +17,7 @@ from relay.config.cluster import Cluster
 from relay.config.components import Component
 from relay.config.direct import Direct
 from relay.config.due import DueCluster
+from relay.config.egress_proxy import EgressProxy
 from relay.config.file_store import FileStore
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.history import ChannelHistory, HistoryLimits
@@ -190,6 +191,9 @@ class Config(Section, frozen=True, kw_only=True):
     http_hooks: Annotated[
         tuple[HttpHook, ...], Meta(description="URLs that approve subscriptions and publications, and answer calls")
     ] = ()
+    egress_proxy: Annotated[
+        EgressProxy | None, Meta(description="send the requests to your URLs and collectors through a proxy")
+    ] = None
     handlers: Handlers = Handlers()
     components: Annotated[tuple[Component, ...], Meta(description="Autobahn components that run inside the node")] = ()
     plugin_settings: Annotated[

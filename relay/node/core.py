@@ -74,6 +74,7 @@ class CoreService(NodeService):
         reactor = node.reactor
         self._reactor = reactor
         self._agent: PersistentAgent | None = None
+        self._egress_proxy = config.egress_proxy
         self._runnable_s = math.inf  # The work of starting up does not count as saturation.
         self._next_tick_at: float | None = None
         self._are_queues_open = False
@@ -136,7 +137,7 @@ class CoreService(NodeService):
             # Imported lazily: it adds a sixth to start-up time, and many nodes never make an HTTP request.
             from relay.util.http_agent import PersistentAgent
 
-            self._agent = PersistentAgent(self._reactor)
+            self._agent = PersistentAgent(self._reactor, self._egress_proxy)
         return self._agent
 
     def startService(self) -> None:

@@ -25,7 +25,8 @@ class HttpHookService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         core = node[CoreService]
-        install_http_hooks(core.hub, core.sessions, core.http_client(), HttpAgent(node.reactor))
+        single_try_agent = HttpAgent(node.reactor, proxy=node.config.egress_proxy)
+        install_http_hooks(core.hub, core.sessions, core.http_client(), single_try_agent)
 
 
 def install_http_hooks(hub: Hub, sessions: SessionManager, retrying_agent: IAgent, single_try_agent: IAgent) -> None:

@@ -2,34 +2,106 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NoReturn, cast
 
 from twisted.internet.defer import CancelledError, Deferred, fail
-from twisted.internet.interfaces import IStreamClientEndpoint
+from twisted.internet.endpoints import wrapClientTLS
+from twisted.internet.error import ConnectError, DNSLookupError
+from twisted.internet.interfaces import IProtocol, IProtocolFactory, IPushProducer, IStreamClientEndpoint
+from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
-from twisted.web.client import URI, Agent, HTTPConnectionPool, RequestTransmissionFailed, ResponseNeverReceived
+from twisted.web.client import (
+    URI,
+    Agent,
+    HTTPConnectionPool,
+    ProxyAgent,
+    RequestTransmissionFailed,
+    ResponseNeverReceived,
+)
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IAgentEndpointFactory, IBodyProducer, IResponse
 from zope.interface import implementer
 
 from relay.config._server_address import ServerAddress, TlsParameters, parse_http_url
+from relay.config.addresses import format_host_port
+from relay.config.egress_proxy import EgressProxy
 from relay.util.client_tls import TlsContext
 from relay.util.dialer import dialer_for
+from relay.util.egress_hosts import is_proxied
+from relay.util.http_tunnel import LOGIN_REQUIRED, ProxyError, TunnelEndpoint, refusal
 from relay.util.reactor_interface import IReactor
 
+DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 OLD_SERVERS_MAX: Final = 1024
 """The number of HTTP/1.0 servers that an agent remembers."""
 
 
 @implementer(IAgentEndpointFactory)
-class _Dialers:
-    def __init__(self, reactor: IReactor, tls: TlsContext) -> None:
+class HttpDialers:
+    """Chooses the way to each HTTP server: directly, or through the egress proxy.
+
+    Attributes:
+        proxy_endpoint: The endpoint of the proxy itself, if there is one.
+        proxy_authorization: The value of the header with the proxy's credentials, or "".
+    """
+
+    def __init__(self, reactor: IReactor, tls: TlsContext, proxy: EgressProxy | None) -> None:
         self._reactor = reactor
         self._tls = tls
+        self._proxy = proxy
+        self.proxy_endpoint: IStreamClientEndpoint | None = None
+        self.proxy_authorization = ""
+        if proxy is not None:
+            url = parse_http_url(str(proxy.url))
+            proxy_tls = TlsParameters() if url.scheme == "https" else None
+            address = ServerAddress(url.host, url.port or DEFAULT_PORTS[url.scheme], proxy_tls)
+            self.proxy_endpoint = _ProxyEndpoint(dialer_for(reactor, address))
+            self.proxy_authorization = url.basic_authorization
+
+    def endpoint_for(self, scheme: str, host: str, port: int) -> IStreamClientEndpoint:
+        """Return the endpoint to which to send a request. For a proxied ``http`` URL, that is the proxy itself."""
+        if self.proxy_endpoint is None or not is_proxied(self._proxy, host):
+            return dialer_for(self._reactor, ServerAddress(host, port), self._tls if scheme == "https" else None)
+        if scheme == "http":
+            return self.proxy_endpoint  # Proxies usually allow CONNECT only to port 443.
+
+        authority = format_host_port(host, port)
+        tunnel = TunnelEndpoint(self._reactor, self.proxy_endpoint, authority, self.proxy_authorization)
+        return wrapClientTLS(self._tls.creator_for(host), tunnel, self._reactor)
 
     def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:  # noqa: N802 - Twisted's name
-        address = ServerAddress(uri.host.decode("ascii"), uri.port)
-        return dialer_for(self._reactor, address, self._tls if uri.scheme == b"https" else None)
+        """Return the endpoint for a URL, as ``IAgentEndpointFactory`` requires."""
+        return self.endpoint_for(uri.scheme.decode("ascii"), uri.host.decode("ascii"), uri.port)
+
+
+@implementer(IStreamClientEndpoint)
+class _ProxyEndpoint:
+    """Names the proxy in the errors of its endpoint, which would otherwise seem to be about the server."""
+
+    def __init__(self, endpoint: IStreamClientEndpoint) -> None:
+        self._endpoint = endpoint
+
+    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[IProtocol]:  # noqa: N803 - Twisted's name
+        return self._endpoint.connect(protocolFactory).addErrback(self._name_proxy)
+
+    def _name_proxy(self, failure: Failure) -> NoReturn:
+        failure.trap(ConnectError, DNSLookupError)
+        raise ProxyError(f"cannot be reached: {failure.getErrorMessage()}")
+
+
+class _BodyRefuser(Protocol):
+    """Closes the connection instead of reading a response's body."""
+
+    def connectionMade(self) -> None:
+        cast(IPushProducer, self.transport).stopProducing()
+
+
+def _raise_if_login_refused(response: IResponse) -> IResponse:
+    """Keep the proxy's demand for a login from being taken for the server's answer."""
+    if response.code == LOGIN_REQUIRED:
+        response.deliverBody(_BodyRefuser())
+        raise refusal(response.code)
+    return response
 
 
 @implementer(IAgent)
@@ -39,14 +111,21 @@ class HttpAgent:
     Args:
         tls: The context for ``https`` URLs. By default, the system's CA certificates are trusted.
         pool: Keeps connections for reuse. Without it, every request has a connection of its own.
+        proxy: The egress proxy. Pass it only for URLs that the configuration names: a host that a client or a registry
+            chooses must not be able to reach the proxy's network.
     """
 
     def __init__(
-        self, reactor: IReactor, tls: TlsContext | None = None, pool: HTTPConnectionPool | None = None
+        self,
+        reactor: IReactor,
+        tls: TlsContext | None = None,
+        pool: HTTPConnectionPool | None = None,
+        proxy: EgressProxy | None = None,
     ) -> None:
-        dialers = _Dialers(reactor, tls or TlsContext(TlsParameters()))
-        self._pooled = Agent.usingEndpointFactory(reactor, dialers, pool)
-        self._unpooled = Agent.usingEndpointFactory(reactor, dialers)
+        self._reactor = reactor
+        self._pool = pool
+        self._proxy = proxy
+        self._dialers = HttpDialers(reactor, tls or TlsContext(TlsParameters()), proxy)
         self._old_servers: set[tuple[str, int | None]] = set()
         """The servers that speak HTTP/1.0. They close each connection, but Twisted would try to reuse it."""
 
@@ -69,8 +148,19 @@ class HttpAgent:
             headers.addRawHeader(b"authorization", url.basic_authorization)
 
         server = (url.host, url.port)
-        agent = self._unpooled if server in self._old_servers else self._pooled
-        response: Deferred[IResponse] = agent.request(method, url.without_credentials.encode(), headers, bodyProducer)
+        pool = None if server in self._old_servers else self._pool
+        uri = url.without_credentials.encode()
+        response: Deferred[IResponse]
+        # The proxy's credentials go only into a request that the proxy reads, and never into a tunnel.
+        if url.scheme == "http" and is_proxied(self._proxy, url.host):
+            if self._dialers.proxy_authorization:
+                headers = headers.copy()
+                headers.setRawHeaders(b"proxy-authorization", [self._dialers.proxy_authorization])
+            agent = ProxyAgent(self._dialers.proxy_endpoint, self._reactor, pool)
+            response = agent.request(method, uri, headers, bodyProducer).addCallback(_raise_if_login_refused)
+        else:
+            agent = Agent.usingEndpointFactory(self._reactor, self._dialers, pool)
+            response = agent.request(method, uri, headers, bodyProducer)
         return response.addCallback(self._note_version, server)
 
     def _note_version(self, response: IResponse, server: tuple[str, int | None]) -> IResponse:
@@ -90,11 +180,11 @@ class PersistentAgent:
     IDs by which a receiver can detect duplicates.
     """
 
-    def __init__(self, reactor: IReactor) -> None:
+    def __init__(self, reactor: IReactor, proxy: EgressProxy | None = None) -> None:
         tls = TlsContext(TlsParameters())
         self.pool = HTTPConnectionPool(reactor)
-        self._pooled = HttpAgent(reactor, tls, self.pool)
-        self._unpooled = HttpAgent(reactor, tls)
+        self._pooled = HttpAgent(reactor, tls, self.pool, proxy)
+        self._unpooled = HttpAgent(reactor, tls, proxy=proxy)
 
     def close(self) -> Deferred[None]:
         """Close the idle connections, and keep none for later requests."""

@@ -15,6 +15,7 @@ import msgspec
 
 from relay.bridges.logs.exporter import BatchRejected, LogRecord
 from relay.bridges.registries.http_client import ERROR_BODY_BYTES_MAX, RegistryHttpClient, load_tls_context
+from relay.config.egress_proxy import EgressProxy
 from relay.config.log_export import OtlpLogs
 from relay.errors import Unavailable
 from relay.util.http_fetch import FetchFailed
@@ -32,13 +33,13 @@ class OtlpSink:
         resource: The attributes that describe this process.
     """
 
-    def __init__(self, section: OtlpLogs, reactor: IReactor) -> None:
+    def __init__(self, section: OtlpLogs, reactor: IReactor, proxy: EgressProxy | None = None) -> None:
         self.resource = {"service.name": section.service}
         self._url = str(section.url)
         self._headers = {header.name.encode(): str(header.value).encode() for header in section.headers}
         self._headers[b"Content-Type"] = b"application/json"
         tls = load_tls_context(section.ca, "log.otlp.ca")
-        self._client = RegistryHttpClient(reactor, tls, section.timeout_s, RESPONSE_BYTES_MAX)
+        self._client = RegistryHttpClient(reactor, tls, section.timeout_s, RESPONSE_BYTES_MAX, proxy)
 
     async def send(self, batch: list[LogRecord]) -> None:
         """Send the records in one request, and empty ``batch``. Raises ``Unavailable`` or ``BatchRejected``."""

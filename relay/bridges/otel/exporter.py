@@ -25,7 +25,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 
+from relay.bridges.otel.http_session import create_session
 from relay.config._server_address import parse_http_url
+from relay.config.egress_proxy import EgressProxy
 from relay.config.tracing import Tracing
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
@@ -51,14 +53,15 @@ class Exporter(SpanExporter):
         lost: The number of spans whose export failed.
     """
 
-    def __init__(self, config: Tracing) -> None:
+    def __init__(self, config: Tracing, proxy: EgressProxy | None = None) -> None:
         endpoint = str(config.url)
         headers = None
         if "@" in endpoint:  # The SDK gets any credentials apart from the URL, which it quotes in its errors.
             url = parse_http_url(endpoint)
             endpoint = url.without_credentials
             headers = {"Authorization": url.basic_authorization} if url.basic_authorization else None
-        self._exporter = OTLPSpanExporter(endpoint=endpoint, headers=headers, timeout=config.timeout_s)
+        session = create_session(proxy)
+        self._exporter = OTLPSpanExporter(endpoint=endpoint, headers=headers, timeout=config.timeout_s, session=session)
         self._pause_s = config.pause_s
         self.paused_until = 0.0
         self.dequeued = 0
@@ -128,8 +131,16 @@ class SdkLogHandler(logging.Handler):
 class OtlpPipeline:
     """A tracer with its export pipeline to one collector. ``node`` becomes the ``service.instance.id``."""
 
-    def __init__(self, config: Tracing, reactor: IReactorFromThreads, clock: IReactorTime, node: str, release: str):
-        self.exporter = Exporter(config)
+    def __init__(
+        self,
+        config: Tracing,
+        reactor: IReactorFromThreads,
+        clock: IReactorTime,
+        node: str,
+        release: str,
+        proxy: EgressProxy | None = None,
+    ):
+        self.exporter = Exporter(config, proxy)
         self._clock = clock
         self._reactor = reactor
         self._log_throttle = LogThrottle(clock, LOG_INTERVAL_S)

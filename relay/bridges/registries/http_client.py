@@ -17,6 +17,7 @@ from twisted.web.client import HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
 from relay.config._server_address import TlsParameters
+from relay.config.egress_proxy import EgressProxy
 from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
 from relay.util.client_tls import TlsContext
@@ -50,14 +51,21 @@ def load_tls_context(ca: str, setting: str, protocols: tuple[bytes, ...] = ()) -
 class RegistryHttpClient:
     """An HTTP client that briefly reuses connections and never retries a non-idempotent request."""
 
-    def __init__(self, reactor: IReactor, tls: TlsContext | None, timeout_s: float, bytes_max: int) -> None:
+    def __init__(
+        self,
+        reactor: IReactor,
+        tls: TlsContext | None,
+        timeout_s: float,
+        bytes_max: int,
+        proxy: EgressProxy | None = None,
+    ) -> None:
         self._reactor = reactor
         self._timeout_s = timeout_s
         self._bytes_max = bytes_max
         self._pool = HTTPConnectionPool(reactor)
         self._pool.cachedConnectionTimeout = IDLE_TIMEOUT_S  # type: ignore[assignment]  # twisted's default is whole
         self._pool.maxPersistentPerHost = 64
-        self._agent = HttpAgent(reactor, tls, self._pool)
+        self._agent = HttpAgent(reactor, tls, self._pool, proxy)
 
     async def send(self, method: bytes, url: str, headers: dict[bytes, bytes], body: bytes | None) -> FetchResponse:
         """Send a request and return the response. Raises ``FetchFailed``."""

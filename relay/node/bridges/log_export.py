@@ -32,7 +32,7 @@ class LogExportService(NodeService):
             syslog = SyslogSink(section.syslog, SYSLOG_FORMATS[section.format], reactor)
             self._exporters.append(LogExporter("syslog", syslog, section.syslog.records_max, reactor))
         if section.otlp is not None:
-            self._otlp = OtlpSink(section.otlp, reactor)
+            self._otlp = OtlpSink(section.otlp, reactor, node.config.egress_proxy)
             self._exporters.append(LogExporter("otlp", self._otlp, section.otlp.records_max, reactor))
         self.collectors = (LogExportCollector(self._exporters),)
 

@@ -88,7 +88,8 @@ class TracingService(NodeService):
 
             reactor = self._node.reactor
             process = core.node_id + self._node.process.instance_suffix
-            self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, installed_version()))
+            proxy = self._node.config.egress_proxy
+            self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, installed_version(), proxy))
             self._recorder = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
             self._recorder.install()
 

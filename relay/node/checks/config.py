@@ -23,6 +23,7 @@ from relay.node.checks.auth import check_anonymous, check_authentication
 from relay.node.checks.channels import check_channels
 from relay.node.checks.cluster import check_cluster, check_mesh, check_registry
 from relay.node.checks.components import check_components
+from relay.node.checks.egress_proxy import check_egress_proxy
 from relay.node.checks.key_groups import check_key_groups
 from relay.node.checks.limits import check_limits
 from relay.node.checks.listeners import check_certificates, check_listeners, check_turn
@@ -61,6 +62,7 @@ def problems(config: Config) -> list[str]:
         check_mesh,
         check_registry,
         check_tracing,
+        check_egress_proxy,
         check_limits,
         _check_workers,
         _check_proxy,

@@ -25,18 +25,17 @@ from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, impo
 from relay.bridges.brokers.reconnect import ReconnectingService
 from relay.config import Config
 from relay.config._http_hooks import EndpointSettings
-from relay.config._server_address import ServerAddress, TlsParameters, parse_http_url
+from relay.config._server_address import TlsParameters, parse_http_url
 from relay.config.addresses import format_host_port
 from relay.config.bridges import Bridge, Broker, Route
 from relay.config.webhooks import Webhook
 from relay.errors import Unavailable
 from relay.node.checks.findings import Findings
-from relay.util.client_tls import CertificateRefused
-from relay.util.dialer import dialer_for
+from relay.util.client_tls import CertificateRefused, TlsContext
+from relay.util.http_agent import DEFAULT_PORTS, HttpDialers
 from relay.util.reactor_interface import IReactor
 
 NODE_ID_BYTES: Final = 6
-DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 HANDSHAKE_TIMEOUT_S: Final = 10.0
 
 Trial = tuple[str, Awaitable[Findings]]
@@ -75,10 +74,10 @@ def _create_trials(config: Config, reactor: IReactor) -> Iterator[Trial]:
     }
     for setting, entries in endpoints.items():
         for number, entry in enumerate(entries):
-            yield f"{setting}[{number}].url", _try_url(str(entry.url), reactor)
+            yield f"{setting}[{number}].url", _try_url(str(entry.url), config, reactor)
     for number, issuer in enumerate(config.auth.jwt):
         if issuer.jwks_url:
-            yield f"auth.jwt[{number}].jwks_url", _try_url(str(issuer.jwks_url), reactor)
+            yield f"auth.jwt[{number}].jwks_url", _try_url(str(issuer.jwks_url), config, reactor)
 
 
 async def _try_redis(config: Config, reactor: IReactor) -> Findings:
@@ -117,14 +116,14 @@ async def _try_broker(broker: Broker, reactor: IReactor) -> Findings:
     return Findings(errors=failures) if len(failures) == len(broker.servers) else Findings(warnings=failures)
 
 
-async def _try_url(text: str, reactor: IReactor) -> Findings:
+async def _try_url(text: str, config: Config, reactor: IReactor) -> Findings:
     """Connect to an HTTP server and verify its certificate. A request could have an effect, so none is sent."""
     url = parse_http_url(text)
-    tls = TlsParameters() if url.scheme == "https" else None
     port = url.port or DEFAULT_PORTS[url.scheme]
-    protocol = _Handshake(expects_tls=tls is not None)
+    protocol = _Handshake(expects_tls=url.scheme == "https")
     try:
-        await connectProtocol(dialer_for(reactor, ServerAddress(url.host, port, tls)), protocol)
+        dialers = HttpDialers(reactor, TlsContext(TlsParameters()), config.egress_proxy)
+        await connectProtocol(dialers.endpoint_for(url.scheme, url.host, port), protocol)
         await protocol.finished.addTimeout(HANDSHAKE_TIMEOUT_S, reactor)
     except (OSError, ValueError, ConnectError, ConnectionClosed, SSL.Error, CertificateRefused) as error:
         return Findings([f"cannot connect to {format_host_port(url.host, port)}: {error}"])

@@ -39,6 +39,7 @@ EXCEPTIONS = {
     "relay.bridges.brokers.postgres_session": ({"psycopg"}, "libpq has its own sockets"),
     "relay.bridges.logs.syslog": ({"create_connection", "socket.connect"}, "it writes from a thread"),
     "relay.bridges.otel.exporter": ({"OTLPSpanExporter"}, "the SDK has its own HTTP client"),
+    "relay.bridges.otel.http_session": ({"requests"}, "the SDK has its own HTTP client"),
     "relay.bridges.registries.http_client": ({"OpenerDirector"}, "the reactor is not installed yet"),
     "relay.bridges.registries.node_discovery": ({"socket.connect"}, "it only asks the kernel for a route"),
     "relay.bridges.registries.zookeeper": ({"KazooClient"}, "kazoo has its own sockets"),

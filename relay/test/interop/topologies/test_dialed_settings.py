@@ -30,6 +30,7 @@ from relay.config._markers import DIALED, DIALED_SECRET, has_marker
 from relay.config._server_address import format_endpoint
 from relay.config.loader import schema
 from relay.test.support.faults.private_hosts import PrivateHosts
+from relay.test.support.faults.private_trust import trusting_only
 from relay.test.support.fixtures.tls import Authority
 from relay.test.support.requirements import require
 from relay.test.support.samples.due_frames import frame
@@ -54,7 +55,14 @@ RECOVERY_S_MAX = 22
 
 @attrs.frozen
 class Case:
-    """``certificate`` holds the arguments of ``Authority.issue``, for a case with TLS."""
+    """How the servers are set up.
+
+    Attributes:
+        certificate: The arguments of ``Authority.issue``, for a case with TLS.
+        has_intermediate: An intermediate authority issues the certificates, and both sides trust only its root. The
+            servers demand a certificate of each setting that can send one.
+        uses_system_authorities: No setting or variable names the CA certificates.
+    """
 
     name: str
     host: str = "shop.test"
@@ -63,6 +71,8 @@ class Case:
     certificate: dict | None = attrs.field(default=None, eq=False)
     is_refused: bool = False
     drops_packets: bool = False
+    has_intermediate: bool = False
+    uses_system_authorities: bool = False
 
 
 CASES = (
@@ -70,6 +80,8 @@ CASES = (
     Case("ipv6_only", ip="::1"),
     Case("password", has_password=True),
     Case("ca_bundle", host="shop_api", certificate={"name": "shop", "address": "shop_api"}),
+    Case("chain", certificate={"name": "shop", "address": "shop.test"}, has_intermediate=True),
+    Case("system_authorities", certificate={"name": "shop", "address": "shop.test"}, uses_system_authorities=True),
     Case("other_name", certificate={"name": "shop.test", "address": "other.test"}, is_refused=True),
     Case("other_name_without_alt_name", certificate={"name": "other.test"}, is_refused=True),
     Case("dropped_packets", drops_packets=True),
@@ -79,12 +91,18 @@ TLS_CASES = [case.name for case in CASES if case.certificate]
 
 @attrs.frozen
 class Target:
-    """Writes the address of one recording server in the forms that the settings take."""
+    """Writes the address of one recording server in the forms that the settings take.
+
+    Attributes:
+        ca: The file with the CA certificates, or "" for the system's.
+        own: The paths of the node's own ``certificate`` and ``key``, if the server demands them.
+    """
 
     case: Case
     port: int
     ca: str
     environment: dict
+    own: dict
 
     @property
     def tls(self):
@@ -100,9 +118,14 @@ class Target:
 
     @property
     def endpoint(self):
-        if self.tls:
-            return f"{format_endpoint('tls', self.case.host, self.port)}:trustRoots={self.ca}"
-        return format_endpoint("tcp", self.case.host, self.port)
+        if not self.tls:
+            return format_endpoint("tcp", self.case.host, self.port)
+        options = ([f"trustRoots={self.ca}"] if self.ca else []) + self.own_options("certificate", "privateKey")
+        return ":".join([format_endpoint("tls", self.case.host, self.port), *options])
+
+    def own_options(self, certificate_name, key_name):
+        """Return ``NAME=PATH`` for the node's own certificate and key, if it needs them."""
+        return [f"{certificate_name}={self.own['certificate']}", f"{key_name}={self.own['key']}"] if self.own else []
 
     def url(self, plain, secure, path="", login=True):
         credentials = f"ann:{quote(PASSWORD, safe='')}@" if self.password and login else ""
@@ -118,7 +141,7 @@ class Target:
 
     def broker(self, kind, plain, secure):
         settings = {"kind": kind, "servers": [self.variable(self.url(plain, secure))]}
-        return settings | ({"tls": {"ca": self.ca}} if self.tls else {})
+        return settings | ({"tls": {"ca": self.ca, **self.own}} if self.tls else {})
 
     def bridge(self, kind, plain, secure):
         source = {"name": kind, "topic": "in", "channel": "out"}
@@ -127,9 +150,13 @@ class Target:
     def redis(self, **settings):
         return {"redis": {"ca": self.ca if self.tls else "", **settings}}
 
+    def redis_url(self):
+        query = "&".join(self.own_options("ssl_certfile", "ssl_keyfile"))
+        return self.url("redis", "rediss", query and f"?{query}")
+
     def unused_redis(self):
         """Return the URL of a port that refuses connections."""
-        return attrs.evolve(self, port=free_port()).url("redis", "rediss")
+        return attrs.evolve(self, port=free_port()).redis_url()
 
 
 def greet_as_nats(connection):
@@ -152,11 +179,31 @@ def ask_for_postgres_password(connection):
 
 
 def postgres(target):
-    mode = f"verify-full&sslrootcert={target.ca}" if target.tls else "disable"
-    dsn = target.url("postgresql", "postgresql", f"/app?gssencmode=disable&sslmode={mode}")
+    mode = f"verify-full&sslrootcert={target.ca or 'system'}" if target.tls else "disable"
+    query = "&".join(["gssencmode=disable", f"sslmode={mode}", *target.own_options("sslcert", "sslkey")])
+    dsn = target.url("postgresql", "postgresql", f"/app?{query}")
     if not target.password:
         dsn += "&password=none"
     return {"bridges": [{"kind": "postgres", "dsn": target.variable(dsn), "sources": [{"name": "pg", "topic": "t"}]}]}
+
+
+def redis_sentinel(target):
+    # Sentinels get the client certificate of the primary's address.
+    primary = {"address": target.unused_redis()} if target.own else {}
+    return target.redis(
+        sentinels=[target.host_port], sentinel_tls=target.tls, sentinel_password=target.password, **primary
+    )
+
+
+def tracing(target):
+    for name, path in target.own.items():
+        target.environment[f"OTEL_EXPORTER_OTLP_CLIENT_{name.upper()}"] = path
+    return {"tracing": {"url": target.http(), "one_in": 1, "pause_s": 1}}
+
+
+def egress_proxy(target):
+    webhook = {"name": "proxied", "url": "http://proxied.test/", "secret": SECRET}
+    return {"egress_proxy": {"url": target.http(), "direct": [target.case.host]}, "webhooks": [webhook]}
 
 
 def cluster(**settings):
@@ -181,7 +228,7 @@ def due_locator(**locator):
 
 
 def majula(target, **settings):
-    return {"majula": {"token": SECRET, "tls": {"ca": target.ca}, **settings}}
+    return {"majula": {"token": SECRET, "tls": {"ca": target.ca, **target.own}, **settings}}
 
 
 def proxy(target):
@@ -234,7 +281,8 @@ ROWS = (
     ),
     Row("http_hook", "HttpHook.url", lambda t: {"http_hooks": [{"event": "call", "url": t.http()}]}, "http"),
     Row("webhook", "Webhook.url", lambda t: {"webhooks": [{"name": "app", "url": t.http(), "secret": SECRET}]}, "http"),
-    Row("tracing", "Tracing.url", lambda t: {"tracing": {"url": t.http(), "one_in": 1, "pause_s": 1}}, "http"),
+    Row("tracing", "Tracing.url", tracing, "http"),
+    Row("egress_proxy", "EgressProxy.url", egress_proxy, "http"),
     Row("otlp_logs", "OtlpLogs.url", lambda t: {"log": {"otlp": {"url": t.http(), "ca": t.ca}}}),
     Row(
         "syslog",
@@ -242,12 +290,12 @@ ROWS = (
         lambda t: {"log": {"syslog": {"address": t.variable(t.url("tcp", "tls")), "ca": t.ca}}},
         lacks=NO_PASSWORD,
     ),
-    Row("redis", "Redis.address", lambda t: t.redis(address=t.variable(t.url("redis", "rediss")))),
+    Row("redis", "Redis.address", lambda t: t.redis(address=t.variable(t.redis_url()))),
     Row("redis_seed", "Redis.seeds", lambda t: t.redis(address=t.unused_redis(), seeds=[t.host_port]), "second"),
     Row(
         "redis_sentinel",
         "Redis.sentinels",
-        lambda t: t.redis(sentinels=[t.host_port], sentinel_tls=t.tls, sentinel_password=t.password),
+        redis_sentinel,
         "third",
     ),
     Row("nats", "Bridge.servers", lambda t: t.bridge("nats", "nats", "tls"), before_tls=greet_as_nats),
@@ -326,6 +374,11 @@ ROWS = (
     Row("cluster_search", "Cluster.find", lambda t: cluster(find=[t.host_port]), "member", lacks=LINK),
     Row("mesh_search", "Mesh.find", lambda t: {"mesh": cluster(find=[t.host_port])["cluster"]}, "mesh", lacks=LINK),
 )
+WITH_OWN_CERTIFICATE = {
+    *("tracing", "redis", "redis_seed", "nats", "rabbitmq", "mqtt", "kafka", "postgres", "bus", "teleport"),
+    *("redis_sentinel", "majula_peer", "majula_signaling"),
+}
+"""The rows that can be given a client certificate."""
 NOT_TRIED = {
     "MajulaTarget.address": "Only a linked Majula node makes relay dial it, over plain TCP. See test_dialing_rules.",
 }
@@ -419,6 +472,14 @@ def wait_for(condition, node, timeout_s):
         time.sleep(0.05)
 
 
+def write_own_certificate(directory, issuer):
+    paths = {"certificate": directory / "own.crt", "key": directory / "own.key"}
+    for path, pem in zip(paths.values(), issuer.issue("relay"), strict=True):
+        path.write_bytes(pem)
+        path.chmod(0o600)  # libpq refuses a key that others can read.
+    return {name: str(path) for name, path in paths.items()}
+
+
 @functools.cache
 def run(case, group):
     """Run a node with the settings of a group, until each server has seen how it dials."""
@@ -432,24 +493,31 @@ def run(case, group):
         authority = Authority("the second authority")
         bundle = directory / "bundle.pem"
         bundle.write_bytes(Authority("the first authority").certificate + authority.certificate)
-        tls = case.certificate and server_context(directory, authority.issue(**case.certificate))
+        issuer = Authority("the intermediate", authority) if case.has_intermediate else authority
+        own_certificate = write_own_certificate(directory, issuer)
+        ca = "" if case.uses_system_authorities else str(bundle)
         environment = {"no_proxy": "*"}
-        if group == "http":  # Elsewhere, the variables would hide a ``ca`` setting that has no effect.
-            environment |= dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"), str(bundle))
+        if group == "http" and ca:  # Elsewhere, the variables would hide a ``ca`` setting that has no effect.
+            environment |= dict.fromkeys(("SSL_CERT_FILE", "REQUESTS_CA_BUNDLE"), ca)
 
         servers = {}
         config = {}
         for row in rows:
+            own = own_certificate if case.has_intermediate and row.name in WITH_OWN_CERTIFICATE else {}
+            client_authority = authority if own else None
+            tls = case.certificate and server_context(directory, issuer.issue(**case.certificate), client_authority)
             before_tls = row.before_tls or (row.tls_request if tls else None)
             server = servers[row.name] = RecordingServer(case.ip, tls, before_tls, row.after_tls)
             stack.callback(server.close)
             if case.drops_packets:
                 stack.enter_context(dropping_packets(VANISHED, server.port))
-            config = merge(config, row.configure(Target(case, server.port, str(bundle), environment)))
+            config = merge(config, row.configure(Target(case, server.port, ca, environment, own)))
 
         node = DialingNode(config)
         node.environment = environment
         node.inside = hosts.inside
+        if case.uses_system_authorities:
+            node.inside = lambda command: hosts.inside(trusting_only(bundle, command))
         stack.callback(node.close)
         stack.callback(node.kill)
         node.start()

@@ -1,0 +1,36 @@
+"""Runs Tinyproxy, a forward proxy, on a loopback port."""
+
+from relay.test.support.faults.private_hosts import PrivateHosts
+from relay.test.support.requirements import require
+from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.util.ports import free_port
+
+CONFIG = """
+Port {port}
+Listen 127.0.0.1
+LogLevel Connect
+BasicAuth ann {password}
+ConnectPort {connect_port}
+"""
+
+
+class TinyproxyProcess(ServerProcess):
+    """A proxy for the user ann that allows tunnels only to ``connect_port``. It alone knows the name shop.test."""
+
+    password = "marmot-walrus"
+
+    def __init__(self, connect_port):
+        self._program = require("tinyproxy")
+        super().__init__("tinyproxy")
+        self.port = free_port()
+        self.url = f"http://ann:{self.password}@127.0.0.1:{self.port}"
+        config = CONFIG.format(port=self.port, password=self.password, connect_port=connect_port)
+        (self.folder / "tinyproxy.conf").write_text(config)
+
+    def start(self):
+        """Start the proxy, and wait until it accepts connections."""
+        hosts = PrivateHosts(self.folder)
+        hosts.point({"shop.test": "127.0.0.1"})
+        self.spawn(hosts.inside([self._program, "-d", "-c", "tinyproxy.conf"]))
+        self.wait_until(lambda: is_listening(self.port))
+        return self
