@@ -19,6 +19,7 @@ from relay.config.loader.schema import Path
 from relay.errors import ConfigError
 from relay.node.checks.components import is_classname
 from relay.node.checks.config import problems
+from relay.node.checks.config_sources import code_overlaps
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.singletons import singleton_problems
@@ -40,6 +41,7 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
     check_errors = problems(config)
     plugins, plugin_errors = _import_plugins(config, file)
     check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *_import_components(config)]
+    check_errors += code_overlaps(config)
     check_errors = _without_side_effects(check_errors, bad_paths)
     if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
         errors += located_settings_problems(config, plugins, bad_paths, source)

@@ -15,6 +15,7 @@ from relay.config.auth import Auth
 from relay.config.bridges import Bridge, Bus
 from relay.config.cluster import Cluster
 from relay.config.components import Component
+from relay.config.config_sources import ConfigSource
 from relay.config.direct import Direct
 from relay.config.due import DueCluster
 from relay.config.egress_proxy import EgressProxy
@@ -196,6 +197,9 @@ class Config(Section, frozen=True, kw_only=True):
     ] = None
     handlers: Handlers = Handlers()
     components: Annotated[tuple[Component, ...], Meta(description="Autobahn components that run inside the node")] = ()
+    config_sources: Annotated[
+        tuple[ConfigSource, ...], Meta(description="directories and registry prefixes that `$config` mirrors")
+    ] = ()
     plugin_settings: Annotated[
         dict[str, dict[str, Any]],
         Meta(description="settings of application plugins, by the plugin's name; see docs/guides/plugins.md"),

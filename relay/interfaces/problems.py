@@ -9,6 +9,7 @@ import msgspec
 ProblemKind = Literal[
     "catching-up",
     "clock",
+    "config-source",
     "damage",
     "disk",
     "divergence",

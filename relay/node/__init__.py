@@ -18,6 +18,7 @@ Packages:
     bridges: Brokers, registries, webhooks and OpenTelemetry.
     checks: Configuration and preflight checks.
     cluster: A cluster or mesh. Its ``exchange`` also connects the core to workers, a bus and Redis.
+    config_sources: Directories and registry prefixes that ``$config`` mirrors.
     in_process: Clients that run inside the node.
     local_keys: Keys and elections without a cluster or the Redis store.
     nat: Peer-to-peer connections, tunnels, the reverse proxy and file transfer.

@@ -77,4 +77,8 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
     yield AdminService
     yield ListenersService
     yield from deployment.process.supervisor_services
+    if config.config_sources:
+        from relay.node.config_sources.service import ConfigSourceService
+
+        yield ConfigSourceService
     yield SingletonService

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
     from relay.admin.handlers.config import ConfigFile
+    from relay.cluster.coordination.kv_client import KeyValueClient
     from relay.interfaces import IConnectableNode
     from relay.interfaces.storage import IHistoryCatalog
     from relay.node.deployment import Deployment
@@ -101,6 +102,10 @@ class NodeService(Service):
     def history_catalogs(self) -> Iterable[IHistoryCatalog]:
         """Return the history stores whose data the service holds in this process."""
         return ()
+
+    def key_store(self) -> KeyValueClient | None:
+        """Return the key-value store, if the service has it open in this process."""
+        return None
 
     def drain(self) -> Deferred[None] | None:
         """Finish outstanding work before shutdown. If this returns a Deferred, shutdown waits until it fires."""
@@ -211,6 +216,11 @@ class NodeServices(MultiService):
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the history stores of this process's running services."""
         return [catalog for service in self._services if service.running for catalog in service.history_catalogs()]
+
+    def key_store(self) -> KeyValueClient | None:
+        """Return the key-value store, or None if this process has not opened one."""
+        stores = (service.key_store() for service in self._services)
+        return next((store for store in stores if store is not None), None)
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""

@@ -87,6 +87,28 @@ class KeyValueCatalog(ServiceCatalog, Protocol):
         """Return the value of ``key``, or None if it does not exist."""
 
 
+class VersionedKey(msgspec.Struct, frozen=True):
+    """A key of a registry. ``suffix`` is the part of its name after the prefix that was asked for."""
+
+    suffix: str
+    value: bytes
+    version: int
+
+
+@runtime_checkable
+class DocumentCatalog(KeyValueCatalog, Protocol):
+    """A key-value store whose keys can be listed and changed."""
+
+    async def read_prefix(self, prefix: str) -> list[VersionedKey]:
+        """Return all keys that start with ``prefix``, which ends with a slash."""
+
+    async def replace(self, key: str, value: bytes | None, version: int) -> bool:
+        """Set ``key``, or delete it if ``value`` is None, and return True. If it is not at ``version``, return False.
+
+        A key that does not exist is at version 0.
+        """
+
+
 @runtime_checkable
 class RecordCatalog(ServiceCatalog, Protocol):
     """A registry that can also hold entries in another application's format."""

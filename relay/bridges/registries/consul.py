@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, log, record_at, record_of, to_instances
+from relay.bridges.registries.base import Instance, Record, VersionedKey, log, record_at, record_of, to_instances
 from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
@@ -47,8 +47,14 @@ class _Health(msgspec.Struct, rename="pascal"):
     service: _Service
 
 
+class _Key(msgspec.Struct, rename="pascal"):
+    key: str
+    modify_index: int
+    value: bytes | None = None
+
+
 class Consul:
-    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Consul.
+    """A ``DocumentCatalog`` and ``RecordCatalog`` backed by Consul.
 
     The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
     """
@@ -124,6 +130,20 @@ class Consul:
         path = f"/v1/kv/{quote(key.lstrip('/'))}?raw=true"
         response = await self._servers.request(b"GET", path, self._headers, allowed_statuses=(NOT_FOUND,))
         return None if response.status == NOT_FOUND else response.body
+
+    async def read_prefix(self, prefix: str) -> list[VersionedKey]:
+        """Return all keys that start with ``prefix``, which ends with a slash."""
+        prefix = prefix.lstrip("/")
+        path = f"/v1/kv/{quote(prefix)}?recurse=true&consistent=true"
+        response = await self._servers.request(b"GET", path, self._headers, allowed_statuses=(NOT_FOUND,))
+        keys = [] if response.status == NOT_FOUND else decode_response(response, list[_Key])
+        return [VersionedKey(key.key.removeprefix(prefix), key.value or b"", key.modify_index) for key in keys]
+
+    async def replace(self, key: str, value: bytes | None, version: int) -> bool:
+        """Set or delete ``key`` if it is at ``version``, and return whether it was."""
+        path = f"/v1/kv/{quote(key.lstrip('/'))}?cas={version}"
+        response = await self._servers.request(b"DELETE" if value is None else b"PUT", path, self._headers, value)
+        return decode_response(response, bool)
 
     async def close(self) -> None:
         """Close all connections."""

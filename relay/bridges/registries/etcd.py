@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, record_of, to_instances
+from relay.bridges.registries.base import Instance, Record, VersionedKey, record_of, to_instances
 from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -24,12 +24,19 @@ T = TypeVar("T")
 
 
 class _Pair(msgspec.Struct):
+    key: bytes = b""
     value: bytes = b""
+    mod_revision: Annotated[str, msgspec.Meta(pattern=r"^[0-9]{1,19}\Z")] = "0"
 
 
 class _Range(msgspec.Struct):
     header: dict[str, object]
     kvs: list[_Pair] = []
+
+
+class _Transaction(msgspec.Struct):
+    header: dict[str, object]
+    succeeded: bool = False
 
 
 class _Lease(msgspec.Struct):
@@ -49,7 +56,7 @@ class _Token(msgspec.Struct):
 
 
 class Etcd:
-    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by etcd.
+    """A ``DocumentCatalog`` and ``RecordCatalog`` backed by etcd.
 
     The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
     """
@@ -106,6 +113,23 @@ class Etcd:
         """Return the value of ``key``, or None if it does not exist."""
         response = await self._call("kv/range", {"key": key.encode()}, _Range)
         return response.kvs[0].value if response.kvs else None
+
+    async def read_prefix(self, prefix: str) -> list[VersionedKey]:
+        """Return all keys that start with ``prefix``, which ends with a slash."""
+        start = prefix.encode()
+        response = await self._call("kv/range", {"key": start, "range_end": start[:-1] + b"0"}, _Range)
+        return [
+            VersionedKey(pair.key[len(start) :].decode(errors="surrogateescape"), pair.value, int(pair.mod_revision))
+            for pair in response.kvs
+        ]
+
+    async def replace(self, key: str, value: bytes | None, version: int) -> bool:
+        """Set or delete ``key`` if it is at ``version``, and return whether it was."""
+        name = {"key": key.encode()}
+        is_unchanged = name | {"target": "MOD", "result": "EQUAL", "mod_revision": str(version)}
+        change = {"request_delete_range": name} if value is None else {"request_put": name | {"value": value}}
+        response = await self._call("kv/txn", {"compare": [is_unchanged], "success": [change]}, _Transaction)
+        return response.succeeded
 
     async def close(self) -> None:
         """Close all connections."""

@@ -36,6 +36,7 @@ from relay.config.loader.paths import expand_all_paths
 from relay.config.loader.paths import resolve_file_path as expand_path
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.loader.schema import Path, dotted
+from relay.config.loader.source_overlap import source_overlaps
 from relay.config.registry import Registry
 from relay.config.types import SecretRef, Sent
 from relay.dialects.registry import protocols
@@ -61,7 +62,10 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration and resolve its secrets. Raises ``ConfigError`` for the first error."""
     config = read(path, environ)
     try:
-        return follow_secrets(expand_all_paths(config, environ, os.path.dirname(path or "")), environ)
+        config = expand_all_paths(config, environ, os.path.dirname(path or ""))
+        for _, message in source_overlaps(config, path):
+            raise ConfigError(message)
+        return follow_secrets(config, environ)
     except ConfigError as error:
         raise ConfigError(f"{path or 'the environment'}: {error}") from None
 
@@ -183,6 +187,8 @@ def review(
             report(setting_path, str(error))
             return SecretText("")
 
+    for setting_path, message in source_overlaps(config, path):
+        report(setting_path, message)
     resolved = _resolve_references(config, follow, lambda at, reason: report(at, f"{dotted(at)}: {reason}"))
     return resolved, problems, invalid_paths, source
 

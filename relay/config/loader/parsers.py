@@ -121,10 +121,15 @@ def read_text(path: str, bytes_max: int, what: str, _errors: str = "strict") -> 
         raise ConfigError(f"{what}: {getattr(error, 'strerror', None) or error}") from None
     if len(data) > bytes_max:
         raise ConfigError(f"{what}: the file has more than {bytes_max} bytes")
+    return decode_text(data, what, _errors)
+
+
+def decode_text(data: bytes, what: str, errors: str = "strict") -> str:
+    """Decode the content of a text file. Raises ``ConfigError``, with ``what`` as the prefix."""
     # Some Windows editors write UTF-16, always with a byte order mark.
     encoding = "utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
     try:
-        return data.decode(encoding, _errors)
+        return data.decode(encoding, errors)
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"{what}: not UTF-8 (byte {error.start}, line {line}); save the file as UTF-8") from None

@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.bridges.registries.base import Poller, ServiceCatalog, ServiceDirectory, servers_of
+from relay.bridges.registries.base import DocumentCatalog, Poller, ServiceCatalog, ServiceDirectory, servers_of
 from relay.bridges.registries.http_client import RegistryHttpClient, RegistryServers, load_tls_context
 from relay.bridges.registries.kubernetes import Kubernetes
 from relay.bridges.registries.node_discovery import CatalogNodeDiscovery
@@ -68,6 +68,11 @@ class RegistryService(NodeService):
     def node_discovery(self, name: str) -> IRegistry:
         """Return the discovery backend for the mesh or cluster called ``name``."""
         return CatalogNodeDiscovery(self._section, self._catalog, name, self._reactor)
+
+    def documents(self) -> DocumentCatalog:
+        """Return the registry's keys. Only etcd and Consul have these."""
+        assert isinstance(self._catalog, DocumentCatalog)
+        return self._catalog
 
     def startService(self) -> None:
         """Start polling the registry."""

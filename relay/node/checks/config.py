@@ -23,6 +23,7 @@ from relay.node.checks.auth import check_anonymous, check_authentication
 from relay.node.checks.channels import check_channels
 from relay.node.checks.cluster import check_cluster, check_mesh, check_registry
 from relay.node.checks.components import check_components
+from relay.node.checks.config_sources import check_config_sources
 from relay.node.checks.egress_proxy import check_egress_proxy
 from relay.node.checks.key_groups import check_key_groups
 from relay.node.checks.limits import check_limits
@@ -74,6 +75,7 @@ def problems(config: Config) -> list[str]:
         _check_standby_listeners,
         check_log_export,
         check_components,
+        check_config_sources,
     )
     for run_check in checks:
         messages += run_check(config)

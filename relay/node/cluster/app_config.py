@@ -9,13 +9,13 @@ Procedures:
 
 Entries are stored under the key ``relay.config.REALM/NAME``. A client needs permission to call the procedure. It also
 needs the ``subscribe`` permission on ``config.NAME`` to read an entry, and the ``publish`` permission on that name to
-write it.
+write it. ``relay.node.config_sources`` mirrors entries from outside.
 """
 
 from __future__ import annotations
 
 import tomllib
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 from xml.etree import ElementTree
@@ -27,10 +27,13 @@ from twisted.internet.defer import Deferred
 
 from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import Compare, Delete, Event, Put, Txn
-from relay.config.loader.parsers import parse_json, parse_yaml
+from relay.cluster.kv.commands import Compare, Delete, Event, Put, Result, Step, Txn
+from relay.config.config_sources import ConfigSource
+from relay.config.loader.parsers import describe_yaml_error, parse_json, parse_yaml
 from relay.core.authorization import consult_authorizer, require
 from relay.core.sessions.session import Session
+from relay.node.config_sources.documents import Format as Format
+from relay.node.config_sources.records import MirroredEntries, record_key
 from relay.node.workers.forwarded_caller import ForwardedCaller
 from relay.wire.names import check_name
 
@@ -51,8 +54,6 @@ _PARSE_ERRORS: Final = (
     errors.ConfigError,
 )
 
-Format = Literal["json", "yaml", "toml", "xml", "text"]
-
 
 class ConfigName(msgspec.Struct, forbid_unknown_fields=True):
     """A request that names a configuration entry."""
@@ -68,13 +69,24 @@ class StoredConfig(msgspec.Struct, frozen=True):
     value: Any = None
 
 
-def encode_entry(text: str, text_format: Format) -> bytes:
-    """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid."""
+def entry_key(realm: str, name: str) -> str:
+    """Return the key in which an entry is stored."""
+    return f"{KEYS}{quote(realm, safe='')}/{name}"
+
+
+def encode_entry(text: str, text_format: Format, *, quotes_text: bool = True) -> bytes:
+    """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid.
+
+    Turn ``quotes_text`` off if the error is for the log, because the faulty line may hold a secret.
+    """
     try:
         value = _PARSERS[text_format](text)
         return msgspec.json.encode(StoredConfig(text_format, text, value))
     except _PARSE_ERRORS as error:
         problem = " ".join(str(error).split()).lstrip(": ")
+        if not quotes_text and isinstance(error, yaml.MarkedYAMLError):
+            line = "" if error.problem_mark is None else f" (line {error.problem_mark.line + 1})"
+            problem = describe_yaml_error(error, text) + line
         raise errors.BadBody(f"text: not {text_format}: {problem}") from None
 
 
@@ -132,10 +144,14 @@ class AppConfig:
     Args:
         in_thread: Runs a function in a thread. It is used for parsing, because a long YAML text could otherwise block
             the reactor for longer than the Raft election timeout.
+        sources: The sources that this node has configured.
     """
 
-    def __init__(self, keys: KeyValueClient, in_thread: Callable[..., Awaitable[bytes]]) -> None:
+    def __init__(
+        self, keys: KeyValueClient, in_thread: Callable[..., Awaitable[bytes]], sources: Sequence[ConfigSource] = ()
+    ) -> None:
         self._keys = keys
+        self._mirrored = MirroredEntries(sources)
         self._in_thread = in_thread
         self._waiters: dict[str, set[Deferred[None]]] = {}
         self._is_listening = False
@@ -155,8 +171,10 @@ class AppConfig:
         """
         key = await _authorized_key(ctx, name, "publish")
         compare = () if revision is None else (Compare(key, "mod", "=", revision),)
+        realm = ctx.session.realm.name
+        self._mirrored.check_name(self._keys.state, realm, name)
         entry = await self._in_thread(encode_entry, text, format)
-        result = await self._keys.execute(Txn((Put(key, entry),), compare))
+        result = await self._change(realm, name, (Put(key, entry),), compare)
         if not result.succeeded:
             raise errors.Conflict(f"{name} is not at revision {revision}: get it again")
         return {"revision": result.revision}
@@ -165,8 +183,28 @@ class AppConfig:
     async def delete(self, ctx: app.Context, request: ConfigName) -> dict[str, bool]:
         """Delete an entry and report whether it existed."""
         key = await _authorized_key(ctx, request.name, "publish")
-        result = await self._keys.execute(Txn((Delete(key),)))
+        realm = ctx.session.realm.name
+        steps: tuple[Step, ...] = (Delete(key),)
+        record = record_key(realm, request.name)
+        has_record = self._keys.state.keys.get(record) is not None
+        if has_record and not self._mirrored.is_mirrored(self._keys.state, realm, request.name):
+            steps += (Delete(record),)  # It is left over from a source that has been removed.
+
+        result = await self._change(realm, request.name, steps, ())
+        if not result.succeeded:
+            raise errors.Conflict(f"the source of {request.name} has just changed it; try again")
         return {"deleted": bool(result.outputs[0])}
+
+    async def _change(self, realm: str, name: str, steps: tuple[Step, ...], compare: tuple[Compare, ...]) -> Result:
+        """Run a transaction on an entry, or raise ``Denied`` if a read-only source would undo it."""
+        self._mirrored.check_change(self._keys.state, realm, name)
+        if self._mirrored.is_under_read_only_source(realm, name):
+            # The mirror may have taken the entry over in a transaction that this node has not applied yet.
+            compare += (Compare(record_key(realm, name), "version", "=", 0),)
+        result = await self._keys.execute(Txn(steps, compare))
+        if not result.succeeded:
+            self._mirrored.check_change(self._keys.state, realm, name)
+        return result
 
     @app.pull
     async def get(self, ctx: app.Context, request: ConfigName) -> dict[str, object]:
@@ -244,4 +282,4 @@ async def _authorized_key(ctx: app.Context, name: str, action: Literal["publish"
     """Return the storage key for ``name``. Raise ``BadName`` if it is invalid, or ``Denied`` without permission."""
     check_name(f"config.{name}")
     await check_channel(ctx.session, action, f"config.{name}")
-    return f"{KEYS}{quote(ctx.session.realm.name, safe='')}/{name}"
+    return entry_key(ctx.session.realm.name, name)

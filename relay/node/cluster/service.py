@@ -280,7 +280,7 @@ class ClusterNodeService(NodeService):
         self._key_groups.start()
 
         in_thread = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
-        self._core.application.add(AppConfig(self._coordination.keys, in_thread), own=True)
+        self._core.application.add(AppConfig(self._coordination.keys, in_thread, self._config.config_sources), own=True)
         self._backups = BackupProcedures(
             self._config,
             self._coordination.keys,
@@ -343,6 +343,10 @@ class ClusterNodeService(NodeService):
             yield from self._key_groups.problems()
         if self.stores is not None:
             yield from self.stores.problems()
+
+    def key_store(self) -> KeyValueClient | None:
+        """Return the cluster's key-value store, once its Raft group runs."""
+        return self._coordination.keys
 
     def history_catalogs(self) -> Iterator[IHistoryCatalog]:
         """Yield the stores of cluster histories that are on this node."""

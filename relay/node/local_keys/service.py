@@ -23,6 +23,7 @@ from relay.wire import key_groups
 from relay.wire.key_groups import DEFAULT_GROUP
 
 if TYPE_CHECKING:
+    from relay.cluster.coordination.kv_client import KeyValueClient
     from relay.core.rpc.system_access import SystemProcedureGuard
     from relay.core.sessions.session import Session
     from relay.node.local_keys.store import LocalKeyGroup, LocalKeyValueStore
@@ -89,6 +90,10 @@ class LocalKeyValueService(NodeService):
             self._damage[group] = damage
             log.error("{damage} ({error})", damage=damage, error=str(error))
             raise Unavailable(damage) from None
+
+    def key_store(self) -> KeyValueClient | None:
+        """Return the store, if a call has opened it."""
+        return None if self._store is None else self._store.client
 
     def problems(self) -> Iterator[Problem]:
         """Report the damaged files."""

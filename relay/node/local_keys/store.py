@@ -38,7 +38,9 @@ class LocalKeyValueStore:
         core = node[CoreService]
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
-        core.provide(AppConfig(client, partial(deferToThreadPool, node.reactor, node.reactor.getThreadPool())))
+        in_thread = partial(deferToThreadPool, node.reactor, node.reactor.getThreadPool())
+        core.provide(AppConfig(client, in_thread, node.config.config_sources))
+        self.client = client
 
     def close(self) -> Deferred[None]:
         """Stop expiring leases, and close the file."""

@@ -63,7 +63,8 @@ class RedisKeyValueStore:
             core.hub.system_procedure_guards[prefix] = create_guard(core.hub, prefix, config.api)
         core.provide(KeyValueProcedures(self.client))
         core.provide(ClusterProcedures(self.client, self._describe))
-        core.provide(AppConfig(self.client, partial(deferToThreadPool, reactor, reactor.getThreadPool())))
+        in_thread = partial(deferToThreadPool, reactor, reactor.getThreadPool())
+        core.provide(AppConfig(self.client, in_thread, node.config.config_sources))
 
         self.logs = [self.log]
         self._groups = [self._open_group(node, roster, settings) for settings in node.config.key_groups]

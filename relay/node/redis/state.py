@@ -17,6 +17,7 @@ from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.config import Config
 from relay.core.collaborators import HubCollaborators
@@ -192,6 +193,10 @@ class RedisStateService(NodeService):
         """Review the connections and subscriptions."""
         self._membership.check_connections()
         self._history_interest.review()
+
+    def key_store(self) -> KeyValueClient:
+        """Return this process's replica of the key-value store."""
+        return self.keys.client
 
     def problems(self) -> Iterator[Problem]:
         """Report that the process is cut off, or that the store does not work, for example because of an ACL."""

@@ -135,8 +135,8 @@ class Campaign:
     async def _start(self, deployment: Deployment) -> None:
         await deployment.prepare()
         names = [name for name in deployment.workloads if name != "holders" or not self._why_missing("plugin")]
-        if not has_key_groups(self.options.nodes_python):
-            names = [name for name in names if name != "key_groups"]
+        if not has_key_groups(self.options.nodes_python):  # Sources of configuration came with the same version.
+            names = [name for name in names if name not in ("key_groups", "documents")]
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()

@@ -19,6 +19,7 @@ from relay.test.campaigns.faults import (
     redis_faults,
     session_faults,
 )
+from relay.test.campaigns.faults.config_documents import ConfigDocuments
 from relay.test.campaigns.faults.data_faults import TARGETS
 from relay.test.campaigns.faults.deployment import Deployment, SingleNode, Workers
 from relay.test.campaigns.faults.holders import Holders
@@ -68,6 +69,7 @@ WORKLOADS: Final = {
     "broadcasts": Broadcasts,
     "jobs": Jobs,
     "retained": RetainedValues,
+    "documents": ConfigDocuments,
     "terms": Terms,
 }
 

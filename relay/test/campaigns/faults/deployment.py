@@ -56,6 +56,7 @@ class Deployment:
         "broadcasts",
         "jobs",
         "retained",
+        "documents",
     )
     size = 3
     takeover_s = 0.0

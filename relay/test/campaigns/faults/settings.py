@@ -38,6 +38,6 @@ RULES: Final = {
     "auth": {
         "order": ["jwt", "anonymous"],
         "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],
-        "anonymous": {"permissions": {**_ALLOWED, "call": ["$admin.**", "$raft.**", "$keys.**"]}},
+        "anonymous": {"permissions": {**_ALLOWED, "call": ["$admin.**", "$raft.**", "$keys.**", "$config.**"]}},
     },
 }

@@ -1,0 +1,168 @@
+"""A directory as a source of documents.
+
+Hidden files, and files without a known suffix, are not documents. That leaves out editors' backups, ``.git``, and the
+``..data`` of a Kubernetes ConfigMap. Symbolic links are followed only within the directory.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from twisted.internet import defer
+from twisted.internet.threads import deferToThreadPool
+
+from relay.node.config_sources.documents import DOCUMENTS_MAX, FORMATS, Document, DocumentError, SourceError
+from relay.util.atomic_write import atomic_write, sync_directory
+from relay.util.reactor_interface import IReactor
+
+T = TypeVar("T")
+
+FILE_BYTES_MAX: Final = 262_144
+BYTES_MAX: Final = 4_194_304
+FILES_MAX: Final = 10_000
+"""How many files and directories are looked at, including those that are not documents."""
+TIMEOUT_S: Final = 10.0
+MARKER: Final = ".relay-source"
+
+
+class DirectorySource:
+    """Reads and writes the files in a thread, because the directory may be on a slow network file system."""
+
+    def __init__(self, directory: str, reactor: IReactor) -> None:
+        self._directory = os.path.abspath(directory)
+        self._reactor = reactor
+        self._is_busy = False
+
+    async def read(self) -> list[Document]:
+        """Return all documents."""
+        return await self._in_thread(_read_all)
+
+    async def is_missing(self, path: str) -> bool:
+        """Return whether the file is gone, although the directory is there."""
+        return await self._in_thread(lambda root: not os.path.lexists(root / path))
+
+    async def write(self, path: str, data: bytes, previous: Document | None) -> bool:
+        """Replace or create a file, unless it has changed."""
+        return await self._in_thread(_replace, path, data, previous)
+
+    async def delete(self, previous: Document) -> bool:
+        """Delete a file, unless it has changed."""
+        return await self._in_thread(_replace, previous.path, None, previous)
+
+    async def identity(self) -> str:
+        """Return the token that tells this directory from that of another node. A directory without one gets one."""
+        return await self._in_thread(_read_or_create_marker)
+
+    async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Call ``function`` with the directory's real path. A file system that hangs can hold only one thread."""
+        if self._is_busy:
+            raise SourceError("the directory does not respond")
+
+        def run() -> T:
+            try:
+                root = Path(os.path.realpath(self._directory))
+                if not stat.S_ISDIR(root.stat().st_mode):
+                    raise SourceError("it is not a directory")
+                return function(root, *arguments)
+            except OSError as error:
+                raise SourceError(f"the directory cannot be used: {error.strerror}") from None
+            finally:
+                self._is_busy = False
+
+        self._is_busy = True
+        running = deferToThreadPool(self._reactor, self._reactor.getThreadPool(), run)
+        try:
+            return await running.addTimeout(TIMEOUT_S, self._reactor)
+        except defer.TimeoutError:
+            raise SourceError("the directory does not respond") from None
+
+
+def _read_all(root: Path) -> list[Document]:
+    documents = []
+    size = 0
+    for path in _document_paths(root):
+        documents.append(_read_document(root, path))
+        size += len(documents[-1].data)
+        if len(documents) > DOCUMENTS_MAX or size > BYTES_MAX:
+            raise SourceError(f"it has more than {DOCUMENTS_MAX} documents or {BYTES_MAX} bytes; split it")
+    return documents
+
+
+def _document_paths(root: Path) -> Iterator[str]:
+    pending: list[tuple[Path, tuple[Path, ...]]] = [(root, ())]
+    count = 0
+    while pending:
+        directory, ancestors = pending.pop()
+        target = Path(os.path.realpath(directory))
+        if not target.is_relative_to(root) or target in ancestors:
+            continue
+        for name in os.listdir(directory):
+            count += 1
+            if count > FILES_MAX:
+                raise SourceError(f"it has more than {FILES_MAX} files; give the documents a directory of their own")
+            child = directory / name
+            if name.startswith("."):
+                continue
+            if os.path.isdir(child):
+                pending.append((child, (*ancestors, target)))
+            elif child.suffix.lower() in FORMATS:
+                yield child.relative_to(root).as_posix()
+
+
+def _read_document(root: Path, path: str) -> Document:
+    target = Path(os.path.realpath(root / path))
+    if not target.is_relative_to(root):
+        return Document(path, error="it is a link that leads out of the directory; copy the file instead")
+    try:
+        if not stat.S_ISREG(target.stat().st_mode):
+            return Document(path, error="it is not a regular file")
+        with target.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        return Document(path, error=f"it cannot be read: {error.strerror}")
+    if len(data) > FILE_BYTES_MAX:
+        return Document(path, error=f"it has more than {FILE_BYTES_MAX} bytes; split it")
+    return Document(path, data)
+
+
+def _replace(root: Path, path: str, data: bytes | None, previous: Document | None) -> bool:
+    """Write ``data`` to a file, or delete the file if it is None. Return False if the file is not ``previous``."""
+    location = root / path
+    target = Path(os.path.realpath(location))
+    if not target.is_relative_to(root) or not Path(os.path.realpath(location.parent)).is_relative_to(root):
+        raise DocumentError("its path leads out of the directory")
+    if previous is None and os.path.lexists(location):
+        raise DocumentError("its path is taken; rename the entry or the file")
+    if previous is not None and _read_document(root, path) != previous:
+        return False
+
+    try:
+        if data is None:
+            location.unlink()
+            sync_directory(location.parent)
+        else:
+            atomic_write(target, data, mode=0o666 if previous is None else stat.S_IMODE(target.stat().st_mode))
+    except OSError as error:
+        raise DocumentError(f"it cannot be written: {error.strerror}") from None
+    return True
+
+
+def _read_or_create_marker(root: Path) -> str:
+    marker = root / MARKER
+    if not marker.exists():
+        # A link cannot replace a file, so all nodes that share the directory read the same, complete token.
+        token = os.urandom(8).hex()
+        temporary = root / f"{MARKER}.{token}"
+        atomic_write(temporary, f"{token}\n".encode())
+        try:
+            with contextlib.suppress(FileExistsError):
+                os.link(temporary, marker)
+        finally:
+            temporary.unlink()
+        sync_directory(root)
+    return _read_document(root, MARKER).data.decode("utf-8-sig", "replace").strip()

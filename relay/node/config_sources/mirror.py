@@ -1,0 +1,256 @@
+"""Compares the documents of a source with their entries, and copies what has changed.
+
+``$config`` writes only to the store, so a client's change does not wait for the source, and survives its outage. An
+entry's ``Record`` says what both sides last agreed on, which shows which of them has changed since. If both have, the
+source wins.
+
+An election can briefly have two leaders. That does no harm: each round reads the store *before* the source, and every
+write is conditional on what the round has read. A process that resumes after a pause thus cannot write an old version.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+from twisted.logger import Logger
+
+from relay import errors
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.commands import Compare, Delete, Pair, Put, Step, Txn
+from relay.config.config_sources import ConfigSource
+from relay.config.loader.parsers import decode_text
+from relay.node.cluster.app_config import TEXT_LETTERS_MAX, encode_entry, entry_key
+from relay.node.config_sources.documents import Document, DocumentError, Format, Source, path_for
+from relay.node.config_sources.records import Record, decode_record, record_key
+from relay.wire.names import check_name
+
+log = Logger(namespace="relay.config_sources")
+
+SENT_MAX: Final = 16
+_PAGE_KEYS: Final = 1000
+_PAGE_BYTES: Final = 1 << 30
+"""The pages only refer to the store's values, so their size does not matter."""
+
+
+class _Content(msgspec.Struct, frozen=True):
+    """The part of a document or a stored entry that is compared."""
+
+    format: Format
+    text: str
+
+    @property
+    def digest(self) -> str:
+        return hashlib.sha256(f"{self.format}\0{self.text}".encode()).hexdigest()[:32]
+
+
+@attrs.frozen
+class _Item:
+    """All that one round has read about one name, which does not include the source's prefix."""
+
+    name: str
+    documents: tuple[Document, ...]
+    entry: Pair | None
+    record: Pair | None
+
+
+@attrs.frozen
+class Fault:
+    """Why an entry is not mirrored. ``path`` is that of its document, or "" if it has none."""
+
+    path: str
+    reason: str
+
+
+class Mirror:
+    """Mirrors one source for as long as this process leads its election.
+
+    Attributes:
+        faults: The entries that keep their last good value, by name.
+    """
+
+    def __init__(
+        self, section: ConfigSource, source: Source, keys: KeyValueClient, in_thread: Callable[..., Awaitable[bytes]]
+    ) -> None:
+        self._section = section
+        self._source = source
+        self._keys = keys
+        self._in_thread = in_thread
+        self._previous_documents: dict[str, tuple[Document, ...]] | None = None
+        self._finished: dict[str, _Item] = {}
+        """The items for which nothing can be done until they change."""
+        self.faults: dict[str, Fault] = {}
+
+    async def run_round(self) -> bool:
+        """Copy the changes, and return whether some documents were still changing.
+
+        Raises ``SourceError``, or ``RelayError`` if the store fails.
+        """
+        await self._keys.read_barrier()
+        realm = self._section.realm
+        entries = dict(self._pairs_under(entry_key(realm, self._full_name(""))))
+        records = dict(self._pairs_under(record_key(realm, self._full_name(""))))
+
+        documents: dict[str, tuple[Document, ...]] = {}
+        for document in sorted(await self._source.read(), key=lambda document: document.path):
+            documents[document.name] = (*documents.get(document.name, ()), document)
+        previous_documents, self._previous_documents = self._previous_documents, documents
+        if previous_documents is None:
+            return True
+
+        names = {*documents, *entries, *records}
+        self._finished = {name: item for name, item in self._finished.items() if name in names}
+        self.faults = {name: fault for name, fault in self.faults.items() if name in names}
+        for name in sorted(names):
+            item = _Item(name, documents.get(name, ()), entries.get(name), records.get(name))
+            # An editor may truncate or remove a file before it writes it, so a version counts once it is read twice.
+            if item.documents == previous_documents.get(name, ()) and item != self._finished.get(name):
+                await self._mirror_or_report(item)
+        return documents != previous_documents
+
+    def _pairs_under(self, prefix: str) -> Iterator[tuple[str, Pair]]:
+        start = ""
+        while True:
+            pairs, start = self._keys.range(prefix, start, None, _PAGE_KEYS, _PAGE_BYTES)
+            yield from ((pair.key.removeprefix(prefix), pair) for pair in pairs)
+            if not start:
+                return
+
+    async def _mirror_or_report(self, item: _Item) -> None:
+        self._finished.pop(item.name, None)
+        try:
+            await self._mirror(item)
+        except errors.BadBody as error:
+            self._finished[item.name] = item
+            self._report(item, str(error))
+        except (DocumentError, errors.Full, errors.LimitExceeded) as error:
+            self._report(item, str(error))
+        else:
+            self.faults.pop(item.name, None)
+
+    def _report(self, item: _Item, reason: str) -> None:
+        fault = Fault(item.documents[0].path if item.documents else "", reason)
+        if fault != self.faults.get(item.name):
+            subject = fault.path or self._full_name(item.name)
+            log.error("{subject!r} is not mirrored: {reason}", subject=subject, reason=reason)
+        self.faults[item.name] = fault
+
+    async def _mirror(self, item: _Item) -> None:
+        """Take the one step that brings a document and its entry closer. The next round takes any further step."""
+        record = replace(decode_record(item.record), prefix=self._section.prefix, is_writable=self._section.writable)
+        document = self._content_of_document(item)
+        entry = None if item.entry is None else msgspec.json.decode(item.entry.value, type=_Content)
+        document_digest = "" if document is None else document.digest
+        entry_digest = "" if entry is None else entry.digest
+
+        if document_digest == entry_digest:
+            await self._finish(item, _agreed(record, item, entry_digest))
+            return
+        if item.record is None and document is not None and entry is not None:
+            raise DocumentError(f"a client has stored another {self._full_name(item.name)}; delete one of the two")
+
+        has_source_changed = document_digest not in (record.digest if record.path else "", *record.sent)
+        has_entry_changed = entry_digest != record.digest or bool(record.sent)
+        if self._section.writable and not has_source_changed:
+            if has_entry_changed:
+                await self._write_back(item, record, entry)
+            else:
+                await self._finish(item, record)
+        elif document is not None:
+            await self._import(item, record, document, has_entry_changed)
+        else:
+            await self._follow_deletion(item, record, has_entry_changed)
+
+    def _content_of_document(self, item: _Item) -> _Content | None:
+        """Return the content of the item's document, or None if it has none. Raises ``BadBody``."""
+        if not item.documents:
+            return None
+        document, *others = item.documents
+        if others:
+            raise errors.BadBody(f"{others[0].path!r} would have the same name; remove one of the two")
+        if document.error:
+            raise errors.BadBody(document.error)
+        try:
+            check_name(f"config.{self._full_name(item.name)}")
+            text = decode_text(document.data, "its text")
+        except (errors.BadName, errors.ConfigError) as error:
+            raise errors.BadBody(str(error)) from None
+        if len(text) > TEXT_LETTERS_MAX:
+            raise errors.BadBody(f"it has more than {TEXT_LETTERS_MAX} characters; split it")
+        return _Content(document.format, text)
+
+    async def _import(self, item: _Item, record: Record, document: _Content, has_entry_changed: bool) -> None:
+        value = await self._in_thread(encode_entry, document.text, document.format, quotes_text=False)
+        record = replace(record, is_created=record.is_created or item.entry is None)
+        is_stored = await self._store(item, _agreed(record, item, document.digest), Put(self._entry_key(item), value))
+        if is_stored and has_entry_changed:
+            log.warn("the source's version of {name!r} has replaced a client's", name=self._full_name(item.name))
+
+    async def _follow_deletion(self, item: _Item, record: Record, has_entry_changed: bool) -> None:
+        if record.path and not await self._source.is_missing(record.path):
+            raise DocumentError(f"{record.path!r} still exists, but is no longer among the source's documents")
+        is_writable = self._section.writable
+        if record.is_created and not (is_writable and has_entry_changed):
+            await self._store(item, None, Delete(self._entry_key(item)))
+        elif is_writable:
+            # Without a record, the entry would count as new, and its document would come back at once.
+            await self._store(item, replace(record, path="", is_created=False, sent=()))
+        else:
+            await self._finish(item, None)
+
+    async def _write_back(self, item: _Item, record: Record, entry: _Content | None) -> None:
+        previous = item.documents[0] if item.documents else None
+        path = ""
+        if entry is not None:
+            path = path_for(item.name, entry.format, record.path if previous is None else previous.path)
+        # A new format needs a new suffix. The old document goes first, because two would conflict.
+        must_delete = previous is not None and previous.path != path
+        digest = "" if entry is None or must_delete else entry.digest
+        if digest not in record.sent:
+            record = replace(record, sent=(*record.sent[1 - SENT_MAX :], digest))
+        if not await self._store(item, record):
+            return
+
+        if previous is not None and must_delete:
+            await self._source.delete(previous)
+        elif entry is not None and await self._source.write(path, entry.text.encode(), previous):
+            # Say so at once, or a change that somebody makes to the document now might be taken for its old state.
+            key = record_key(self._section.realm, self._full_name(item.name))
+            written = Put(key, msgspec.json.encode(replace(record, path=path, digest=digest, sent=())))
+            await self._keys.execute(Txn((written,), (Compare(key, "value", "=", msgspec.json.encode(record)),)))
+
+    async def _finish(self, item: _Item, record: Record | None) -> None:
+        if await self._store(item, record):
+            self._finished[item.name] = item
+
+    async def _store(self, item: _Item, record: Record | None, *steps: Step) -> bool:
+        """Replace or delete the item's record, and run ``steps``. Return False if the entry or record has changed."""
+        key = record_key(self._section.realm, self._full_name(item.name))
+        value = None if record is None else msgspec.json.encode(record)
+        if value != (None if item.record is None else item.record.value):
+            steps += (Delete(key) if value is None else Put(key, value),)
+        if not steps:
+            return True
+
+        unchanged = (_is_unchanged(self._entry_key(item), item.entry), _is_unchanged(key, item.record))
+        result = await self._keys.execute(Txn(steps, unchanged))
+        return result.succeeded
+
+    def _entry_key(self, item: _Item) -> str:
+        return entry_key(self._section.realm, self._full_name(item.name))
+
+    def _full_name(self, name: str) -> str:
+        return f"{self._section.prefix}.{name}"
+
+
+def _agreed(record: Record, item: _Item, digest: str) -> Record | None:
+    """Return the record for a document and an entry that both have ``digest``, or None if neither exists."""
+    return replace(record, path=item.documents[0].path, digest=digest, sent=()) if digest else None
+
+
+def _is_unchanged(key: str, pair: Pair | None) -> Compare:
+    return Compare(key, "mod", "=", 0 if pair is None else pair.mod_revision)

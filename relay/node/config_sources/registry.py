@@ -1,0 +1,58 @@
+"""A prefix in etcd or Consul as a source of documents."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from relay.bridges.registries.base import DocumentCatalog
+from relay.errors import Unavailable
+from relay.node.config_sources.documents import DOCUMENTS_MAX, Document, DocumentError, SourceError
+from relay.util.redaction import redact
+
+
+class RegistrySource:
+    """Each key below the prefix is a document, except Consul's folders and keys with a hidden segment."""
+
+    def __init__(self, catalog: DocumentCatalog, prefix: str) -> None:
+        self._catalog = catalog
+        self._prefix = prefix.rstrip("/") + "/"
+
+    async def read(self) -> list[Document]:
+        """Return all documents."""
+        try:
+            keys = await self._catalog.read_prefix(self._prefix)
+        except Unavailable as error:
+            raise SourceError(f"the registry cannot be read: {redact(str(error))}") from None
+        if len(keys) > DOCUMENTS_MAX:
+            raise SourceError(f"it has more than {DOCUMENTS_MAX} documents; split it")
+        return [Document(key.suffix, key.value, key.version) for key in keys if _is_document(key.suffix)]
+
+    async def is_missing(self, path: str) -> bool:
+        """Ask for the key itself. Consul leaves a key that the token may not read out of a list, but refuses this."""
+        with _for_one_document("read"):
+            return await self._catalog.read(self._prefix + path) is None
+
+    async def write(self, path: str, data: bytes, previous: Document | None) -> bool:
+        """Set a key, unless it has changed."""
+        version = 0 if previous is None else previous.version
+        with _for_one_document("written"):
+            return await self._catalog.replace(self._prefix + path, data, version)
+
+    async def delete(self, previous: Document) -> bool:
+        """Delete a key, unless it has changed."""
+        with _for_one_document("deleted"):
+            return await self._catalog.replace(self._prefix + previous.path, None, previous.version)
+
+
+@contextlib.contextmanager
+def _for_one_document(action: str) -> Iterator[None]:
+    """Blame a failure on the document, because the registry may refuse only this key."""
+    try:
+        yield
+    except Unavailable as error:
+        raise DocumentError(f"it cannot be {action}: {redact(str(error))}") from None
+
+
+def _is_document(path: str) -> bool:
+    return all(segment and not segment.startswith(".") for segment in path.split("/"))

@@ -1,0 +1,402 @@
+"""Tests for mirroring a directory into ``$config``, on one node."""
+
+import os
+from pathlib import Path
+
+from twisted.internet.defer import Deferred
+from twisted.logger import capturedLogs, formatEvent
+
+from relay.cluster.kv.commands import Put, Txn
+from relay.errors import BadName, Denied, NotFound
+from relay.node.cluster.app_config import encode_entry
+from relay.node.config_sources import directory
+from relay.node.config_sources.documents import SourceError
+from relay.test.support.fixtures.in_process import InProcessCase
+
+ROUNDS_S = 4
+"""Enough time for a change to be noticed, to settle and to be copied."""
+
+
+class SourceCase(InProcessCase):
+    writable = False
+
+    def setUp(self):
+        self.directory = Path(self.mktemp()).absolute()
+        self.directory.mkdir()
+        self.write("prices.yaml", "tea: 2")
+        self.start_with(config_sources=[self.source()])
+
+    def source(self, **settings):
+        return {"directory": str(self.directory), "prefix": "shop", "writable": self.writable, **settings}
+
+    def start_with(self, **settings):
+        self.start(**settings)
+        self.client = self.connect()
+        self.wait_for("shop.prices", {"tea": 2})
+
+    def write(self, path, content):
+        file = self.directory / path
+        file.parent.mkdir(exist_ok=True)
+        file.write_bytes(content if isinstance(content, bytes) else content.encode())
+
+    def value(self, name, client=None):
+        try:
+            return self.wait((client or self.client).config.get(name)).value
+        except NotFound:
+            return None
+
+    def wait_for(self, name, value):
+        self.wait_until(lambda: self.value(name) == value)
+
+    def put(self, name, value, **arguments):
+        return self.wait(self.client.config.put(name, value, **arguments))
+
+    def pass_rounds(self):
+        """Wait until a later change has been mirrored, so that earlier ones have been dealt with."""
+        for value in ("1", None):
+            if value is None:
+                (self.directory / "zz.txt").unlink()
+            else:
+                self.write("zz.txt", value)
+            self.wait_for("shop.zz", value)
+
+    def problems(self):
+        return [problem.message for problem in self.service.parts.problems() if problem.kind == "config-source"]
+
+    def wait_for_problem(self):
+        self.wait_until(self.problems)
+        (problem,) = self.problems()
+        return problem
+
+    def files(self):
+        return {file.name: file.read_text() for file in self.directory.iterdir() if file.is_file()}
+
+
+class ReadingTests(SourceCase):
+    def test_each_suffix_selects_its_format(self):
+        documents = {
+            "a.json": ('{"n": 1}', {"n": 1}),
+            "b.YML": ("n: 1", {"n": 1}),
+            "c.toml": ("n = 1", {"n": 1}),
+            "d.xml": ("<n>1</n>", {"n": "1"}),
+            "e.txt": ("n: 1", "n: 1"),
+        }
+        for path, (text, _) in documents.items():
+            self.write(path, text)
+        for path, (_, value) in documents.items():
+            self.wait_for(f"shop.{path[0]}", value)
+
+    def test_subdirectory_becomes_a_segment(self):
+        self.write("eu/tax.json", "19")
+        self.wait_for("shop.eu.tax", 19)
+
+    def test_files_are_read_however_they_were_saved(self):
+        for encoding in ("utf-8-sig", "utf-16"):
+            self.write(f"{encoding}.json", '{\r\n"tea": "thé"}'.encode(encoding))
+            self.wait_for(f"shop.{encoding}", {"tea": "thé"})
+
+    def test_watcher_receives_a_change(self):
+        watch = aiter(self.client.config.watch("shop.prices"))
+        self.wait(anext(watch))
+        self.write("prices.yaml", "tea: 3")
+        self.assertEqual(self.wait(anext(watch)).value, {"tea": 3})
+
+    def test_unchanged_document_keeps_its_revision(self):
+        revision = self.wait(self.client.config.get("shop.prices")).revision
+        self.pass_rounds()
+        self.assertEqual(self.wait(self.client.config.get("shop.prices")).revision, revision)
+
+    def test_file_that_is_being_saved_is_not_read(self):
+        revision = self.wait(self.client.config.get("shop.prices")).revision
+        read_all = directory._read_all
+        truncated = [[directory.Document("prices.yaml")], []]
+        self.patch(directory, "_read_all", lambda root: truncated.pop() if truncated else read_all(root))
+        self.pass_rounds()
+        self.assertEqual(self.wait(self.client.config.get("shop.prices")).revision, revision)
+
+    def test_other_realms_do_not_get_the_entries(self):
+        self.assertIsNone(self.value("shop.prices", self.connect(realm="other")))
+
+    def test_hidden_and_unknown_files_are_ignored(self):
+        for path in (".secret.json", ".git/config.json", "prices.yaml~", "README.md"):
+            self.write(path, "1")
+        self.pass_rounds()
+        names = [
+            pair.key for pair in self.service.parts.key_store().range("relay.config.default/", "", None, 9, 999)[0]
+        ]
+        self.assertEqual((names, self.problems()), (["relay.config.default/shop.prices"], []))
+
+    def test_kubernetes_layout_is_followed(self):
+        self.write("..2026/tax.json", "19")
+        (self.directory / "..data").symlink_to("..2026")
+        (self.directory / "tax.json").symlink_to("..data/tax.json")
+        self.wait_for("shop.tax", 19)
+
+    def test_link_to_a_file_outside_is_not_followed(self):
+        outside = self.directory.with_name("secret.json")
+        outside.write_text("1")
+        (self.directory / "leak.json").symlink_to(outside)
+        self.assertIn("leak.json", self.wait_for_problem())
+        self.assertIsNone(self.value("shop.leak"))
+
+    def test_links_to_directories_outside_or_above_are_not_followed(self):
+        self.directory.with_name("secret.json").write_text("1")
+        (self.directory / "up").symlink_to(self.directory.parent)
+        (self.directory / "again").symlink_to(self.directory)
+        self.pass_rounds()
+        self.assertEqual((self.value("shop.up.secret"), self.value("shop.again.prices")), (None, None))
+        self.assertEqual(self.problems(), [])
+
+    def test_pipe_is_not_opened(self):
+        os.mkfifo(self.directory / "pipe.json")
+        self.assertIn("pipe.json", self.wait_for_problem())
+
+
+class DeletionTests(SourceCase):
+    def test_entry_goes_with_its_document(self):
+        (self.directory / "prices.yaml").unlink()
+        self.wait_for("shop.prices", None)
+        self.assertEqual(self.service.parts.key_store().range("relay.config.", "", None, 9, 999)[0], [])
+
+    def test_entry_of_a_client_stays(self):
+        self.put("shop.own", 1)
+        self.pass_rounds()
+        self.assertEqual((self.value("shop.own"), sorted(self.files())), (1, ["prices.yaml"]))
+
+    def test_entry_of_a_client_outlives_an_equal_document(self):
+        self.put("shop.own", "1", format="json")
+        self.write("own.json", "1")
+        self.pass_rounds()
+        (self.directory / "own.json").unlink()
+        self.pass_rounds()
+        self.assertEqual(self.value("shop.own"), 1)
+
+    def test_entry_of_a_client_is_not_replaced(self):
+        self.put("shop.own", 1)
+        self.write("own.json", "2")
+        self.assertIn("own.json", self.wait_for_problem())
+        self.assertEqual(self.value("shop.own"), 1)
+
+    def test_document_takes_the_place_of_a_deleted_entry(self):
+        self.put("shop.own", 1)
+        self.write("own.json", "2")
+        self.wait_for_problem()
+        self.wait(self.client.config.delete("shop.own"))
+        self.wait_for("shop.own", 2)
+        self.wait_until(lambda: not self.problems())
+
+
+class FailureTests(SourceCase):
+    def test_malformed_document_keeps_its_value(self):
+        self.write("prices.yaml", "tea: [")
+        self.assertIn("'prices.yaml'", self.wait_for_problem())
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_malformed_document_does_not_stop_the_others(self):
+        self.write("prices.yaml", "tea: [")
+        self.write("tax.json", "19")
+        self.wait_for("shop.tax", 19)
+
+    def test_problem_ends_with_the_repair(self):
+        self.write("prices.yaml", "tea: [")
+        self.wait_for_problem()
+        self.write("prices.yaml", "tea: 2")
+        self.wait_until(lambda: not self.problems())
+
+    def test_log_gives_the_line_but_not_its_secret(self):
+        self.write("prices.yaml", "tea: 2\npassword: hunter2: x")
+        with capturedLogs() as events:
+            self.wait_for_problem()
+        lines = map(formatEvent, events)
+        (line,) = [line for line in lines if "is not mirrored" in line]
+        self.assertIn("line 2", line)
+        self.assertNotIn("hunter2", line)
+
+    def test_two_documents_with_one_name_keep_the_value(self):
+        self.write("prices.json", "1")
+        self.wait_for_problem()
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_document_that_is_too_large_keeps_its_value(self):
+        for size in (65_000, 70_000, 300_000):
+            self.write("prices.yaml", "é" * size)
+            self.pass_rounds()
+            self.assertIn("prices.yaml", self.wait_for_problem())
+            self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_missing_directory_keeps_the_values(self):
+        self.directory.rename(self.directory.with_name("away"))
+        self.assertIn("No such file or directory", self.wait_for_problem())
+        self.pass_time(ROUNDS_S)
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_directory_that_returns_is_mirrored_again(self):
+        away = self.directory.rename(self.directory.with_name("away"))
+        self.wait_for_problem()
+        (away / "prices.yaml").write_text("tea: 3")
+        away.rename(self.directory)
+        self.wait_for("shop.prices", {"tea": 3})
+        self.assertEqual(self.problems(), [])
+
+    def test_too_many_documents_keep_the_values(self):
+        self.patch(directory, "DOCUMENTS_MAX", 1)
+        self.write("tax.json", "19")
+        self.assertIn("split it", self.wait_for_problem())
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+
+class ReadOnlyTests(SourceCase):
+    def test_put_is_refused(self):
+        self.assertIn("read-only source", str(self.assertRaises(Denied, self.put, "shop.prices", 1)))
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_delete_is_refused(self):
+        self.assertRaises(Denied, self.wait, self.client.config.delete("shop.prices"))
+
+    def test_same_name_in_another_realm_is_free(self):
+        other = self.connect(realm="other")
+        self.wait(other.config.put("shop.prices", 1))
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_clients_cannot_reach_the_records(self):
+        self.assertRaises(Denied, self.wait, self.client.keys.get("relay.config.!mirrored/default/shop.prices"))
+        self.assertIsNone(self.value("default/shop.prices", self.connect(realm="!mirrored")))
+
+
+class RestartTests(SourceCase):
+    real_step_s = 0.001
+
+    def setUp(self):
+        self.data = self.mktemp()
+        super().setUp()
+
+    def start(self, **settings):
+        super().start(**settings, data=self.data, store={})
+
+    def test_document_deleted_meanwhile_is_noticed(self):
+        self.stop()
+        (self.directory / "prices.yaml").unlink()
+        self.start(config_sources=[self.source()])
+        self.client = self.connect()
+        self.wait_for("shop.prices", None)
+
+    def test_entries_of_a_removed_source_become_ordinary(self):
+        self.stop()
+        self.start_with()
+        self.put("shop.prices", 1)
+        self.wait(self.client.config.delete("shop.prices"))
+        self.assertEqual(self.service.parts.key_store().range("relay.config.", "", None, 9, 999)[0], [])
+
+
+class WritingTests(SourceCase):
+    writable = True
+
+    def wait_for_files(self, files):
+        self.wait_until(lambda: self.files() == files)
+
+    def test_change_reaches_the_file(self):
+        self.put("shop.prices", "tea: 3 # dearer", format="yaml")
+        self.wait_for_files({"prices.yaml": "tea: 3 # dearer"})
+
+    def test_file_keeps_its_permissions(self):
+        (self.directory / "prices.yaml").chmod(0o600)
+        self.put("shop.prices", "tea: 3", format="yaml")
+        self.wait_for_files({"prices.yaml": "tea: 3"})
+        self.assertEqual((self.directory / "prices.yaml").stat().st_mode & 0o777, 0o600)
+
+    def test_new_format_renames_the_file(self):
+        self.put("shop.prices", {"tea": 3})
+        self.wait_for_files({"prices.json": '{"tea":3}'})
+        self.pass_rounds()
+        self.assertEqual(self.value("shop.prices"), {"tea": 3})
+
+    def test_new_entry_gets_a_file(self):
+        self.put("shop.eu.tax", 19)
+        self.wait_for_files({"prices.yaml": "tea: 2", "eu.tax.json": "19"})
+
+    def test_deleting_the_entry_deletes_the_file(self):
+        self.wait(self.client.config.delete("shop.prices"))
+        self.wait_for_files({})
+        self.pass_rounds()
+        self.assertIsNone(self.value("shop.prices"))
+
+    def test_file_of_a_new_entry_can_be_edited(self):
+        self.put("shop.tax", 19)
+        self.wait_until(lambda: "tax.json" in self.files())
+        self.write("tax.json", "7")
+        self.wait_for("shop.tax", 7)
+
+    def test_entry_of_a_client_outlives_its_file(self):
+        self.put("shop.tax", 19)
+        self.wait_until(lambda: "tax.json" in self.files())
+        self.pass_rounds()
+        (self.directory / "tax.json").unlink()
+        self.pass_rounds()
+        self.assertEqual((self.value("shop.tax"), sorted(self.files())), (19, ["prices.yaml"]))
+
+    def test_entries_outside_the_prefix_or_realm_get_no_file(self):
+        self.put("shopping.list", 1)
+        self.wait(self.connect(realm="other").config.put("shop.tax", 1))
+        self.pass_rounds()
+        self.assertEqual(sorted(self.files()), ["prices.yaml"])
+
+    def test_names_that_could_leave_the_directory_are_refused(self):
+        for name in ("../relay", "/etc/x", "a/b", "a\\b", ".hidden", "c:x", "nul", "a..b", ""):
+            self.assertRaises(BadName, self.put, f"shop.{name}", 1)
+
+    def test_such_a_name_is_not_written_if_it_was_stored_elsewhere(self):
+        entry = Put("relay.config.default/shop.../escaped", encode_entry("1", "json"))
+        self.wait(self.service.parts.key_store().execute(Txn((entry,))))
+        self.assertNotIn("escaped", self.wait_for_problem())
+        self.assertEqual(list(self.directory.parent.rglob("escaped*")), [])
+
+    def test_change_during_an_outage_is_written_afterwards(self):
+        away = self.directory.rename(self.directory.with_name("away"))
+        self.wait_for_problem()
+        self.put("shop.prices", "tea: 3", format="yaml")
+        away.rename(self.directory)
+        self.wait_for_files({"prices.yaml": "tea: 3"})
+
+    def test_source_wins_if_both_have_changed(self):
+        away = self.directory.rename(self.directory.with_name("away"))
+        self.wait_for_problem()
+        self.put("shop.prices", "tea: 3", format="yaml")
+        (away / "prices.yaml").write_text("tea: 4")
+        away.rename(self.directory)
+        self.wait_for("shop.prices", {"tea": 4})
+
+    def test_changed_entry_outlives_a_deletion_of_its_file(self):
+        away = self.directory.rename(self.directory.with_name("away"))
+        self.wait_for_problem()
+        self.put("shop.prices", 3)
+        (away / "prices.yaml").unlink()
+        away.rename(self.directory)
+        self.wait_for_files({"prices.json": "3"})
+
+    def test_write_that_seemed_to_fail_does_not_undo_a_later_change(self):
+        write = directory.DirectorySource.write
+        paused = Deferred()
+
+        async def write_and_fail(source, *arguments):
+            patch.restore()
+            await write(source, *arguments)
+            await paused
+            raise SourceError("no answer")
+
+        patch = self.patch(directory.DirectorySource, "write", write_and_fail)
+        self.put("shop.prices", "tea: 3", format="yaml")
+        self.wait_for_files({"prices.yaml": "tea: 3"})
+        self.put("shop.prices", "tea: 4", format="yaml")
+        paused.callback(None)
+        self.wait_for_files({"prices.yaml": "tea: 4"})
+
+    def test_file_that_changes_just_before_the_write_is_kept(self):
+        replace = directory._replace
+
+        def edit_first(*arguments):
+            self.write("prices.yaml", "tea: 4")
+            return replace(*arguments)
+
+        self.patch(directory, "_replace", edit_first)
+        self.put("shop.prices", "tea: 3", format="yaml")
+        self.wait_for("shop.prices", {"tea": 4})
