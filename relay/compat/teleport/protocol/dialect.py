@@ -171,7 +171,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         body = frame.body
         if "?" in route:
             route, _, query = route.partition("?")
-            meta = frames.parse_query(query.encode()) | (meta or {})
+            meta = frames.parse_metadata(query.encode(), meta)
         name = mapping.name_of(route)
         if name in HEARTBEATS:
             if frame.type == CALL:

@@ -17,7 +17,8 @@ bytes, and the filtered content is a JSON object::
     {"seq":1,"mtype":1,"serviceMethod":"/a","status":"code=0","meta":"","bodyCodec":106,"body":"…"}
 
 The list of filters is called the *pipe*. The filters are applied from the last ID to the first. The filter ``m``
-appends an MD5 checksum. The filter ``g`` is gzip; Teleport 3 does not terminate the gzip stream.
+appends an MD5 checksum. The filter ``g`` is gzip; Teleport 3 does not terminate the gzip stream. Any other ID is the
+number of a filter that the application has registered with ``relay.wire.filters``.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from urllib.parse import parse_qsl, quote
 import msgspec
 
 from relay.dialects.length_prefixed import UNPACK_LIMITS, decode_utf8
-from relay.errors import FrameTooLarge, LimitExceeded, RemoteProtocolError
+from relay.errors import FilterError, FrameTooLarge, LimitExceeded, RemoteProtocolError
+from relay.wire import filters
 
 CALL: Final = 1
 REPLY: Final = 2
@@ -49,6 +51,8 @@ SIZE_BYTES: Final = 4
 FILTERS_MAX: Final = 4
 PAIRS_MAX: Final = 256
 REPLY_ERROR: Final = "X-Reply-Error"
+_SINGLE_VALUED: Final = ("relay.user", "relay.channel", REPLY_ERROR)
+"""The metadata that relay itself interprets. A list would mean something else, so the last value counts."""
 OK: Final = b"code=0"
 PLAIN: Final = b"\0\6code=0\0\0"
 """The length-prefixed status and meta of a version 6 or 7 frame that has no error and no metadata."""
@@ -209,7 +213,7 @@ def _parse_json(data: bytes, pipe: bytes) -> Frame:
         route=header.service_method,
         codec=header.body_codec,
         body=body[: -len(_BODY_END)].replace(b'\\"', b'"'),
-        meta=parse_query(header.meta.encode()) or None,
+        meta=parse_metadata(header.meta.encode()) or None,
         status=_status_of(parse_query(header.status.encode())),
         filters=pipe,
     )
@@ -232,7 +236,7 @@ def _parse_binary(version: Version, data: bytes, pipe: bytes) -> Frame:
     query, offset = _read_length_prefixed(data, offset, version.meta_length_bytes)
     if offset >= len(data):
         raise RemoteProtocolError("a frame ends before its codec")
-    meta = parse_query(query) if query else None
+    meta = parse_metadata(query) if query else None
     if meta and version.cause_key and REPLY_ERROR in meta:
         status = _parse_json_status(meta.pop(REPLY_ERROR))
 
@@ -274,8 +278,10 @@ def write(version: Version, frame: Frame) -> bytes:
     for filter_id in reversed(frame.filters):
         if filter_id == GZIP:
             data = zlib.compress(data, GZIP_LEVEL, GZIP_BITS)
-        else:
+        elif filter_id == MD5:
             data = data + _md5(data)
+        else:
+            data = filters.wrap(data, (filter_id,))
 
     size = len(version.mark) + 1 + len(frame.filters) + len(data)
     if version is not JSON:
@@ -332,9 +338,32 @@ def _encode_binary(version: Version, frame: Frame) -> bytes:
 
 
 def parse_query(query: bytes) -> dict[str, str]:
-    """Parse a query string. Raises ``RemoteProtocolError`` if it is invalid."""
+    """Parse a query string, in which the last value of a key counts. Raises ``RemoteProtocolError``."""
+    return dict(_parse_pairs(query))
+
+
+def parse_metadata(query: bytes, more: dict[str, str] | None = None) -> dict[str, str]:
+    """Parse a query string, and add the metadata ``more``. Raises ``RemoteProtocolError``.
+
+    The values of a repeated key are joined with commas, like those of an HTTP header.
+    """
+    metadata: dict[str, str] = {}
+
+    def add(key: str, value: str) -> None:
+        is_repeated = key in metadata and key not in _SINGLE_VALUED
+        metadata[key] = f"{metadata[key]}, {value}" if is_repeated else value
+
+    for key, value in _parse_pairs(query):
+        add(key, value)
+    for key, value in (more or {}).items():
+        if metadata.get(key) != value:  # A peer may send the same pair in its route and in its metadata.
+            add(key, value)
+    return metadata
+
+
+def _parse_pairs(query: bytes) -> list[tuple[str, str]]:
     try:
-        return dict(parse_qsl(query.decode(), keep_blank_values=True, errors="replace", max_num_fields=PAIRS_MAX))
+        return parse_qsl(query.decode(), keep_blank_values=True, errors="replace", max_num_fields=PAIRS_MAX)
     except ValueError:
         raise RemoteProtocolError(f"metadata must be a UTF-8 query string of at most {PAIRS_MAX} pairs") from None
 
@@ -401,8 +430,19 @@ def _undo_filters(version: Version, data: bytes, bytes_max: int) -> tuple[bytes,
             if is_complete and _md5(data) != digest:
                 raise RemoteProtocolError("the MD5 of a frame is wrong")
         else:
-            raise RemoteProtocolError(f"the filter {filter_id} is unknown; there are g (gzip) and m (MD5)")
+            data = _undo_own_filter(filter_id, data, bytes_max)
     return pipe, data, is_complete
+
+
+def _undo_own_filter(filter_id: int, data: bytes, bytes_max: int) -> bytes:
+    if filter_id not in filters.APPLICATION_NUMBERS or filter_id not in filters.known().values():
+        raise RemoteProtocolError(
+            f"the filter {filter_id} is unknown; there are g (gzip), m (MD5) and those that a plugin registers"
+        )
+    try:
+        return filters.unwrap(data, (filter_id,), ratio_max=bytes_max, bytes_max=bytes_max)
+    except FilterError as error:
+        raise RemoteProtocolError(f"the filter {filter_id}: {error}") from None
 
 
 def _inflate(data: bytes, bytes_max: int) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import zlib
+from types import SimpleNamespace
 from typing import Any
 
 from hypothesis import given
@@ -32,7 +33,7 @@ from relay.test.support.samples.teleport_frames import (
     call,
 )
 from relay.test.support.strategies import runs
-from relay.wire import kinds
+from relay.wire import filters, kinds
 from relay.wire.handshake import Hello
 
 REPLY_3 = bytes.fromhex(f"0000002c 66 00 0000000000000008 02 00000010 {ROUTE} 00000000 70 080c1008")
@@ -228,6 +229,43 @@ class PeerTests(FramedCase):
         self.use(teleport=Teleport(protocol="json"))
         packed = frames.write(frames.JSON, Frame(CALL, b"2", "/a", JSON, b"[]", filters=b"mg"))
         self.assert_parses(lambda: (JSON_CALL, packed), b"\xff" * 4)
+
+    def call_with_metadata(self, route: str, metadata: bytes) -> Any:
+        """Send a call whose metadata is this query string, and return the metadata that its provider receives."""
+        self.provide("a")
+        placeholder = {"k": "x" * (len(metadata) - 2)}
+        data = frames.write(V6, Frame(CALL, b"1", route, JSON, b"1", placeholder))
+        self.door.connect().feed(data.replace(b"k=" + placeholder["k"].encode(), metadata))
+        return self.reply(1).get(kinds.METADATA)
+
+    def test_repeated_metadata_keeps_every_value(self) -> None:
+        self.assertEqual(self.call_with_metadata("/a", b"add=1&set=0&add=2&add=1"), {"add": "1, 2, 1", "set": "0"})
+
+    def test_query_parameters_are_joined_with_the_metadata(self) -> None:
+        self.assertEqual(self.call_with_metadata("/a?add=1&same=0", b"add=2&same=0"), {"add": "1, 2", "same": "0"})
+
+    def test_last_of_repeated_users_counts(self) -> None:
+        self.assertEqual(frames.parse_metadata(b"relay.user=ann&relay.user=bob"), {"relay.user": "bob"})
+
+    def register_filter(self, unwrap: Any) -> None:
+        own = SimpleNamespace(name="reverse", number=ord("r"), wrap=lambda body: body[::-1], unwrap=unwrap)
+        filters.register(own)
+        self.addCleanup(filters.unregister, own)
+
+    def test_own_filter_is_removed_and_applied_to_the_reply(self) -> None:
+        self.register_filter(lambda body, bytes_max: body[::-1])
+        self.provide("a")
+        client = self.door.connect()
+        client.feed(frames.write(V6, Frame(CALL, b"1", "/a", JSON, b"[1,2]", filters=b"r")))
+        self.assertEqual(self.reply(345).body, b"[1,2]")
+        reply = self.exchange(client)
+        self.assertTrue(reply.startswith(b"\1r543", 4))
+        self.assertEqual(read(reply).body, b"345")
+
+    def test_own_filter_cannot_exceed_the_limit(self) -> None:
+        self.register_filter(lambda body, bytes_max: body[::-1] + bytes(bytes_max))
+        data = frames.write(V6, Frame(CALL, b"1", "/a", JSON, b"1", filters=b"r"))
+        self.assertRaises(errors.RemoteProtocolError, read, data)
 
     def test_routes_and_metadata_address_channels_and_users(self) -> None:
         client = self.door.connect()
