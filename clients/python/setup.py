@@ -41,6 +41,7 @@ INCLUDED = (
     "relay/util/node_ids.py",
     "relay/util/platforms.py",
     "relay/util/stdlib_tls.py",
+    "relay/util/unix_records.py",
     "relay/wire/**/*.py",
 )
 EXCLUDED = (

@@ -24,6 +24,7 @@ from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
+from relay.client.transports.unix_packet import open_packet_connection
 from relay.errors import ConfigError, Unavailable
 from relay.util.address_families import ATTEMPT_DELAY_S
 from relay.util.stdlib_tls import create_tls_context
@@ -278,6 +279,9 @@ class AsyncioRuntime:
         try:
             if address.scheme == "unix":
                 await self._loop.create_unix_connection(lambda: _StreamProtocol(adapter), address.path)
+                return
+            if address.scheme == "unixpacket":
+                await open_packet_connection(_StreamProtocol(adapter), address.path)
                 return
 
             context = tls_context(self._tls) if address.tls else None

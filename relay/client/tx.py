@@ -297,6 +297,10 @@ class TwistedRuntime:
     def _create_endpoint(self, address: Address) -> Any:
         if address.scheme == "unix":
             return dialer_for(self._reactor, ServerAddress(path=address.path, timeout_s=CONNECT_TIMEOUT_S))
+        if address.scheme == "unixpacket":
+            from relay.util.unix_packet_dialer import packet_endpoint  # Windows cannot import it.
+
+            return packet_endpoint(self._reactor, address.path, CONNECT_TIMEOUT_S)
         tls = _tls_parameters(self._tls) if address.tls else None
         return dialer_for(self._reactor, ServerAddress(address.host, address.port, tls, timeout_s=CONNECT_TIMEOUT_S))
 

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import os
 import socket
-from typing import Any, Final
+from typing import Any
 
 from twisted.internet import main, unix
 from twisted.internet.defer import Deferred, execute
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
-RECORD_BYTES_MAX: Final = 1024
-"""The largest record that is written. This is the size of the read buffer in Go's erpc library."""
+from relay.util.unix_records import RECORD_BYTES_MAX as RECORD_BYTES_MAX
+from relay.util.unix_records import send_records
 
 
 class _Connection(unix.Server):
@@ -37,16 +37,10 @@ class _Connection(unix.Server):
 
     def writeSomeData(self, data: bytes) -> Any:
         """Send as much of ``data`` as the socket accepts. Return that number of bytes, or the reason for a failure."""
-        view = memoryview(data)
-        sent = 0
         try:
-            while sent < len(view):
-                sent += self.socket.send(view[sent : sent + RECORD_BYTES_MAX])
-        except BlockingIOError:
-            pass  # The reactor calls again when the socket has room.
+            return send_records(self.socket, data)
         except OSError:
             return main.CONNECTION_LOST
-        return sent
 
 
 class _Port(unix.Port):

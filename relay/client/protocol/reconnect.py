@@ -1,7 +1,7 @@
 """Parses server URLs, and decides which address to try next and when.
 
     tcp://HOST:PORT   tls://HOST:PORT   unix:PATH   udp://HOST:PORT   kcp://HOST:PORT   quic://HOST:PORT
-    ws://HOST[:PORT]/PATH   wss://HOST[:PORT]/PATH   [?form=json]
+    unixpacket:PATH   ws://HOST[:PORT]/PATH   wss://HOST[:PORT]/PATH   [?form=json]
     tcp://HOST:PORT?key=SHA256:…      the secure channel (docs/integrations/secure-channel.md), with a pinned server key
     tcp://HOST:PORT?key=first-use     the secure channel with trust on first use; both also work with udp://
     kcp://HOST:PORT?cipher=…&key=…&profile=…&error_correction=…&mtu=…     defaults come from ClientOptions.kcp
@@ -33,7 +33,8 @@ from relay.util.backoff import backoff_s
 from relay.wire import kinds, udp_link, udp_packets
 
 DEFAULT_PORTS = {"tcp": 8000, "tls": 8443, "udp": 8000, "kcp": 8000, "quic": 8443, "ws": 80, "wss": 443}
-SECURE = frozenset({"tls", "wss", "unix", "quic"})
+UNIX_SCHEMES = ("unix", "unixpacket")
+SECURE = frozenset({"tls", "wss", "quic", *UNIX_SCHEMES})
 DATAGRAM_HEARTBEAT_S = 15.0
 """The heartbeat interval on datagram transports.
 
@@ -87,7 +88,7 @@ class Address(msgspec.Struct, frozen=True):
     @property
     def known_as(self) -> str:
         """The name under which the server's key is stored for trust on first use. All transports use the same name."""
-        return self.path if self.scheme == "unix" else str(self).partition("://")[2]
+        return self.path if self.scheme in UNIX_SCHEMES else str(self).partition("://")[2]
 
     @property
     def protection(self) -> int:
@@ -136,8 +137,8 @@ class Address(msgspec.Struct, frozen=True):
         return 0
 
     def __str__(self) -> str:
-        if self.scheme == "unix":
-            return f"unix:{self.path}"
+        if self.scheme in UNIX_SCHEMES:
+            return f"{self.scheme}:{self.path}"
         if self.scheme == "in-process":
             return self.scheme
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -184,7 +185,7 @@ def _parse(url: str) -> Address:
     query = parse_qs(parts.query)
     encoding = query.pop("form", ["binary"])[-1]
     # Query parsing turns "+" into a space, and fingerprints never contain spaces.
-    key = query.get("key", [""])[-1].replace(" ", "+") if parts.scheme in ("tcp", "udp", "unix") else ""
+    key = query.get("key", [""])[-1].replace(" ", "+") if parts.scheme in ("tcp", "udp", *UNIX_SCHEMES) else ""
     if key and key != FIRST_USE and not _FINGERPRINT.fullmatch(key):
         raise ConfigError(f"{url}: key must be SHA256: and 43 letters, as relay key show prints it, or {FIRST_USE}")
     if parts.scheme == "udp" and encoding != "binary":
@@ -192,11 +193,11 @@ def _parse(url: str) -> Address:
     if encoding not in FORMS:
         raise ConfigError(f"{url}: form must be binary or json, not {encoding!r}")
 
-    if parts.scheme == "unix":
+    if parts.scheme in UNIX_SCHEMES:
         path = parts.netloc + parts.path
         if not path:
             raise ConfigError(f"{url}: the path of the socket is missing")
-        return Address("unix", host="", port=0, path=path, form=encoding, key=key)
+        return Address(parts.scheme, host="", port=0, path=path, form=encoding, key=key)
     return _parse_network_address(url, parts, encoding, key)
 
 

@@ -14,6 +14,7 @@ from typing import cast
 from relay.client.aio import tls_context
 from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
+from relay.client.transports.unix_packet import open_packet_connection
 from relay.client.transports.websocket import Framing
 from relay.client.tunnels._framing import as_message, carrier_framing
 from relay.client.tunnels.service import reason_of
@@ -22,7 +23,7 @@ from relay.wire.tunnels.frames import HELLO, PREFACE, WELCOME
 from relay.wire.tunnels.messages import Lease
 from relay.wire.tunnels.mux import PING_S, SILENCE_S, UNSENT_BYTES_MAX, Mux, StreamAcceptor
 
-STREAMS = ("tcp", "tls", "unix", "ws", "wss")
+STREAMS = ("tcp", "tls", "unix", "unixpacket", "ws", "wss")
 
 
 class ClientMuxSession:
@@ -55,6 +56,8 @@ class ClientMuxSession:
             async with asyncio.timeout(self._options.connect_timeout_s):
                 if address.scheme == "unix":
                     await loop.create_unix_connection(lambda: connection, address.path)
+                elif address.scheme == "unixpacket":
+                    await open_packet_connection(connection, address.path)
                 else:
                     context = tls_context(tls) if address.tls else None
                     server_name = (tls.server_name or address.host) if address.tls else None
