@@ -23,7 +23,7 @@ from twisted.internet.defer import Deferred
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.bodies import describe_body
 from relay.admin.monitoring.trace_assembly import TraceFragment
-from relay.admin.schema.traces import Follow, StepShown, TraceShown
+from relay.admin.schema.traces import Follow, ReplyShown, StepShown, TraceShown
 from relay.core.auth.dynamic import is_authenticator
 from relay.core.authorization import is_allowed
 from relay.core.observers import MessageObserver
@@ -63,6 +63,8 @@ They are not traced when they come from the admin API, because the console sends
 """
 PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$keys.", "$raft.")
 """The procedures whose arguments are not shown, because the right to trace does not include reading what they store."""
+SYSTEM_PREFIXES: Final = ("$", "wamp.")
+"""The procedures whose replies are not shown, because they hold the node's own data."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 
 StepName = Literal["accepted", "hook", "stored", "nodes", "delivered", "sent", "answered", "refused"]
@@ -88,8 +90,10 @@ class MessageTrace:
         "is_origin",
         "kind",
         "last_step_s",
+        "may_show_reply",
         "name",
         "offset",
+        "reply",
         "seq",
         "session",
         "steps",
@@ -118,6 +122,8 @@ class MessageTrace:
         self.offset = message.get(kinds.OFFSET, 0)
         self.is_finished = False
         self.has_credentials = False  # Whether it calls an authenticator, so that its body and error stay hidden.
+        self.may_show_reply = False
+        self.reply: Message | None = None
 
     def __str__(self) -> str:
         """Return the trace ID, which is sent to other nodes."""
@@ -345,6 +351,10 @@ class MessageTracer(MessageObserver):
             trace = argument.fields.get(kinds.FOLLOWED)
             if trace:
                 trace.add_step(self.now(), "hook", label)
+                # A hook may send the call to another procedure.
+                for message in (argument, result):
+                    if isinstance(message, Message) and self._has_secret_reply(message.name):
+                        trace.may_show_reply = False
                 fields = getattr(result, "fields", trace.fields)
                 if result is not None and (fields is None or kinds.FOLLOWED not in fields):
                     # The hook replaced the message, so move the trace to the new one.
@@ -469,6 +479,9 @@ class MessageTracer(MessageObserver):
         else:
             trace.offset = message.get(kinds.OFFSET, trace.offset)
             trace.add_step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
+            # Look at the name again, because a reload may have made the procedure an authenticator.
+            if trace.may_show_reply and not self._has_secret_reply(trace.name):
+                trace.reply = message
         self._awaiting_reply.pop((session, message.seq), None)
         self._finish(trace)
 
@@ -507,9 +520,13 @@ class MessageTracer(MessageObserver):
         self._budget -= 1
         trace = MessageTrace(message, user, session, int(self._hub.unix_time() * 1000), self.now())
         trace.has_credentials = is_authenticator(self._hub.config.auth.procedures, message.name)
+        trace.may_show_reply = message.kind == kinds.PULL and not self._has_secret_reply(message.name)
         trace.subscribers = subscribers
         trace.fragment_subscribers = fragment_subscribers
         return trace
+
+    def _has_secret_reply(self, name: str) -> bool:
+        return name.startswith(SYSTEM_PREFIXES) or is_authenticator(self._hub.config.auth.procedures, name)
 
     def _finish(self, trace: MessageTrace) -> None:
         if not trace.is_finished:
@@ -559,6 +576,7 @@ class MessageTracer(MessageObserver):
             took_us=sum(step.took_us for step in trace.steps),
             skipped=skipped,
             trace_id=parent.trace_id if parent is not None else "",
+            reply=None if trace.reply is None else _describe_reply(trace.reply, verbatim),
             **body_fields,
         )
 
@@ -573,6 +591,13 @@ def _body_fields(trace: MessageTrace, verbatim: bool) -> dict[str, Any]:
     if trace.kind not in PAYLOAD_KINDS and trace.codec != kinds.JSON:
         return {}
     return describe_body(redact_bytes(trace.body), trace.codec, verbatim)
+
+
+def _describe_reply(reply: Message, verbatim: bool) -> ReplyShown:
+    """Describe a reply without credentials. These cannot be found in a body that a filter has compressed."""
+    if len(reply.body) > BODY_BYTES_MAX or reply.get(kinds.FILTERS):
+        return ReplyShown(size=len(reply.body))
+    return ReplyShown(size=len(reply.body), **describe_body(redact_bytes(reply.body), reply.codec, verbatim))
 
 
 def _matches_pattern(pattern: str, name: str) -> bool:

@@ -33,6 +33,16 @@ class StepShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     node: Annotated[str, NODE] = ""
 
 
+class ReplyShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
+    """The reply to a traced call. Of a streamed reply, this is the last part."""
+
+    size: Annotated[int, field(1, "size of its body in bytes")] = 0
+    body: Annotated[Any, field(2, "a JSON value")] = UNSET
+    text: Annotated[str | UnsetType, field(3, "text")] = UNSET
+    data: Annotated[bytes | UnsetType, bytes_field(4, "bytes; base64 in JSON. Large bodies are omitted")] = UNSET
+    codec: Annotated[str, field(5, "codec of `data`")] = "raw"
+
+
 class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """The trace of one message."""
 
@@ -56,6 +66,9 @@ class TraceShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     codec: Annotated[str, field(18, "codec of `data`")] = "raw"
     trace_id: Annotated[str, field(19, "OpenTelemetry trace id")] = ""
     missing: Annotated[tuple[str, ...], field(20, "nodes whose steps are missing, because they do not answer")] = ()
+    reply: Annotated[
+        ReplyShown | None, field(21, "the reply to a call; absent for authenticators and the node's own procedures")
+    ] = None
     node: Annotated[str, NODE] = ""
 
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.traces import TraceOperations
 from relay.admin.monitoring.message_trace import TIMEOUT_S, WAITING_MAX, TraceSubscriber
-from relay.admin.schema.traces import Follow, TraceShown
+from relay.admin.schema.traces import Follow, ReplyShown, TraceShown
 from relay.config.api import Api as ApiConfig
 from relay.config.auth import Auth, Permit, Procedures
 from relay.core.permissions import permissions_for
@@ -86,6 +88,56 @@ class TraceTests(ApiCase):
         self.core.pass_time(0.1)
         self.assertIn("$raft.put", repr(follower.received))
         self.assertNotIn("its address", repr(follower.received))
+
+    def trace_reply(self, name, reply, before_reply=lambda: None):
+        """Return what a trace shows of the reply to a call of ``name``."""
+        self.core.hub.add_local_providers({name: SimpleNamespace(pull=lambda *call: calls.append(call))})
+        self.core.hub.system_procedure_guards["$own"] = lambda session, name: None
+        calls = []
+        follower = self.follow()
+        seq = self.ann.send(kinds.PULL, name)
+        before_reply()
+        self.assertEqual(len(calls), 1)
+        session = calls[0][0]
+        codec = kinds.JSON if isinstance(reply, bytes) else kinds.TEXT
+        body = reply if isinstance(reply, bytes) else reply.encode()
+        session.send(Message(kinds.REPLY, "", body, codec, seq=seq))
+        self.core.pass_time(0.1)
+        (trace,) = follower.received
+        self.assertEqual(trace.outcome, "done")
+        return trace.reply
+
+    def use_authenticator(self, name):
+        auth = Auth(procedures=Procedures(authenticator=name))
+        self.core.hub.config = msgspec.structs.replace(self.core.hub.config, auth=auth)
+
+    def test_reply_is_shown(self):
+        self.assertEqual(self.trace_reply("app.add", b'{"sum":3}'), ReplyShown(size=9, body={"sum": 3}))
+
+    def test_large_reply_is_omitted(self):
+        self.assertEqual(self.trace_reply("app.add", "x" * 5000), ReplyShown(size=5000))
+
+    def test_token_in_a_reply_is_masked(self):
+        token = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiJhbm4ifQ.c2lnbmF0dXJlLW9mLXRoZS10b2tlbg"
+        self.assertNotIn("c2lnbmF0", self.trace_reply("app.login", token).text)
+
+    def test_reply_of_the_authenticator_is_hidden(self):
+        self.use_authenticator("app.decide")
+        self.assertIsNone(self.trace_reply("app.decide", "the secret"))
+
+    def test_reply_is_hidden_if_the_procedure_has_become_the_authenticator(self):
+        self.assertIsNone(self.trace_reply("app.decide", "the secret", lambda: self.use_authenticator("app.decide")))
+
+    def test_reply_is_hidden_if_a_hook_has_redirected_the_call(self):
+        def redirect():
+            (trace,) = self.traces._tracer._awaiting_reply.values()
+            call = Message(kinds.PULL, "app.add", fields={kinds.FOLLOWED: trace})
+            self.traces._tracer.hooked("rename", (call,), Message(kinds.PULL, "$raft.get"), 0)
+
+        self.assertIsNone(self.trace_reply("app.add", "the secret", redirect))
+
+    def test_reply_of_a_system_procedure_is_hidden(self):
+        self.assertIsNone(self.trace_reply("$own.get", "the secret"))
 
     def test_publish_trace_shows_each_step(self):
         follower = self.follow(channel="room.*")
