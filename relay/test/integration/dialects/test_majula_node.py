@@ -102,6 +102,7 @@ class InProcess(TestCase):
         head = f"GET {target} HTTP/1.1\r\nHost: localhost\r\n{headers}Connection: close\r\n\r\n"
         visitor.transport.write(head.encode())
         await self.until(lambda: visitor.is_closed)
+        self.response = bytes(visitor.received)
         return int(visitor.received[9:12]), visitor.received.partition(b"\r\n\r\n")[2].decode()
 
     def certificate(self) -> tuple[str, str]:
@@ -123,8 +124,8 @@ class Page(Protocol):
     def dataReceived(self, data: bytes) -> None:
         words = data.decode().split()
         body = f"{self._name} {words[1]} {words[4]}".encode()
-        head = b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n" % len(body)
-        self.transport.write(head + body)
+        head = f"HTTP/1.1 200 OK\r\nLocation: http://{words[4]}/next\r\nConnection: close\r\n".encode()
+        self.transport.write(head + b"Content-Length: %d\r\n\r\n" % len(body) + body)
         self.transport.loseConnection()
 
 
@@ -171,6 +172,13 @@ class DynamicProxyTests(InProcess):
         self.assertEqual(await self.map("stop", f"http://{one}/app"), (200, {"ok": True}))
         self.assertEqual(await self.map("stop", f"http://{one}/app"), (400, {"error": "proxy not found"}))
         self.assertEqual((await self.get(self.web, "/app"))[0], 404)
+
+    async def test_location_with_servers_host_gets_visitors_host(self) -> None:
+        server = self.serve("one")
+        await self.link([server], "majula", "http")
+        await self.map("start", f"http://{server}/app")
+        await self.get(self.web, "/app")
+        self.assertIn(b"\r\nLocation: http://localhost/next\r\n", self.response)
 
     async def test_api_keys_are_not_forwarded(self) -> None:
         """A map of the root also covers relay's own API, whose callers must not reveal their keys to its server."""

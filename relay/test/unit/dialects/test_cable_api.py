@@ -8,7 +8,9 @@ from unittest.mock import create_autospec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.compat.cable import api, grpc
+from relay.config import Config
 from relay.errors import BadBody
+from relay.test.support.fixtures.http import HttpConversation
 
 
 class RequestTests(SynchronousTestCase):
@@ -42,3 +44,10 @@ class RequestTests(SynchronousTestCase):
         request = SimpleNamespace(path="/isOnline", query="")
         failure = self.failureResultOf(api._dispatch(self.methods, request, b""), BadBody)
         self.assertIn("uid is required", failure.getErrorMessage())
+
+
+class HealthTests(SynchronousTestCase):
+    def test_options_request_learns_whether_node_is_ready(self):
+        for is_ready, expected in ((True, 204), (False, 503)):
+            routes = api.routes(SimpleNamespace(config=Config()), lambda is_ready=is_ready: is_ready)
+            self.assertEqual(HttpConversation(*routes).status(b"OPTIONS /health HTTP/1.0\r\n\r\n"), expected)

@@ -367,7 +367,7 @@ class UpgradeTests(ProxyCase):
 
 
 class ProcedureTests(ProxyCase):
-    def response_for(self, result: object, body: bytes = b"") -> bytes:
+    def response_for(self, result: object, body: bytes = b"", *lines: str) -> bytes:
         """Return the HTTP response for a procedure that returns ``result``. ``self.called`` records the call."""
 
         async def call(name: str, argument: bytes) -> bytes:
@@ -379,10 +379,14 @@ class ProcedureTests(ProxyCase):
         self.pool()
         self.places["procedure:shop"] = ProcedureConnector("shop", call, self.clock, self.wheel, lambda: 10)
         self.pool("procedure:shop")
-        client = self.get("/a?b=c", f"Content-Length: {len(body)}", method="POST")
+        client = self.get("/a?b=c", f"Content-Length: {len(body)}", *lines, method="POST")
         client.send(body)
         self.wait(1)
         return client.take()
+
+    def test_repeated_cookie_headers_are_joined_with_semicolons(self):
+        self.response_for({}, b"", "Cookie: a=1", "Cookie: b=2")
+        self.assertEqual(self.called[1]["headers"]["cookie"], "a=1; b=2")
 
     def test_request_becomes_call_and_result_response(self):
         response = self.response_for({"status": 201, "headers": {"Set-Cookie": ["a", "b"]}, "body": {"id": 7}}, b"\xff")
