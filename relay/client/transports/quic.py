@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.tls import SessionTicket
+from cryptography.x509 import load_pem_x509_certificates
 
 from relay._aliases import renamed_parameters
 from relay.client.options import TlsFiles
@@ -98,6 +99,8 @@ def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
             config.load_verify_locations(cafile=system_paths.cafile, capath=system_paths.capath)
         if files.certificate:
             config.load_cert_chain(files.certificate, files.key or None)
+            with open(files.certificate, "rb") as file:  # aioquic skips the intermediates that follow a key.
+                _, *config.certificate_chain = load_pem_x509_certificates(file.read())
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror}") from None
     except (ValueError, TypeError, IndexError) as error:

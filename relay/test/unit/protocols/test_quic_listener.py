@@ -169,6 +169,10 @@ class ClientCertificateTests(SynchronousTestCase):
             self.assertEqual([peer.certificate for peer in world.peers], ["device-7"])
             self.assertEqual((client.tickets, client.over), ([], None))
 
+    def test_certificate_from_an_intermediate(self):
+        _, world = self.connect_with_certificate(Authority("intermediate", self.authority), True)
+        self.assertEqual([peer.certificate for peer in world.peers], ["device-7"])
+
     def test_optional_certificate_may_be_missing(self):
         _, world = self.connect_with_certificate(None, False)
         self.assertEqual([peer.certificate for peer in world.peers], [""])
@@ -190,6 +194,14 @@ class ClientCertificateTests(SynchronousTestCase):
 
 
 class ClientFileTests(SynchronousTestCase):
+    def test_intermediate_may_follow_the_key(self):
+        intermediate = Authority("intermediate", Authority("root"))
+        chain, key = intermediate.issue("device-7")
+        file = Path(self.mktemp())
+        file.write_bytes(chain.removesuffix(intermediate.certificate) + key + intermediate.certificate)
+        configuration = configuration_of(TlsFiles(certificate=str(file)), "host")
+        self.assertEqual([each.subject for each in configuration.certificate_chain], [intermediate.name])
+
     def test_missing_file_is_reported(self):
         with self.assertRaisesRegex(ConfigError, "nowhere"):
             configuration_of(TlsFiles(ca="nowhere.pem"), "host")
