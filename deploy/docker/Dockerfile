@@ -25,7 +25,9 @@ VOLUME /var/lib/relay
 ENV PYTHONUNBUFFERED=1
 # HTTP and WebSocket, TCP clients, the console and metrics, and other nodes.
 EXPOSE 8080 8000 9080 7400
+# Docker may put proxy variables into the container, and the check must not follow them.
 HEALTHCHECK --interval=10s --start-period=60s \
-    CMD ["python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8080/readyz', timeout=5)"]
+    CMD ["env", "no_proxy=*", "python", "-c", \
+         "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8080/readyz', timeout=5)"]
 ENTRYPOINT ["relay"]
 CMD ["run", "--config=/etc/relay/relay.yaml"]
