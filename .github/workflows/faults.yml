@@ -28,7 +28,7 @@ jobs:
           .venv/bin/python -m relay.test.campaigns.faults --on ${{ matrix.deployment }}
           --seed ${{ github.run_number }} --rate 300 --keep-going --verbose
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v6
         with:
           name: logs-${{ matrix.deployment }}
           path: /tmp/relay-faults-*-logs-*
