@@ -27,8 +27,10 @@ from relay.util.ports import free_port
 
 WAIT_S = 60.0
 SCRAPE_INTERVAL_S = 0.1
-IGNORED_PROBLEMS = [kind for kind in PROBLEM_KINDS if kind not in ("config-source", "key-group")]
-"""The kinds that are left out never make a node unready, and nodes of earlier releases would reject their names."""
+PROBLEM_KINDS_0_5 = (
+    "catching-up,clock,damage,disk,divergence,eviction,import,majority,missing-node,overload,postgres,redis,removed"
+)
+"""A node of that release rejects the names of newer kinds."""
 
 
 def twistd_command(config_file: Path, python: str = sys.executable) -> list[str]:
@@ -142,7 +144,8 @@ class NodeProcess(ServerProcess):
         if self.socket:
             with socket.socket(socket.AF_UNIX) as probe:
                 return probe.connect_ex(self.socket) == 0
-        return responds_ok(self.web, f"/readyz?exclude={','.join(IGNORED_PROBLEMS)}")
+        exclusions = (",".join(PROBLEM_KINDS), PROBLEM_KINDS_0_5)
+        return any(responds_ok(self.web, f"/readyz?exclude={kinds}") for kinds in exclusions)
 
     def metrics(self) -> dict[str, float]:
         """Return the samples from ``/metrics``, keyed by name and labels."""
