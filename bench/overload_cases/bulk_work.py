@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from overload_cases.case import STALL_MS_MAX, Case, Figure, poll
 from overload_cases.clients import Crowd, JsonClient, MqttClient
@@ -13,6 +13,8 @@ from overload_cases.servers import TIMEOUT_S, Cost, Testbed
 
 PATTERNS_PER_CLIENT = 1000
 DAY_S = 86_400
+PAGE_ROWS = 1000
+PAGE_STALL_MS_MAX = 50
 
 
 def figures_of(phase: str, cost: Cost) -> Iterator[Figure]:
@@ -86,6 +88,29 @@ def delete_keys(testbed: Testbed, count: int = 90_000) -> Iterator[Figure]:
     yield from figures_of("deleting", cost)
 
 
+def browse_keys(testbed: Testbed, count: int = 100_000) -> Iterator[Figure]:
+    """The console reads the largest pages of a key group that also has a lock and a lease for every tenth key."""
+    groups = [{"name": "orders", "keys_max": 2 * count}]
+    node = testbed.start_server(has_tokens=False, store={"kind": "memory"}, key_groups=groups)
+    client = JsonClient(node)
+
+    def call_all(name: str, bodies: Iterable[dict[str, object]]) -> None:
+        client.request_all({"kind": "pull", "name": f"$keys.orders.{name}", "body": body} for body in bodies)
+
+    locks = range(count // 10)
+    call_all("put", ({"key": f"k/{number:06}", "value": "x" * 256} for number in range(count)))
+    call_all("lease_grant", ({"ttl_s": 3600} for _ in locks))
+    lease = node.call_api("kv.leases", group="orders", limit=1)["leases"][0]["lease"]
+    call_all("campaign", ({"election": f"lock{number}", "candidate": "me", "lease": lease} for number in locks))
+
+    for operation in ("kv.list", "kv.leases", "kv.elections"):
+        with node.measure() as cost:
+            page = node.call_api(operation, group="orders", limit=PAGE_ROWS)
+            while page["next"]:
+                page = node.call_api(operation, group="orders", limit=PAGE_ROWS, after=page["next"])
+        yield Figure(f"{operation}: longest stall, ms", cost.stall_ms, most=PAGE_STALL_MS_MAX)
+
+
 def delayed_jobs(testbed: Testbed, count: int = 500_000, store: str = "sqlite") -> Iterator[Figure]:
     """A queue's first worker gets a job that follows many delayed ones. The store is sqlite or memory."""
     node = testbed.start_server(has_tokens=False, store={"kind": store})
@@ -100,4 +125,12 @@ def delayed_jobs(testbed: Testbed, count: int = 500_000, store: str = "sqlite") 
     yield from figures_of("loading", cost)
 
 
-CASES = (Case(offline_broadcast), Case(expiry), Case(wildcards), Case(retained), Case(delete_keys), Case(delayed_jobs))
+CASES = (
+    Case(offline_broadcast),
+    Case(expiry),
+    Case(wildcards),
+    Case(retained),
+    Case(delete_keys),
+    Case(browse_keys),
+    Case(delayed_jobs),
+)

@@ -249,7 +249,9 @@ class AdminDispatcher:
         error: errors.RelayError | None,
     ) -> None:
         """Write an audit log line, unless the operation is read-only."""
-        outcome = "done" if error is None else f"{error.label}: {error}"
+        outcome = "done"
+        if error is not None:
+            outcome = error.label if operation.has_secret_errors else f"{error.label}: {error}"
         suppressed: int | None = 0
         if operation.permission == "publish":
             # There can be thousands of these per second, so the log is rate-limited.

@@ -17,12 +17,14 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema.base import Operation, Reply, Request
 from relay.admin.schema.catalog import OPERATIONS, PREFIX
 from relay.app import Application, Context
+from relay.core.authorization import consult_authorizer, require
 from relay.wire.trace_context import with_trace_context_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable
 
     from relay.admin.key_sessions import ApiKeySessions
+    from relay.core.sessions.session import Session
 
 
 def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: ApiKeySessions) -> None:
@@ -41,6 +43,7 @@ def _make_procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., Awaitable[Reply]]:
     async def procedure(ctx: Context, request: Request) -> Reply:
+        await _check_session_needs(ctx.session, request)
         reply: Reply = await dispatcher.execute(operation, request, _identify_caller(ctx, keys))
         return reply
 
@@ -59,6 +62,17 @@ def _make_streaming_procedure(
 
     procedure.__annotations__ = {"ctx": Context, "request": operation.request}
     return procedure
+
+
+async def _check_session_needs(session: Session, request: Request) -> None:
+    """Raise ``RelayError`` if ``request`` would let the session read or change what it could not by itself."""
+    for action, name in request.session_needs():
+        if action == "call":
+            session.hub.system_procedure_guards[name.partition(".")[0]](session, name)
+            await consult_authorizer(session, action, "procedure", name)
+        else:
+            require(session.identity.permissions, action, "channel", name)
+            await consult_authorizer(session, action, "channel", name)
 
 
 def _identify_caller(ctx: Context, keys: ApiKeySessions) -> Caller:

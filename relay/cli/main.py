@@ -86,6 +86,7 @@ SECTIONS: Final = {
         "turn": ("relay.cli.admin:turn", "List TURN allocations."),
         "webhook": ("relay.cli.admin:webhook", "List webhooks and retry their pending deliveries."),
         "retained": ("relay.cli.admin:retained", "List and delete last values (retained messages)."),
+        "kv": ("relay.cli.admin:kv", "Browse keys, leases and locks, and edit application configuration."),
         "schedule": ("relay.cli.admin:schedule", "List the schedules with their next run."),
         "bridge": ("relay.cli.admin:bridge", "Show the state and backlog of the broker bridges."),
         "problem": ("relay.cli.admin:problem", "List recent problems that have ended."),

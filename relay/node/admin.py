@@ -19,7 +19,9 @@ from relay.admin.handlers._schedules import ScheduleOperations
 from relay.admin.handlers.channels import ChannelOperations
 from relay.admin.handlers.cluster import ClusterOperations
 from relay.admin.handlers.config import ConfigOperations
+from relay.admin.handlers.documents import DocumentOperations
 from relay.admin.handlers.drain import DrainOperations
+from relay.admin.handlers.keys import KeyOperations
 from relay.admin.handlers.loggers import LoggerOperations
 from relay.admin.handlers.messages import MessageOperations
 from relay.admin.handlers.node import NodeOperations
@@ -107,6 +109,8 @@ class AdminService(NodeService):
         JobOperations(dispatcher, core.router.queues, requester)
         ScheduleOperations(dispatcher, hub)
         RetainedOperations(dispatcher, hub, core.router, requester)
+        KeyOperations(dispatcher, hub, node.open_keys)
+        DocumentOperations(dispatcher, core.router, requester, node.open_keys)
         self._samplers = channels.activity, queues.activity, OverdueScanner(core.router.queues.registry)
         auth = node[AuthService]
         SessionOperations(dispatcher, hub, core.sessions, auth.cookies)

@@ -107,6 +107,10 @@ class NodeService(Service):
         """Return the key-value store, if the service has it open in this process."""
         return None
 
+    def open_keys(self, group: str) -> KeyValueClient | None:
+        """Open and return a configured key group, if the service is the one that has them. Raises ``RelayError``."""
+        return None
+
     def drain(self) -> Deferred[None] | None:
         """Finish outstanding work before shutdown. If this returns a Deferred, shutdown waits until it fires."""
 
@@ -221,6 +225,11 @@ class NodeServices(MultiService):
         """Return the key-value store, or None if this process has not opened one."""
         stores = (service.key_store() for service in self._services)
         return next((store for store in stores if store is not None), None)
+
+    def open_keys(self, group: str) -> KeyValueClient:
+        """Open and return a configured key group. Only the primary worker may call this. Raises ``RelayError``."""
+        stores = (service.open_keys(group) for service in self._services)
+        return next(store for store in stores if store is not None)
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""

@@ -19,6 +19,9 @@ game rooms. ``operate`` allows changing sessions, channels and queues. ``admin``
 can access it.
 """
 
+SessionNeed = tuple[Literal["call", "subscribe", "publish"], str]
+"""An action, and the built-in procedure or the channel to which it applies."""
+
 Label = Annotated[str, Meta(min_length=1, pattern=r"^(?!relay\.)")]
 """A metadata or tag key. Keys that start with ``relay.`` are reserved for the server."""
 Codec = Literal["raw", "text", "json", "msgpack", "protobuf", "form", "cbor", "wamp"]
@@ -106,6 +109,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
         """Return the permission that this request needs in addition to the operation's permission, or None."""
         return None
 
+    def session_needs(self) -> tuple[SessionNeed, ...]:
+        """Return what a session must be allowed to do by itself, because a permission for ``$admin`` does not say."""
+        return ()
+
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
     """Base class of replies."""
@@ -184,8 +191,10 @@ class Operation(Generic[RequestT, ReplyT]):
     is_streaming: bool = False
     nodes: Nodes = "here"
     pages: Pages | None = None
+    only_reads: bool = False
+    has_secret_errors: bool = False
 
     @property
     def is_read_only(self) -> bool:
         """True if the operation is read-only."""
-        return self.permission == "read"
+        return self.only_reads or self.permission == "read"

@@ -13,9 +13,12 @@ attribute           meaning
 ``request``         the request struct, whose fields become options and parameters; unknown fields are rejected
 ``reply``           the reply struct; later versions may add fields
 ``permission``      the role that a caller needs; ``read`` also marks the operation as read-only
+``only_reads``      the operation is read-only although it needs a higher role, because it shows secrets
 ``repeatable``      the operation is idempotent, so it is safe to retry when the outcome is unknown
 ``follows``         the operation streams replies: server-sent events over HTTP, progressive replies for clients
 ==================  ==================================================================================================
+
+If an operation ``has_secret_errors``, its errors can quote stored data, and the log shows only their kind.
 
 Every field has a Protocol Buffers number, which must never change or be reused.
 """
@@ -34,6 +37,7 @@ from relay.admin.schema import (
     channels,
     cluster,
     drain,
+    keys,
     listeners,
     loggers,
     messages,
@@ -62,6 +66,7 @@ SUBJECTS: Final = (
     queues,
     _jobs,
     _schedules,
+    keys,
     sessions,
     tokens,
     users,

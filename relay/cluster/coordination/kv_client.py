@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from zope.interface import classImplements
 
 from relay import errors
-from relay.cluster.coordination.key_quota import KeyQuota
+from relay.cluster.coordination.key_quota import SHARED_SPACE, KeyQuota
 from relay.cluster.coordination.majority_check import MajorityCheck
 from relay.cluster.kv.commands import Command, Event, OpenSession, Operation, Pair, Result, encode
 from relay.cluster.kv.internal_keys import is_internal
@@ -131,6 +131,14 @@ class KeyValueClient:
             "leases": len(state.leases),
             "sessions": len(state.sessions),
         }
+
+    def usage(self) -> tuple[int, int, int, int]:
+        """Return the number of keys that count against the quota and its limit, and then the same for their size."""
+        keys = self.state.keys
+        limits = self.state.limits
+        added_space = SHARED_SPACE if limits.keys_max > SHARED_SPACE else 0
+        key_count = len(keys) - keys.shared_count
+        return key_count, limits.keys_max - added_space, keys.bytes - keys.shared_bytes, limits.bytes_max - added_space
 
     def range(
         self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int, *, internal: bool = True

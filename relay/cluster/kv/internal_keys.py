@@ -11,19 +11,20 @@ from typing import Final
 
 PREFIX: Final = "relay.internal."
 SHARED_PREFIX: Final = "relay.shared."
+CONFIG_PREFIX: Final = "relay.config."
 _CLUSTER_KEYS: Final = ("relay.level", "relay.slots")
-_DATA_PREFIXES: Final = ("relay.config.", SHARED_PREFIX)
-_PREFIXES: Final = (PREFIX, *_DATA_PREFIXES)
+INTERNAL_PREFIXES: Final = (PREFIX, CONFIG_PREFIX, SHARED_PREFIX)
 
 
 def is_internal(key: str) -> bool:
     """Return whether ``key`` belongs to relay."""
-    return key.startswith(_PREFIXES) or key in _CLUSTER_KEYS
+    return key.startswith(INTERNAL_PREFIXES) or key in _CLUSTER_KEYS
 
 
 def covers_internal(prefix: str) -> bool:
     """Return whether the keys under ``prefix`` could include an internal key."""
-    return is_internal(prefix) or any(internal.startswith(prefix) for internal in (*_CLUSTER_KEYS, *_PREFIXES))
+    internal_names = (*_CLUSTER_KEYS, *INTERNAL_PREFIXES)
+    return is_internal(prefix) or any(internal.startswith(prefix) for internal in internal_names)
 
 
 def describes_cluster(key: str) -> bool:

@@ -353,6 +353,14 @@ class ClusterNodeService(NodeService):
         if self.stores is not None:
             yield from self.stores.catalogs()
 
+    def open_keys(self, group: str) -> KeyValueClient:
+        """Return the client of a key group. Raise ``Unavailable`` during start-up."""
+        if group != key_groups.DEFAULT_GROUP:
+            return self._client_of_key_group(group)
+        if self._coordination.keys is None:
+            raise Unavailable(NOT_STARTED)
+        return self._coordination.keys
+
     def elections(self) -> RaftElections:
         """Return the node's leader elections. Raise ``Unavailable`` during start-up."""
         if self._coordination.elections is None:

@@ -93,7 +93,13 @@ class LocalKeyValueService(NodeService):
 
     def key_store(self) -> KeyValueClient | None:
         """Return the store, if a call has opened it."""
-        return None if self._store is None else self._store.client
+        store = self._stores.get(DEFAULT_GROUP)
+        return None if store is None else store.client
+
+    def open_keys(self, group: str) -> KeyValueClient:
+        """Open a key group, and return its client."""
+        self._open(group)
+        return self._stores[group].client
 
     def problems(self) -> Iterator[Problem]:
         """Report the damaged files."""

@@ -55,6 +55,7 @@ class LocalKeyGroup:
         machine = KeyValueMachine()
         self._log = _open_log(node, machine, settings.name)
         self._replica = KeyGroupReplica(machine, self._log, node.reactor, settings, ClusterKeys())
+        self.client = self._replica.keys
         machine.leader_changed(self._log.node, TERM, True)
         self._replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": "", **self._log.status()})
 

@@ -67,7 +67,7 @@ class RedisKeyValueStore:
         core.provide(AppConfig(self.client, in_thread, node.config.config_sources))
 
         self.logs = [self.log]
-        self._groups = [self._open_group(node, roster, settings) for settings in node.config.key_groups]
+        self._groups = {group.name: self._open_group(node, roster, group) for group in node.config.key_groups}
         core.hub.system_procedure_guards[key_groups.NAMESPACE] = KeyGroupGuard(core.hub, config.api)
 
     def _open_group(self, node: NodeServices, roster: Roster, settings: KeyGroup) -> KeyGroupReplica:
@@ -80,6 +80,10 @@ class RedisKeyValueStore:
         replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": self._name, **log.status()})
         return replica
 
+    def client_of(self, group: str) -> KeyValueClient:
+        """Return the client of a configured key group."""
+        return self.client if group == key_groups.DEFAULT_GROUP else self._groups[group].keys
+
     def load_tables(self) -> None:
         """Apply the revocations and memberships, and follow their changes. Call this once the log has been read."""
         self.tables.start(self.client)
@@ -87,14 +91,14 @@ class RedisKeyValueStore:
     async def flush(self) -> None:
         """Wait until the pending writes of all groups have been made. Raises ``RelayError``."""
         await self.client.read_barrier()
-        for replica in self._groups:
+        for replica in self._groups.values():
             await replica.keys.read_barrier()
 
     def stop(self) -> None:
         """Stop writing in the background."""
         self.tables.stop()
         self._lease_clock.stop()
-        for replica in self._groups:
+        for replica in self._groups.values():
             replica.stop()
 
     def _describe(self) -> dict[str, object]:

@@ -142,6 +142,10 @@ class RedisStateService(NodeService):
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return attrs.evolve(found, shared_tables=self.keys.tables)
 
+    def open_keys(self, group: str) -> KeyValueClient:
+        """Return the client of a key group."""
+        return self.keys.client_of(group)
+
     def _store_changed(self, tag: str) -> None:
         if tag in self._followers:
             self._followers[tag].wake()

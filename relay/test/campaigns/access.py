@@ -8,6 +8,7 @@ from collections import Counter
 from functools import partial
 
 from relay.test.support.access.comparison import Disagreement, Search, run
+from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.machine import AccessMachine, RestartMachine
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
@@ -24,6 +25,7 @@ def parse_arguments():
     parser.add_argument("--restarts", type=int, default=5, help="further examples for each set, with a restart")
     parser.add_argument("--sites", type=int, default=100, help="examples with a hand-written site")
     parser.add_argument("--imports", type=int, default=50, help="examples with an imported Crossbar.io file")
+    parser.add_argument("--keys", type=int, default=20, help="examples with keys and key groups")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
     parser.add_argument("--python", default=sys.executable, help="run the nodes from this interpreter's installation")
@@ -46,6 +48,8 @@ def plan_runs(arguments):
             (SiteMachine, arguments.sites),
             (ImportedSiteMachine, arguments.imports),
         ]
+    if not arguments.release:
+        plan[KeyNodes] = [(KeyMachine, arguments.keys)]
     return plan
 
 

@@ -34,7 +34,7 @@ CHANGE_NOTHING_STORED = {
     *("event", "joined", "left", "updated", "occupied", "vacated"),
     # Calls. The procedures that the server provides are operations of their own.
     *("pull", "reply", "error", "cancel", "$admin.call"),
-    # Reads. The admin catalog marks its own with the permission ``read``.
+    # Reads. The admin catalog marks its own as read-only.
     *("history", "last_values", "presence", "queue info", "queue peek", "queue dead"),
     *under("$raft", "get range watch election status"),
     *under("$config", "get watch"),
@@ -56,6 +56,10 @@ EXEMPTIONS = {
     "It changes the cluster's members, not its data, and the model's cluster is fixed; see test_raft_processes.": [
         *under("$admin.cluster", "add promote remove"),
         *under("$raft", "member_add member_promote member_remove"),
+    ],
+    "It runs the code of other procedures: those of $raft in a key group, and $config.put.": [
+        "$keys",
+        "$admin.kv.save",
     ],
     "It compacts the log without changing any answer, and only a cluster has it.": ["$raft.snapshot"],
     "It writes to one node's directory, whatever the store; see test_file_transfers.": under(
@@ -129,7 +133,7 @@ class StoredOperationTests(InProcessCase):
         """Return all operations except the admin API's reads."""
         frames = set(kinds.KINDS.values()) - {"queue"}
         queue_operations = {operation_of("queue", "", {"op": op}) for op in QueueAdmin(self.hub, None)._ops}
-        admin = {f"{catalog.PREFIX}.{it.name}" for it in catalog.OPERATIONS.values() if it.permission != "read"}
+        admin = {f"{catalog.PREFIX}.{it.name}" for it in catalog.OPERATIONS.values() if not it.is_read_only}
         procedures = admin | set(routed_procedures())
         # A namespace that dispatches its calls in another way counts as one operation.
         namespaces = self.hub.system_procedure_guards.keys() - {name.partition(".")[0] for name in procedures}

@@ -1,8 +1,12 @@
 """Compares a running node with the model of access. ``relay.test.campaigns.access`` searches further."""
 
+import sys
+from functools import partial
+
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.access.comparison import Search, run
+from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.machine import AccessMachine, RestartMachine
 from relay.test.support.access.nodes import ChannelNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
@@ -36,6 +40,14 @@ class AccessModelTests(ModelCase):
     def test_restarts(self):
         run(RestartMachine, self.search, NO_HOOKS, seed=1, examples=3, steps=10)
         self.assertIn(("restart", "taken"), self.search.counts)
+
+
+class KeyModelTests(ModelCase):
+    create_nodes = staticmethod(partial(KeyNodes, "one", sys.executable))
+
+    def test_sessions_and_api_keys(self):
+        run(KeyMachine, self.search, seed=1, examples=8, steps=8)
+        self.assert_exercised("call for keys", "$admin for keys", "HTTP kv.list", "HTTP kv.save")
 
 
 class SiteModelTests(ModelCase):

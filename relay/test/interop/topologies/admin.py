@@ -403,3 +403,26 @@ async def lists_are_answered_without_a_frozen_node(fleet):
     assert_equal(len((await fleet.a.api("session.list", user=user))["sessions"]), 1)
     yield
     await until_response(lambda: fleet.changed.api("session.list", user=user), lambda reply: reply["sessions"])
+
+
+@behaviour("keys and elections")
+async def keys_and_locks_are_browsed_anywhere(fleet):
+    orders = (await fleet.a.client()).key_group("orders")
+    async with orders.election("browsed").campaign("holder") as lock:
+        await orders.put("browsed", "value", lease=lock)
+        assert_equal(column((await fleet.b.api("kv.groups"))["groups"], "group"), ["default", "orders", "tiny"])
+        listed = await fleet.b.api("kv.list", group="orders", prefix="browsed")
+        assert_equal(column(listed["keys"], "preview"), ["value"])
+        assert_equal((await fleet.c.api("kv.show", group="orders", key="browsed"))["lease"], lock.id)
+        leases = await fleet.b.api("kv.leases", group="orders", lease=lock.id)
+        assert_equal(column(leases["leases"], "key_count"), [2])
+        (election,) = (await fleet.a.api("kv.elections", group="orders", election="browsed"))["elections"]
+        assert_equal(election["holder"]["value"], "holder")
+
+
+@behaviour("keys and elections")
+async def documents_are_edited_anywhere(fleet):
+    first = await fleet.a.api("kv.save", name="edited", text="1")
+    await fleet.b.api("kv.save", name="edited", text="2", revision=first["revision"])
+    assert_equal((await fleet.c.api("kv.document", name="edited"))["text"], "2")
+    assert_equal(column((await fleet.a.api("kv.documents", prefix="edited"))["documents"], "version"), [2])
