@@ -13,6 +13,7 @@ import { bridges } from "./bridges.js";
 import { channels, retained } from "./channels.js";
 import { Cluster } from "./cluster.js";
 import { h, pairs, put, svg } from "./dom.js";
+import { keys } from "./keys.js";
 import { Log, Refusals } from "./log.js";
 import { Maintenance } from "./maintenance.js";
 import { Network } from "./network.js";
@@ -46,7 +47,7 @@ import { webhooks } from "./webhooks.js";
 const GROUPS = [
   ["Monitor", {
     overview: ["Overview", (_, state) => new Overview(state)], sessions: ["Sessions", sessions], users: ["Users", users], channels: ["Channels", channels],
-    procedures: ["Procedures", procedures], queues: ["Queues", queues], rooms: ["Rooms", rooms], webhooks: ["Webhooks", webhooks], cluster: ["Cluster", () => new Cluster()],
+    procedures: ["Procedures", procedures], queues: ["Queues", queues], keys: ["Keys", keys], rooms: ["Rooms", rooms], webhooks: ["Webhooks", webhooks], cluster: ["Cluster", () => new Cluster()],
     network: ["Network", (_, state) => new Network(state)],
     bridges: ["Bridges", bridges],
   }],
@@ -64,6 +65,7 @@ const PAGES = Object.assign({}, SUBPAGES, ...GROUPS.map(([, pages]) => pages));
 const ICONS = {
   overview: "M1 9h3l2-6 4 10 2-5h3", sessions: "M2 3h12v8H2zM5 14h6", users: "M8 8a3 3 0 1 0-.1 0M2 15c1-6 11-6 12 0", channels: "M7 2 5 14m6-12L9 14M3 6h11M2 10h11",
   procedures: "M2 5h12l-3-3m3 9H2l3 3", queues: "M2 4v8m4-8v8m3-4h6l-3-3m3 3-3 3", webhooks: "M7 3H2v11h11V9M7 9l7-7h-4m4 0v4", cluster: "M6 1h4v4H6zM1 11h4v4H1zm10 0h4v4h-4zM3 11l5-6 5 6",
+  keys: "M2 3h3v3H2zm6 1.5h6M2 10h3v3H2zm6 1.5h6",
   rooms: "M2 2h12v12H2zM5 5h1m1.5 3h1m1.5 3h1",
   network: "M8 2a6 6 0 1 0 .1 0M2 8h12M8 2c-3.5 3-3.5 9 0 12c3.5-3 3.5-9 0-12",
   bridges: "M1 12h14M3 12V4m10 8V4M3 5c2 5 8 5 10 0M8 9v3",
