@@ -103,5 +103,6 @@ def _realms_in(state: KeyValueState) -> Iterator[str]:
     start = ""
     while pair := next(state.keys.with_prefix(CONFIG_PREFIX, start), None):
         quoted_realm = pair.key.removeprefix(CONFIG_PREFIX).partition("/")[0]
-        yield unquote(quoted_realm)
+        if not quoted_realm.startswith("!"):  # Those keys hold the records of mirrored sources.
+            yield unquote(quoted_realm)
         start = end_of_prefix(f"{CONFIG_PREFIX}{quoted_realm}/")

@@ -117,6 +117,10 @@ class ReadingTests(SourceCase):
     def test_other_realms_do_not_get_the_entries(self):
         self.assertIsNone(self.value("shop.prices", self.connect(realm="other")))
 
+    def test_records_are_not_listed_as_a_realm(self):
+        listed = self.wait(self.client.call("$admin.kv.documents", {}))
+        self.assertEqual(listed.value["realms"], ["default"])
+
     def test_hidden_and_unknown_files_are_ignored(self):
         for path in (".secret.json", ".git/config.json", "prices.yaml~", "README.md"):
             self.write(path, "1")
