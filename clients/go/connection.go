@@ -35,12 +35,13 @@ var reasonCodes = map[int]Code{
 }
 
 type goodbye struct {
-	Reason           int    `json:"reason"`
-	Name             string `json:"name,omitempty"`
-	Reconnect        bool   `json:"reconnect,omitempty"`
-	ReconnectTo      string `json:"reconnect_to,omitempty"`
-	ReconnectAfterMS uint64 `json:"reconnect_after_ms,omitempty"`
-	Text             string `json:"text,omitempty"`
+	Reason           int     `json:"reason"`
+	Name             string  `json:"name,omitempty"`
+	Reconnect        bool    `json:"reconnect,omitempty"`
+	ReconnectTo      string  `json:"reconnect_to,omitempty"`
+	ReconnectAfterMS uint64  `json:"reconnect_after_ms,omitempty"`
+	Text             string  `json:"text,omitempty"`
+	Received         *uint64 `json:"received,omitempty"`
 }
 
 // failure describes the end of a connection or of an attempt to connect.
@@ -220,6 +221,11 @@ func (c *Client) goodbyeLocked(f *wire.Frame) failure {
 	var bye goodbye
 	if err := readBody(f, &bye); err != nil {
 		return failure{err: err}
+	}
+	if bye.Received != nil {
+		if err := c.outbox.acknowledgeLast(*bye.Received); err != nil {
+			return failure{err: err}
+		}
 	}
 	code, special := reasonCodes[bye.Reason]
 	if !special {

@@ -20,6 +20,7 @@ type outgoing struct {
 	noAck    bool
 	bound    bool // whether it is meaningful only in the current session
 	sent     bool
+	unread   bool // whether the server's goodbye has shown that it did not handle the frame
 
 	more func(*wire.Frame)        // receives the replies that precede the final one
 	done func(*wire.Frame, error) // receives the result; nil if no response is expected
@@ -76,6 +77,7 @@ func (b *outbox) take(batch []*wire.Frame) []*wire.Frame {
 		b.unackedBytes += o.size
 	}
 	for _, o := range b.unacked[b.written:] {
+		o.unread = false
 		batch = append(batch, o.frame)
 	}
 	b.written = len(b.unacked)
@@ -95,6 +97,17 @@ func (b *outbox) acknowledge(count uint64) error {
 	for ; b.acknowledged < count; b.acknowledged++ {
 		b.unackedBytes -= shift(&b.unacked).size
 		b.written = max(0, b.written-1)
+	}
+	return nil
+}
+
+// acknowledgeLast takes a connection's final count. The server has not handled the frames that remain.
+func (b *outbox) acknowledgeLast(count uint64) error {
+	if err := b.acknowledge(count); err != nil {
+		return err
+	}
+	for _, o := range b.unacked {
+		o.unread = true
 	}
 	return nil
 }

@@ -143,7 +143,7 @@ func (c *Client) startSessionLocked() {
 	}
 	for _, o := range c.requests {
 		if o.sent || o.bound {
-			c.finishLocked(o, nil, interrupted(errSessionLost, o.sent))
+			c.finishLocked(o, nil, interrupted(errSessionLost, o.sent && !o.unread))
 		}
 	}
 	if isOtherUser {

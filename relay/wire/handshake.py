@@ -151,7 +151,8 @@ class Welcome(msgspec.Struct, frozen=True, omit_defaults=True):
 class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of the close frame.
 
-    ``reconnect`` says whether the client should reconnect, and ``reconnect_to`` gives a preferred address.
+    ``reconnect`` says whether the client should reconnect, and ``reconnect_to`` gives a preferred address. A draining
+    server sets ``received`` to its final count of the client's session frames: it has not handled any later one.
     """
 
     reason: int
@@ -160,6 +161,7 @@ class Goodbye(msgspec.Struct, frozen=True, omit_defaults=True):
     reconnect_to: str = ""
     reconnect_after_ms: int = 0
     text: str = ""
+    received: int | None = None
 
 
 class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -940,6 +940,11 @@ export class Client extends EventTarget {
 
   _on_goodbye(message) {
     const bye = message.body ?? {};
+    if (bye.received !== undefined && this.state === "open") {
+      // The server has not handled the later frames, so a new session may send them.
+      this._learn(bye.received);
+      for (const frame of this.kept) frame.sent = false;
+    }
     this.dispatchEvent(new CustomEvent("goodbye", { detail: bye }));
     const renews = NEW_TOKEN.has(bye.reason) && typeof this.options.token === "function";
     if (!bye.reconnect && !renews) {

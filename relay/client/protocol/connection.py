@@ -468,6 +468,8 @@ class ClientConnection:
         reason = f"the server closed the connection ({name})"
         if goodbye.text:
             reason += f": {goodbye.text}"
+        if goodbye.received is not None and self.state == "ready" and self._outbound.ledger is not None:
+            self._outbound.ledger.acknowledge_last(goodbye.received)
         self._effects.append(Hangup(self.attempt, abort=False))
 
         reconnect = goodbye.reconnect

@@ -4,7 +4,8 @@ Each request has a sequence number, ``seq``, which the response repeats. A reque
 times out, is abandoned or loses its session. Its ``fate`` determines what happens to it if the session cannot be
 resumed:
 
-    fail    If it was already sent, it fails with ConnectionClosed, and whether it took effect is unknown.
+    fail    If it was already sent, it fails with ConnectionClosed, and whether it took effect is unknown,
+            unless the server's goodbye has shown that it was not handled.
             If it was not sent yet, it is sent in the new session.
     again   It is sent again, because it is idempotent.
     done    It succeeds, because the end of the session had the same effect as the request.
@@ -262,7 +263,10 @@ class Requests:
                 to_resend.append(request)
             elif request.outgoing.sent:
                 self._remove(request)
-                self._complete(request, ConnectionClosed("the session ended before the answer came"), now)
+                is_unread = request.outgoing.is_unread and not request._was_sent_before
+                outcome: Outcome = "not_done" if is_unread else "unknown"
+                error = ConnectionClosed("the session ended before the answer came", outcome=outcome)
+                self._complete(request, error, now)
         return to_resend
 
     def again(self, requests: list[Request], now: float) -> None:

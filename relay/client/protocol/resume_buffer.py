@@ -29,6 +29,7 @@ class UnackedFrame(msgspec.Struct, eq=False):
     Attributes:
         bound: Whether it is meaningful only in the current session, as a reply or a subscribe request is.
         sent: Whether it has been written to a transport at least once.
+        is_unread: Whether the server has said in its goodbye that it did not handle this frame.
         dropped: Whether it has been withdrawn and must not be sent.
         until: The time after which it is no longer worth sending. This applies only if it expects no response.
     """
@@ -40,6 +41,7 @@ class UnackedFrame(msgspec.Struct, eq=False):
     sent: bool = False
     dropped: bool = False
     until: float = float("inf")
+    is_unread: bool = False
 
 
 def _value_bytes(value: Any) -> int:
@@ -92,6 +94,12 @@ class ResumeBuffer:
         for _ in range(received - acknowledged):
             self.kept_bytes -= self.kept.popleft().size
         return received > acknowledged
+
+    def acknowledge_last(self, received: int) -> None:
+        """Like ``acknowledge``, for a connection's final count. The server has not handled the remaining frames."""
+        self.acknowledge(received)
+        for outgoing in self.kept:
+            outgoing.is_unread = True
 
     def heard(self, message: Message) -> bool:
         """Count a received frame, and return whether an acknowledgement is due."""

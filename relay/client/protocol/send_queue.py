@@ -152,6 +152,7 @@ class SendQueue:
                 continue
             self._report_skipped(skipped)
             skipped = 0
+            outgoing.is_unread = False
             # These frames are already counted, so they must not go out of band on the new transport.
             self._effects.append(Send(for_ordered_stream(outgoing.message, self.apart)))
         self._report_skipped(skipped)

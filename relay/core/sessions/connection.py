@@ -214,7 +214,9 @@ class Connection(TimerEntry):
             claim = NO_CLAIM if self.state == OPEN else read_claim(self.peer, self._hello)
             self._admission.on_closed(self.peer, self.session, reason, text, claim)
 
-        goodbye = Goodbye(reason, name, reconnect, to, after_ms, text)
+        # The client's last calls may cross the goodbye. The count tells it that those were not done.
+        received = self.session.received if reason == kinds.DRAIN and self.session is not None else None
+        goodbye = Goodbye(reason, name, reconnect, to, after_ms, text, received)
         self._admission.metrics.frames_out[kinds.GOODBYE] += 1
         peer = self.peer
         if reason != kinds.DRAIN and isinstance(peer, BufferedPeer) and peer.outbox.has_borrowed_backlog():

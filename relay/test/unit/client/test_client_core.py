@@ -129,6 +129,25 @@ class GoodbyeTests(unittest.TestCase):
             self.assertIn("go", str(closed.error))
             self.assertEqual(bench.result("w").outcome, "unknown")
 
+    def test_call_that_crosses_the_goodbye_was_not_done(self):
+        bench = ClientHarness().start()
+        bench.ask(kinds.PULL, "sum", "handled")
+        bench.ask(kinds.PULL, "sum", "crossed")
+        bench.goodbye(kinds.DRAIN, True, received=1)
+        bench.retry()
+        bench.accept(session="new")
+        self.assertEqual([bench.result(name).outcome for name in ("handled", "crossed")], ["unknown", "not_done"])
+
+    def test_call_that_is_sent_again_after_a_goodbye_may_have_been_done(self):
+        bench = ClientHarness().start()
+        bench.ask(kinds.PULL, "sum", "crossed")
+        bench.goodbye(kinds.DRAIN, True, received=0)
+        bench.retry()
+        bench.accept(resumed=True)
+        bench.lose()
+        bench.reconnect(session="new")
+        self.assertEqual(bench.result("crossed").outcome, "unknown")
+
     def test_drain_names_the_time_and_the_place(self) -> None:
         bench = ClientHarness(*TWO_SERVERS, draw=0.0, backoff_s_min=1.0).start()
         bench.goodbye(kinds.DRAIN, True, reconnect_after_ms=4000, reconnect_to="tcp://three:3")
