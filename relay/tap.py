@@ -20,8 +20,10 @@ from relay.node.checks.config import check
 from relay.node.checks.preflight import check_ports, unwritable_directories, with_port_overrides
 from relay.node.process.banner import banner
 from relay.node.process.garbage_collection import GC_THRESHOLDS
+from relay.node.process.kept_sockets import KeptListener, claim, close_unclaimed, without_listeners
 from relay.node.process.main import Node, log
 from relay.node.process.reactor import choose_reactor
+from relay.node.process.restart import Launch, take_restart_state
 from relay.node.service import TICK_S
 
 __all__ = ["GC_THRESHOLDS", "TICK_S", "TWISTD_LOG", "Node", "Options", "banner", "choose_reactor", "log", "makeService"]
@@ -43,6 +45,9 @@ class Options(usage.Options):
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]  # twisted's is untyped
         self.ports: list[str] = []
+        self.restart_state = take_restart_state()
+        self.kept: dict[str, KeptListener] = {}
+        """After a restart, the sockets that have stayed open, by the label of their listener."""
 
     def opt_port(self, port: str) -> None:
         """override the HTTP listener's port, or use NAME=PORT for the listener NAME; may be repeated"""
@@ -64,6 +69,9 @@ class Options(usage.Options):
 
     def postOptions(self) -> None:
         """Load the configuration and run the preflight checks. Raise ``UsageError`` for the first problem."""
+        self.launch = Launch.record(self.parent)
+        if self.restart_state is not None:
+            self["config"] = self.restart_state.path  # Only this file has been checked.
         if self["config"]:
             # Make the path absolute, so that a reload finds it after twistd changes directory.
             self["config"] = os.path.abspath(os.path.expanduser(self["config"]))
@@ -78,6 +86,9 @@ class Options(usage.Options):
                 if failure:
                     print(f"relay: starting with the last fetched configuration: {failure}", file=sys.stderr)
             self._load()
+            if self.restart_state is not None:
+                self.kept = claim(self.restart_state.listeners, self.loaded)
+                close_unclaimed(self.restart_state.listeners, self.kept.values())
             if self.parent is not None:
                 self._run_preflight_checks(self.parent)
         except ConfigError as error:
@@ -97,7 +108,7 @@ class Options(usage.Options):
             twistd["pidfile"] = ""
 
         problems = [message for message, _ in unwritable_directories(self.loaded)]
-        problems += check_ports(self.loaded)
+        problems += check_ports(without_listeners(self.loaded, self.kept))
         if problems:
             raise ConfigError(problems[0])
 
@@ -113,6 +124,9 @@ def makeService(options: Options) -> Node:
     logfile = TWISTD_LOG if daemon else "-"
     if parent is not None and parent.get("logfile"):
         logfile = parent.get("logfile")
+    if options.restart_state is not None and parent is not None:
+        _skip_process_setup(parent)
+        daemon = False
     is_on_terminal = sys.stdout is not None and sys.stdout.isatty()
     shows_banner = bool(options["banner"]) or (is_on_terminal and not options["no-banner"])
 
@@ -123,8 +137,20 @@ def makeService(options: Options) -> Node:
         daemon=daemon,
         logfile="" if logfile == "-" else logfile,
         ports=options.ports,
+        launch=options.launch,
+        kept=options.kept,
     )
     if parent is not None:
         node.user = parent.get("uid")
         node.group = parent.get("gid")
     return node
+
+
+def _skip_process_setup(twistd: Any) -> None:
+    """Keep twistd from repeating, after a restart, what it has already done to this process."""
+    from twisted.internet import reactor
+
+    # twistd would take the PID file for that of another node. It must still remove the file in the end.
+    running_reactor: Any = reactor
+    running_reactor.callWhenRunning(twistd.update, pidfile=twistd["pidfile"])
+    twistd.update(nodaemon=True, pidfile="", uid=None, gid=None)

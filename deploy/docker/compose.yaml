@@ -20,6 +20,7 @@ services:
       - ./relay.yaml:/etc/relay/relay.yaml:ro
       - data:/var/lib/relay
     ulimits: {nofile: 1048576}
+    stop_grace_period: 60s                      # time for the running calls to finish
     restart: unless-stopped
 
 # A proxy on the host reaches the published ports from the gateway's address, which the web listener trusts.

@@ -3,6 +3,9 @@
 The supervisor imports no application code, so no mistake in that code can stop it. The child reports each local module
 over a socket just before it imports it, which includes a module that then fails to compile. When that socket closes,
 the child knows that the supervisor has been killed, and stops too.
+
+A child that is still running restarts in place (``relay.node.process.restart``), so that its ports stay open. The
+socket stays open too, and the child reports over it that it has started again.
 """
 
 from __future__ import annotations
@@ -26,6 +29,10 @@ from types import FrameType, ModuleType
 from typing import Final
 
 SOCKET_VARIABLE: Final = "_RELAY_RELOADER_FD"
+UNCHECKED_VARIABLE: Final = "_RELAY_RESTART_UNCHECKED"
+"""Makes the child restart even if it will then fail, so that no outdated code keeps running."""
+STARTED: Final = ""
+"""The path in the report with which a child says that it has started, and can restart in place."""
 POLL_S: Final = 0.2
 STOP_S_MAX: Final = 15.0
 """How long the node may take to stop before it is killed."""
@@ -58,19 +65,40 @@ class Supervisor:
         signal.signal(signal.SIGINT, self._request_stop)
         signal.signal(signal.SIGTERM, self._request_stop)
         signal.signal(signal.SIGHUP, self._request_restart)
+        signal.signal(signal.SIGUSR2, self._request_restart)
         signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # The node notices by itself that its log has been rotated.
 
-        while not self._stop_requests:
-            self._is_restart_requested = False
-            # The states are taken first, so that a change during start-up is not missed.
-            watched = {self._config_file: file_state(self._config_file)}
-            nearby_modules = set(self._nearby_modules())
-            child = _Child(self._command)
-            try:
+        child = None
+        try:
+            while not self._stop_requests:
+                self._is_restart_requested = False
+                # The states are taken first, so that a change during start-up is not missed.
+                watched = {self._config_file: file_state(self._config_file)}
+                nearby_modules = set(self._nearby_modules())
+                if child is not None and not self._restart_in_place(child):
+                    self._stop(child)
+                    child = None
+                    continue
+                child = child or _Child(self._command)
                 self._wait_for_change(child, watched, nearby_modules)
-            finally:
+                _remove_bytecode(_changed_files(watched))
+        finally:
+            if child is not None:
                 self._stop(child)
-            _remove_bytecode(_changed_files(watched))
+
+    def _restart_in_place(self, child: _Child) -> bool:
+        """Have the child start again in its own process, and return whether it has."""
+        if not child.can_restart or child.process.poll() is not None:
+            return False
+        child.can_restart = False
+        child.process.send_signal(signal.SIGUSR2)
+        deadline = time.monotonic() + STOP_S_MAX
+        while not child.can_restart and child.process.poll() is None and not self._stop_requests:
+            if time.monotonic() >= deadline:
+                _say(f"the node did not stop within {STOP_S_MAX:g} s; killing it")
+                child.kill()
+            child.receive(POLL_S)
+        return child.can_restart
 
     def _wait_for_change(self, child: _Child, watched: dict[str, FileState], nearby_modules: set[str]) -> None:
         """Return when the child must be restarted or stopped. The modules that it reports are added to ``watched``."""
@@ -123,26 +151,40 @@ class _Child:
     def __init__(self, command: Sequence[str]) -> None:
         self._socket, child_end = socket.socketpair()
         self._unread = b""
+        self._reports: list[tuple[str, FileState]] = []
+        self.can_restart = False
         self._is_reporting = True
         self._is_killed = False
         with child_end:
             # In a session of its own, the child gets only the signals that the supervisor sends, and not Ctrl-C too.
             self.process = subprocess.Popen(
                 command,
-                env={**os.environ, SOCKET_VARIABLE: str(child_end.fileno())},
+                env={**os.environ, SOCKET_VARIABLE: f"{os.getpid()}:{child_end.fileno()}", UNCHECKED_VARIABLE: "1"},
                 pass_fds=[child_end.fileno()],
                 start_new_session=True,
             )
 
-    def read_reports(self, timeout_s: float) -> list[tuple[str, FileState]]:
-        """Wait up to ``timeout_s`` for reports, and return each module's file and its state at the import."""
+    def receive(self, timeout_s: float) -> None:
+        """Wait up to ``timeout_s`` for reports, and keep those of the present run for ``read_reports``."""
         readable, _, _ = select.select([self._socket] if self._is_reporting else [], [], [], timeout_s)
         if not readable:
-            return []
+            return
         data = self._socket.recv(65_536)
         self._is_reporting = bool(data)
         *lines, self._unread = (self._unread + data).split(b"\n")
-        return [(path, state) for path, state in map(json.loads, lines)]
+        for path, state in map(json.loads, lines):
+            if path == STARTED:
+                self.can_restart = True
+                self._reports.clear()
+            else:
+                self._reports.append((path, state))
+
+    def read_reports(self, timeout_s: float) -> list[tuple[str, FileState]]:
+        """Wait up to ``timeout_s`` for reports, and return each module's file and its state at the import."""
+        self.receive(timeout_s)
+        reports = self._reports
+        self._reports = []
+        return reports
 
     def kill(self) -> None:
         """Kill the child and every process in its group."""
@@ -177,14 +219,29 @@ def _say(text: str) -> None:
 # --- in the child -----------------------------------------------------------------------------------------------------
 
 
-def connect_to_supervisor() -> None:
-    """If a supervisor has started this process, report imports to it, and stop when it dies."""
-    if SOCKET_VARIABLE not in os.environ:
+def connect_to_supervisor(can_restart: bool = False) -> None:
+    """If a supervisor has started this process, report imports to it, and stop when it dies.
+
+    Args:
+        can_restart: Whether SIGUSR2 makes this process start again.
+    """
+    # The variable and the socket must outlast a restart, so other descendants of the supervisor may have them too.
+    supervisor_pid, _, descriptor = os.environ.get(SOCKET_VARIABLE, "").partition(":")
+    if supervisor_pid != str(os.getppid()):
         return
-    supervisor = socket.socket(fileno=int(os.environ.pop(SOCKET_VARIABLE)))
-    supervisor.set_inheritable(False)
+    supervisor = socket.socket(fileno=int(descriptor))
+    if can_restart:
+        _end_leftover_processes()
+        supervisor.sendall(json.dumps([STARTED, None]).encode() + b"\n")
     sys.meta_path.insert(0, _ImportReporter(supervisor))
     threading.Thread(target=_stop_when_closed, args=[supervisor], name="reloader", daemon=True).start()
+
+
+def _end_leftover_processes() -> None:
+    """End the processes that the previous run has left in this one's group."""
+    handler = signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    os.killpg(0, signal.SIGTERM)
+    signal.signal(signal.SIGTERM, handler)
 
 
 def _stop_when_closed(supervisor: socket.socket) -> None:

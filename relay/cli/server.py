@@ -14,6 +14,7 @@ from typing import Final
 import click
 
 from relay.cli import reloader
+from relay.node.process.early_signals import defer_signals
 from relay.util import platforms
 
 DEFAULT_CONFIG: Final = "relay.yaml"
@@ -42,8 +43,8 @@ TERMINATED_STATUS: Final = 128 + signal.SIGTERM
 def run(context: click.Context, config: str | None, ports: tuple[str, ...], banner: bool, reload: bool) -> None:
     """Run a node in the foreground.
 
-    Ctrl-C or SIGTERM stops it gracefully, and SIGHUP reloads the configuration. To run it as a daemon, or to switch to
-    another user after opening the ports, use "twistd relay".
+    Ctrl-C or SIGTERM stops it gracefully, SIGHUP reloads the configuration, and SIGUSR2 restarts it. To run it as a
+    daemon, or to switch to another user after opening the ports, use "twistd relay".
     """
     if not platforms.IS_POSIX:
         raise click.ClickException(platforms.NO_SERVER_ON_WINDOWS)
@@ -52,7 +53,8 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     if reload:
         _supervise(config, arguments)
         return
-    reloader.connect_to_supervisor()
+    defer_signals()
+    reloader.connect_to_supervisor(can_restart=True)
 
     if os.getpid() == 1:
         # The first process of a container ignores signals that have no handler, and the node installs its own late.

@@ -58,8 +58,8 @@ class Timing(Section, frozen=True, kw_only=True):
     handover_max_s: Annotated[
         Seconds,
         Meta(
-            description="longest wait for sessions to migrate, from the first goodbye frame (or `handover_s` from the "
-            "last); keep it below the service manager's stop timeout"
+            description="longest wait of a stopping node for calls to finish and sessions to migrate, from the first "
+            "goodbye frame (or `handover_s` from the last); keep it below the service manager's stop timeout"
         ),
     ] = 20.0
     unready_s: Annotated[

@@ -27,6 +27,7 @@ from relay.admin.handlers.messages import MessageOperations
 from relay.admin.handlers.node import NodeOperations
 from relay.admin.handlers.procedures import ProcedureOperations
 from relay.admin.handlers.queues import QueueOperations
+from relay.admin.handlers.restart import RestartOperation
 from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.handlers.rooms import RoomOperations
 from relay.admin.handlers.router_requests import RouterRequester
@@ -126,6 +127,7 @@ class AdminService(NodeService):
         TokenOperations(dispatcher, lambda: node.config.auth.jwt, auth.identify_token, hub.unix_time)
         self._traces = TraceOperations(dispatcher, hub, config.api, self._fanout)
         ConfigOperations(dispatcher, lambda: list_settings(node.config), node.config_file, lambda: node.config.auth.jwt)
+        RestartOperation(dispatcher, node.restart)
 
         self.log_buffer = LogBuffer(config.api.log_lines_max, self._passes_level_filter)
         self._levels = node.log_levels

@@ -23,7 +23,7 @@ from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.types import Sent
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import protocols
-from relay.errors import ConfigError, Unavailable
+from relay.errors import ConfigError, Unavailable, Unsupported
 from relay.http.site import Route, rejecting_route
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
@@ -301,6 +301,7 @@ class RelayService(MultiService):
                 host_plugins=self._plugins,
                 on_fatal=None if self._on_fatal is None else self._fail_from_any_thread,
                 open_connections=self._open_connections,
+                restart=self._restart,
             )
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
             self.parts = parts
@@ -310,6 +311,9 @@ class RelayService(MultiService):
 
     def _worker_identity(self) -> WorkerIdentity | None:
         return None
+
+    async def _restart(self) -> None:
+        raise Unsupported("an embedded node cannot restart itself; restart the application")
 
     def _has_defaults_only(self) -> bool:
         """Return whether the node runs with the default configuration.

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from pathlib import Path
 from socket import socket
+from typing import Final
 
 import attrs
+import msgspec
 from twisted.application.service import MultiService
 from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.internet.interfaces import IStreamServerEndpoint
@@ -29,6 +31,7 @@ from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
+from relay.node.data_layout import has_other_nodes
 from relay.node.endpoints import parse_endpoint
 from relay.node.grpc import LazyGrpcService
 from relay.node.health import READY, HealthService
@@ -39,15 +42,19 @@ from relay.node.nat.files import FileService
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
 from relay.node.process.fd_limit import FdExhaustionMonitor
-from relay.node.service import NodeService, NodeServices
+from relay.node.process.kept_sockets import KeptListener
+from relay.node.service import POLL_S, NodeService, NodeServices, wait_while
 from relay.protocols.http.events import EventsEndpoint
 from relay.protocols.http.server import AdmittedRoutes
-from relay.protocols.listener import ListenerService
+from relay.protocols.listener import KEPT_KINDS, ListenerService, endpoint_words, update_socket
 from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
 from relay.util.header_filter import HeaderFilter
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.tap")
+
+HANDSHAKES_S_MAX: Final = 2.0
+"""How long a restarting node waits for the clients that it has accepted to log in."""
 
 
 @attrs.frozen
@@ -91,11 +98,72 @@ class ListenersService(NodeService, MultiService):
         The sockets are closed after a short delay, so that ``/readyz`` and gRPC health checks can first report that the
         node is shutting down.
         """
+        if self._node.is_restarting and not self._has_successors():
+            return Deferred.fromCoroutine(self._queue_new_connections())
         has_probes = any(
             not {"http", ADMIN, GRPC}.isdisjoint(listener.protocols) for listener in self._node.config.listeners
         )
         wait_s = self._node.config.timing.unready_s if has_probes else 0.0
-        return deferLater(self._node.reactor, wait_s, self.stop_accepting)
+        refuse = self._turn_away_new_connections if self._node.is_restarting else self.stop_accepting
+        return deferLater(self._node.reactor, wait_s, refuse)
+
+    def _has_successors(self) -> bool:
+        migrations = self._core.hub.migrations
+        return has_other_nodes(self._node.config) and migrations is not None and migrations.has_successors()
+
+    async def _queue_new_connections(self) -> None:
+        """Leave new clients to the restarted node, and give those that this one has accepted time to log in."""
+        reactor = self._node.reactor
+        admission = self._node[AdmissionService].admission
+        contexts = [service.listener_context for service in self.listening.values()]
+        for service in self.listening.values():
+            service.pause_accepting()
+
+        def has_handshakes() -> bool:
+            return any(context.in_setup for context in contexts) or admission.has_logins()
+
+        await deferLater(reactor, POLL_S)  # The reactor may have accepted connections that it has not reported yet.
+        await wait_while(reactor, has_handshakes, reactor.seconds() + HANDSHAKES_S_MAX)
+        self.stop_accepting()
+        for context in contexts:
+            if context.http is not None:
+                context.http.stop()  # Its clients make their next requests on new connections, which wait.
+
+    def _turn_away_new_connections(self) -> None:
+        """Close each new connection at once, so that its client tries another node instead of waiting for this one."""
+        for service in self.listening.values():
+            service.factory.accepting = False
+            if service.listener_context.grpc is not None:
+                service.listener_context.grpc.stop()
+
+    def describe_sockets(self) -> list[KeptListener]:
+        """Describe the sockets that ``keep_sockets`` would keep, without their descriptors."""
+        listeners = (service.listener_context.listener for service in self.listening.values())
+        return [
+            KeptListener(listener.label, listener.address, listener.reuse_port, self._node.process.count)
+            for listener in listeners
+            if endpoint_words(listener.address)[0] in KEPT_KINDS
+        ]
+
+    def keep_sockets(self) -> list[KeptListener]:
+        """Duplicate the listening sockets for a restart, and keep their files. The caller owns the descriptors."""
+        kept = []
+        for described in self.describe_sockets():
+            service = self.listening[described.label]
+            sockets = self._node.process.keep_sockets(service.listener_context.listener) or [service.keep_socket()]
+            descriptors = tuple(sock.detach() for sock in sockets if sock is not None)
+            if descriptors:
+                kept.append(msgspec.structs.replace(described, descriptors=descriptors))
+        return kept
+
+    def adopt_sockets(self, label: str, sockets: list[socket]) -> None:
+        """Give a listener the sockets that a restart has kept, before the node starts."""
+        service = self.listening[label]
+        listener = service.listener_context.listener
+        for sock in sockets:
+            update_socket(listener, sock)
+        if not self._node.process.adopt_sockets(listener, sockets):
+            service.adopt_socket(sockets[0])
 
     def stop_accepting(self) -> None:
         """Close every listener's socket, but not its connections."""

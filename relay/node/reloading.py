@@ -53,4 +53,6 @@ def reject_emptied_file(path: str | None, running: Config, wanted: Config) -> No
         return
     settings, _ = read_file(path)
     if not settings:
-        raise ConfigError(f"{path}: the file has no settings; restore it, or restart the node to use the defaults")
+        raise ConfigError(
+            f"{path}: the file has no settings; restore it, or stop and start the node to use the defaults"
+        )

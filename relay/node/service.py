@@ -11,7 +11,7 @@ go through the services one at a time, in reverse order.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from twisted.application.service import MultiService, Service
@@ -138,6 +138,7 @@ class NodeServices(MultiService):
         on_fatal: Called from any thread with an error after which the node must not continue. If it is None, such an
             error ends the process.
         open_connections: Tracks the listeners' connections, if the process outlives the node.
+        restart: Begins to restart the node, or raises ``RelayError``. It is None in a secondary worker.
     """
 
     def __init__(
@@ -153,6 +154,7 @@ class NodeServices(MultiService):
         host_plugins: Sequence[object] = (),
         on_fatal: Callable[[BaseException], object] | None = None,
         open_connections: OpenConnections | None = None,
+        restart: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         from relay.node.deployment import choose_deployment  # That module imports this one.
 
@@ -173,6 +175,9 @@ class NodeServices(MultiService):
         """Whether this process owns the data directory, as the only process or the primary worker."""
         self.is_draining = False
         self.has_drained = False
+        self.restart = restart
+        self.is_restarting = False
+        """Whether the node drains in order to start again, with its listening sockets kept open."""
 
         self._services: list[NodeService] = []
         self._by_class: dict[type, NodeService] = {}

@@ -81,6 +81,14 @@ class SingleProcess:
         """Return the socket that was bound for this process, or None if the listener must bind its own."""
         return None
 
+    def keep_sockets(self, listener: Listener) -> list[socket]:
+        """Return duplicates of the sockets that the workers share for ``listener``, if any, for a restart."""
+        return []
+
+    def adopt_sockets(self, listener: Listener, sockets: list[socket]) -> bool:
+        """Take over what ``keep_sockets`` returned before a restart. Return False if the listener is not shared."""
+        return False
+
     def prepare_listener(self, node: NodeServices, context: ListenerContext) -> None:
         """Make a listener pass on the connections and datagrams that another process must handle."""
 

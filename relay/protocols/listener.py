@@ -18,7 +18,7 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.application.service import Service
 from twisted.internet.address import IPv4Address, IPv6Address
@@ -43,7 +43,7 @@ from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.http.server import HttpServer
 from relay.protocols.listener_context import ListenerContext
-from relay.protocols.systemd import SystemdEndpoint
+from relay.protocols.systemd import SystemdEndpoint, leave_socket_intact
 from relay.protocols.tls import TlsContexts, context_of
 from relay.protocols.websocket import WebSocketAcceptor
 from relay.util.addresses import AddressCounter
@@ -58,6 +58,8 @@ log = Logger(namespace="relay.protocols.listen")
 
 SOCKET_MODE: Final = "660"
 UNIX_KINDS: Final = ("unix", "unixpacket")
+KEPT_KINDS: Final = ("tcp", "tcp6", "udp", *UNIX_KINDS)
+"""The addresses whose socket a restart keeps. systemd keeps its own, and other endpoints may add layers such as TLS."""
 FIXED: Final = ("address", "transport", "backlog", "reuse_port", "proxy_protocol", "kcp", "udp", "quic")
 """The settings that cannot change while the socket is open."""
 
@@ -167,6 +169,12 @@ def unix_socket(listener: Listener) -> socket.socket:
     return sock
 
 
+def update_socket(listener: Listener, sock: socket.socket) -> None:
+    """Apply the listener's backlog, which may have changed, to a socket that has stayed open through a restart."""
+    if sock.type != socket.SOCK_DGRAM and "backlog=" not in listener.address:
+        sock.listen(listener.backlog)
+
+
 class ListenerService(Service):
     """Runs one listener.
 
@@ -204,6 +212,9 @@ class ListenerService(Service):
         self._udp_endpoint = udp_endpoint
         self._port: IListeningPort | None = None
         self._listening: Deferred[None] | None = None
+        self._adopted: socket.socket | None = None
+        self._socket_file = ""
+        """The file of an adopted Unix socket, which its port does not remove."""
         self.listener_context = ListenerContext(
             listener,
             gate,
@@ -259,7 +270,36 @@ class ListenerService(Service):
         def failed(failure: Failure) -> Failure:
             return Failure(_listen_error(listener, failure.value))
 
-        return maybeDeferred(self._endpoint).addCallback(_listen_with, self.factory).addCallbacks(listening, failed)
+        listened = maybeDeferred(self._endpoint).addCallback(_listen_with, self.factory)
+        if self._adopted is not None:
+            self._adopted.close()  # The port has its own copy.
+            self._adopted = None
+        return listened.addCallbacks(listening, failed)
+
+    def adopt_socket(self, sock: socket.socket) -> None:
+        """Take over a socket that has stayed open through a restart. Call this before the service starts."""
+        self._adopted = sock
+        listener = self.listener_context.listener
+        if endpoint_words(listener.address)[0] in UNIX_KINDS:
+            self._socket_file, _, _ = _unix_address(listener)
+
+    def keep_socket(self) -> socket.socket | None:
+        """Return a duplicate of the socket, if it is open. From now on, closing the port leaves the socket usable."""
+        port: Any = self._port
+        if port is None:
+            return None
+        if isinstance(port, DatagramPort):
+            return port.duplicate_socket()
+        self._socket_file = ""
+        leave_socket_intact(port)
+        duplicate: socket.socket = port.socket.dup()
+        return duplicate
+
+    def pause_accepting(self) -> None:
+        """Leave new stream connections waiting in the kernel. Those that have been accepted are still admitted."""
+        port: Any = self._port
+        if port is not None and hasattr(port, "stopReading"):
+            port.stopReading()
 
     def stop_accepting(self) -> Deferred[None]:
         """Close the listening socket, leaving existing connections open. The result fires once the socket is closed."""
@@ -270,6 +310,10 @@ class ListenerService(Service):
         self._port = None
         if port is None:
             return succeed(None)
+        if self._socket_file:
+            with suppress(OSError):  # ``remove_stale`` deals with a file that remains.
+                os.unlink(self._socket_file)
+            self._socket_file = ""
         return maybeDeferred(port.stopListening).addCallback(lambda _: None)
 
     def datagram_port(self) -> DatagramPort:
@@ -362,7 +406,7 @@ class ListenerService(Service):
 
     def _endpoint(self) -> IStreamServerEndpoint:
         listener = self.listener_context.listener
-        inherited = self._inherited(listener)
+        inherited = self._adopted or self._inherited(listener)
         # Each datagram transport is imported only if a listener uses it.
         if listener.transport == "kcp":
             from relay.protocols.kcp.endpoint import KcpEndpoint
@@ -383,7 +427,7 @@ class ListenerService(Service):
         if listener.transport == "stun" and listener.address.startswith("udp:"):
             from relay.protocols.stun.port import StunEndpoint
 
-            return StunEndpoint(self._reactor, listener.address, listener.reuse_port)
+            return StunEndpoint(self._reactor, listener.address, listener.reuse_port, inherited and inherited.dup())
         if listener.transport == "quic":
             from relay.protocols.quic.endpoint import QuicEndpoint
 
@@ -400,7 +444,8 @@ class ListenerService(Service):
         return self._stream_endpoint(listener, inherited)
 
     def _stream_endpoint(self, listener: Listener, inherited: socket.socket | None) -> IStreamServerEndpoint:
-        if inherited is not None:
+        words = endpoint_words(listener.address)
+        if inherited is not None and words[0] != "unixpacket":
             adopted = AdoptedStreamServerEndpoint(self._reactor, inherited.fileno(), inherited.family)
             return SystemdEndpoint(self._reactor, adopted)
         if listener.reuse_port:
@@ -414,13 +459,13 @@ class ListenerService(Service):
             finally:
                 sock.close()
 
-        words = endpoint_words(listener.address)
         if words[0] == "unixpacket":
             from relay.protocols.unix_packet import UnixPacketEndpoint
 
             path, mode, backlog = _unix_address(listener)
-            remove_stale(path)
-            return UnixPacketEndpoint(self._reactor, path, mode, backlog)
+            if inherited is None:
+                remove_stale(path)
+            return UnixPacketEndpoint(self._reactor, path, mode, backlog, inherited)
         if words[0] == "unix" and len(words) > 1:
             remove_stale(words[1].removeprefix("address=").replace("\\", ""))
 

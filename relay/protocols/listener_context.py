@@ -158,6 +158,7 @@ class ListenerContext:
         process_count: The number of processes that share the port.
         handoff: Hands connections to the worker that must serve them.
         open: The number of open connections.
+        in_setup: The number of those that have not reached their protocol yet.
         rejections_open: The number of rejected connections that are still open so that the client can be told why.
         unknown: The number of connections closed because their protocol was not recognized.
         on_refused: Called with the client's address, the origin and the reason when an origin is rejected.
@@ -194,6 +195,7 @@ class ListenerContext:
     process_count: int = 1
     handoff: ConnectionHandoff | None = None
     open: int = 0
+    in_setup: int = 0
     rejections_open: int = 0
     refused: int = 0
     unknown: int = 0
@@ -379,6 +381,8 @@ class PendingConnection:
             listener_context.expired += 1
             transport.abortConnection()
 
+        if self.deadline is None:
+            listener_context.in_setup += 1
         self.deadline = listener_context.wheel.call_later(listener_context.timing.handshake_timeout_s, on_timeout)
 
     def cancel_handshake_timeout(self) -> None:
@@ -386,6 +390,7 @@ class PendingConnection:
         if self.deadline is not None:
             self.deadline.cancel()
             self.deadline = None
+            self.listener_context.in_setup -= 1
 
     @property
     def label(self) -> str:

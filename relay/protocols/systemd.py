@@ -45,8 +45,15 @@ class SystemdEndpoint:
     def _adopt_unix(self, factory: IProtocolFactory) -> IListeningPort:
         """Adopt a Unix socket in a Twisted reactor, without touching its file or shutting down the shared socket."""
         port: Any = unix.Port._fromListeningDescriptor(self._reactor, self._descriptor, factory)
-        port._bindPath = b"\0" + port._bindPath
-        port._shouldShutdown = False
+        port.backlog = socket.SOMAXCONN  # The port listens again, and the present backlog cannot be queried.
+        leave_socket_intact(port)
         port.startListening()
         listening_port: IListeningPort = port
         return listening_port
+
+
+def leave_socket_intact(port: Any) -> None:
+    """Keep a Twisted port from shutting down a socket that outlives it, and from changing or removing its file."""
+    port._shouldShutdown = False
+    if isinstance(port, unix.Port):
+        port._bindPath = b"\0" + port._bindPath  # A name in the abstract namespace has no file.

@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred, execute
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
 from zope.interface import implementer
 
+from relay.protocols.systemd import leave_socket_intact
 from relay.util.unix_records import RECORD_BYTES_MAX as RECORD_BYTES_MAX
 from relay.util.unix_records import send_records
 
@@ -50,9 +51,12 @@ class _Port(unix.Port):
 
 @implementer(IStreamServerEndpoint)
 class UnixPacketEndpoint:
-    """Listens on the socket file ``path``, which gets the permissions ``mode``."""
+    """Listens on the socket file ``path``, which gets the permissions ``mode``, or on the socket ``inherited``."""
 
-    def __init__(self, reactor: Any, path: str, mode: int, backlog: int) -> None:
+    def __init__(
+        self, reactor: Any, path: str, mode: int, backlog: int, inherited: socket.socket | None = None
+    ) -> None:
+        self._inherited = inherited
         self._reactor = reactor
         self._path = path
         self._mode = mode
@@ -61,4 +65,7 @@ class UnixPacketEndpoint:
     def listen(self, protocolFactory: IProtocolFactory) -> Deferred[IListeningPort]:
         """Open the socket. The result fails with ``CannotListenError`` if that is not possible."""
         port: Any = _Port(os.fsencode(self._path), protocolFactory, self._backlog, self._mode, self._reactor)
+        if self._inherited is not None:
+            port._preexistingSocket = self._inherited.dup()
+            leave_socket_intact(port)
         return execute(port.startListening).addCallback(lambda _: port)

@@ -13,8 +13,10 @@ class _RelayServiceMaker(ServiceMaker):
     @property
     def options(self) -> Any:
         """The options class. twistd reads this only to run ``twistd relay``, just before relay is imported."""
+        from relay.node.process.early_signals import defer_signals
         from relay.node.process.garbage_collection import postpone_collections
 
+        defer_signals()
         postpone_collections()
         return super().options
 

@@ -228,6 +228,18 @@ class ReloadConfig(Request, frozen=True, kw_only=True):
     node: Annotated[str, NODE_FIELD] = ""
 
 
+class RestartNode(Request, frozen=True, kw_only=True):
+    """Request to drain a node and start its installed code again, with the listening sockets kept open."""
+
+    node: Annotated[str, NODE_FIELD] = ""
+
+
+class NodeRestarting(Reply, frozen=True, kw_only=True):
+    """The configuration has passed its check, and the node has begun to drain."""
+
+    pid: Annotated[int, field(1, "the ID of the node's process, which stays the same")]
+
+
 class ConfigChanges(Reply, frozen=True, kw_only=True):
     """The settings that differ from the active configuration."""
 
@@ -297,5 +309,14 @@ RELOAD: Final = Operation(
     reply=ConfigChanges,
     permission="admin",
     is_idempotent=True,
+    nodes="one",
+)
+RESTART: Final = Operation(
+    name="node.restart",
+    about="Restart the node with the installed code, keeping its listening sockets open.",
+    request=RestartNode,
+    reply=NodeRestarting,
+    permission="admin",
+    is_idempotent=False,
     nodes="one",
 )

@@ -22,7 +22,7 @@ from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import grant_for
 from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.sessions.call_drain import STOPPING, CallDrain
-from relay.core.sessions.connection import AUTHENTICATING, CLOSED, OPEN, Connection, LossyConnection
+from relay.core.sessions.connection import AUTHENTICATING, AWAITING_HELLO, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.sessions.drain import Drain, GradualDisconnect
 from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
 from relay.core.sessions.manager import SessionManager
@@ -300,6 +300,10 @@ class ConnectionAdmission:
     def active_connections(self) -> list[Connection]:
         """Return the connections that have a session or are being authenticated."""
         return [connection for connection in self.connections if connection.state in (AUTHENTICATING, OPEN)]
+
+    def has_logins(self) -> bool:
+        """Return whether any connection is still without its session."""
+        return any(connection.state in (AWAITING_HELLO, AUTHENTICATING) for connection in self.connections)
 
     def disconnect(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
         """Disconnect a client and ask it to reconnect within ``after_s`` seconds, preferably to the address ``to``."""

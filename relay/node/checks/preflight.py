@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -78,10 +78,11 @@ def _with_port(address: str, port: str) -> str:
 # --- ports ----------------------------------------------------------------------------------------------------------
 
 
-def check_ports(config: Config) -> Iterator[str]:
+def check_ports(config: Config, own_ports: Container[str] = ()) -> Iterator[str]:
     """Yield a message for each address that this user cannot bind.
 
-    Ports that are already in use are reported first, together with free ports to use instead.
+    Ports that are already in use are reported first, together with free ports to use instead. ``own_ports`` are in use
+    by a node that will have released them.
     """
     default_index = _find_listener(config, "")
     reserved_ports = {_port(listener) for listener in config.listeners}
@@ -93,7 +94,7 @@ def check_ports(config: Config) -> Iterator[str]:
         if port in ("", "0"):
             continue
         error = _try_bind(listener, int(port))
-        if error is None:
+        if error is None or (error.errno == errno.EADDRINUSE and port in own_ports):
             continue
         if error.errno != errno.EADDRINUSE:
             other_errors.append(f"cannot listen on {listener.address}: {describe_bind_error(error)}")

@@ -9,34 +9,43 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.application.service import MultiService
+from twisted.internet.defer import Deferred
 from twisted.logger import ILogObserver, Logger, globalLogPublisher
+from twisted.python.failure import Failure
 
 from relay.admin.dispatcher import Caller
 from relay.config import Config
 from relay.config.listener import EXTERNAL
+from relay.config.loader.load import load
+from relay.config.loader.parsers import read_file
 from relay.core.fastpath.check import WITHOUT_EXTENSION
 from relay.core.fastpath.route_cache import COMPILED
-from relay.errors import ConfigError
+from relay.errors import ConfigError, Conflict, RelayError, Unsupported
 from relay.node.admin import AdminService
+from relay.node.checks.preflight import with_port_overrides
 from relay.node.checks.warnings import log_config_notes
 from relay.node.core import CoreService
 from relay.node.embedded import RelayService
+from relay.node.listeners import ListenersService
 from relay.node.plugins import add_config_directory_to_path
+from relay.node.process import systemd_notify
 from relay.node.process.banner import banner
+from relay.node.process.early_signals import defer_signals
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.garbage_collection import CollectionScheduler
+from relay.node.process.kept_sockets import KeptListener, close_kept
 from relay.node.process.logs import LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
-from relay.node.process.signals import Signals, exit_with_error
+from relay.node.process.restart import Launch, RestartState
+from relay.node.process.signals import STOPPING, Signals, exit_with_error
+from relay.node.reloading import reject_emptied_file
 from relay.node.service import NodeServices
-from relay.util import platforms
 from relay.util.gil import shorten_switch_interval
 from relay.util.monotonic_clock import make_steady
 
@@ -71,8 +80,16 @@ class Node(RelayService):
         daemon: bool = False,
         logfile: str = "",
         ports: Sequence[str] = (),
+        launch: Launch | None = None,
+        kept: Mapping[str, KeptListener] | None = None,
     ) -> None:
-        """Create the node. ``ports`` holds the ``--port`` options, which are applied again on each reload."""
+        """Create the node.
+
+        Args:
+            ports: The ``--port`` options, which are applied again on each reload.
+            launch: How to start the process again.
+            kept: After a restart, the sockets that have stayed open, by the label of their listener.
+        """
         super().__init__(config)
         self.path = path
         self._open_connections = None  # They end with the process, so tracking them would waste memory.
@@ -88,8 +105,11 @@ class Node(RelayService):
         self._terminal: DaemonStartupTerminal | None = None
         self._signals: Signals | None = None
         self._writer: LogWriter | None = None
-        self._reload_pending = False
-        """Whether SIGHUP arrived before the node was running."""
+        self._launch = launch or Launch.record(None)
+        self._kept = kept or {}
+        self._is_checking_restart = False
+        self._restart_state: RestartState | None = None
+        """Set while the node drains and stops in order to restart."""
 
     def setServiceParent(self, parent: Any) -> None:
         """Install relay's log observer on twistd's application. A logger named on the command line overrides it."""
@@ -97,15 +117,9 @@ class Node(RelayService):
         if hasattr(parent, "setComponent"):
             self._writer = create_log_observer(self.config.log, self._levels, self._logfile)
             parent.setComponent(ILogObserver, self._writer)
-            # Log rotation or a reload may send these signals during start-up or shutdown. By default, they would kill
-            # the process.
-            platforms.set_signal_handler("SIGUSR1", signal.SIG_IGN)
-            platforms.set_signal_handler("SIGHUP", self._defer_reload)
+            defer_signals()
             if self._is_daemon:
                 self._terminal = DaemonStartupTerminal()
-
-    def _defer_reload(self, number: int, frame: FrameType | None) -> None:
-        self._reload_pending = True
 
     # --- start ----------------------------------------------------------------------------------------------------
 
@@ -120,9 +134,16 @@ class Node(RelayService):
 
         with self._exit_on_config_error():
             _reject_external(self.config)
+            self._adopt_kept_sockets()
             super().privilegedStartService()
             if self.user is not None and os.geteuid() == 0:
-                chown_files(self.config, self._logfile, self.user, self.group)
+                chown_files(self.config, self._log_path, self.user, self.group)
+
+    def _adopt_kept_sockets(self) -> None:
+        for label, kept in self._kept.items():
+            self._build()[ListenersService].adopt_sockets(label, kept.copy_sockets())
+        close_kept(set(self._kept.values()), remove_files=False)
+        self._kept = {}
 
     def _checked(self, config: Config) -> Config:
         return config  # the command line has checked it
@@ -154,7 +175,7 @@ class Node(RelayService):
             super().startService()
 
         reactor = self.reactor
-        self._signals = Signals(reactor, self._drain, self._reload, self._reopen_log)
+        self._signals = Signals(reactor, self._drain, self._reload, self._reopen_log, self._restart_on_signal)
         reactor.callWhenRunning(self._signals.install)
         reactor.callWhenRunning(self._finish_startup)
 
@@ -201,8 +222,7 @@ class Node(RelayService):
             self._print_banner(self.parts)
         if self._terminal is not None:
             self._terminal.release()
-        if self._reload_pending:
-            self._reload()
+        systemd_notify.notify_service_manager(systemd_notify.READY)
         CollectionScheduler(self.reactor).start()
 
     def _print_banner(self, parts: NodeServices) -> None:
@@ -225,6 +245,16 @@ class Node(RelayService):
 
     def _drain(self) -> None:
         """Stop accepting connections, disconnect the clients, then stop the reactor."""
+        systemd_notify.notify_service_manager(systemd_notify.STOPPING)
+        state = self._restart_state
+        if state is None:
+            self._drain_and_stop()
+            return
+        log.info("the node stops instead of restarting")
+        self._restart_state = None
+        close_kept(state.listeners, remove_files=True)
+
+    def _drain_and_stop(self) -> None:
         assert self.parts is not None and self._signals is not None
         signals = self._signals
         self.parts.drain().addBoth(lambda _: signals.stop())
@@ -238,16 +268,70 @@ class Node(RelayService):
 
     def _reload(self) -> None:
         """Reload the configuration. If it is invalid, log the error and keep the current one."""
+        if self._restart_state is not None:
+            log.info("SIGHUP ignored: the node is restarting, and will read the configuration then")
+            return
         try:
             self.reload()
         except ConfigError as error:
             log.error("the configuration has an error; the node keeps the old one: {error}", error=str(error))
 
+    # --- restarting -----------------------------------------------------------------------------------------------
+
+    def _restart_on_signal(self) -> None:
+        def log_refusal(failure: Failure) -> None:
+            failure.trap(RelayError)
+            log.error("the node does not restart: {error}", error=failure.getErrorMessage())
+
+        Deferred.fromCoroutine(self._restart()).addErrback(log_refusal)
+
+    async def _restart(self) -> None:
+        """Check the configuration, and then begin to restart. If this raises ``RelayError``, nothing has changed."""
+        parts = self._build()
+        listeners = parts[ListenersService]
+        if self._launch.obstacle:
+            raise Unsupported(f"this node cannot restart itself, because {self._launch.obstacle}; stop and start it")
+        if self._is_checking_restart or parts.is_draining:
+            raise Conflict("the node is already restarting or stopping")
+        self._reject_emptied_file()
+
+        self._is_checking_restart = True
+        try:
+            await self._launch.check(self.reactor, self._describe_state(listeners.describe_sockets()))
+        finally:
+            self._is_checking_restart = False
+        if parts.is_draining or not parts.running:
+            raise Conflict("the node is stopping")
+
+        self._restart_state = self._describe_state(listeners.keep_sockets())
+        log.info("restarting: draining")
+        systemd_notify.notify_service_manager(systemd_notify.RESTARTING)
+        parts.is_restarting = True
+        self.reactor.addSystemEventTrigger("after", "shutdown", self._start_again)
+        self._drain_and_stop()
+
+    def _describe_state(self, listeners: Iterable[KeptListener]) -> RestartState:
+        return RestartState(self.path or "", tuple(self._ports), tuple(listeners))
+
+    def _reject_emptied_file(self) -> None:
+        """Refuse a file without settings, as a reload does. It is valid, but requires no authentication."""
+        if self.path is not None and not read_file(self.path)[0]:
+            reject_emptied_file(self.path, self.config, with_port_overrides(load(self.path, os.environ), self._ports))
+
+    def _start_again(self) -> None:
+        assert self._signals is not None
+        # From here on, a signal to stop ends the process at once. A handler's note would be lost in ``exec``.
+        for number in STOPPING:
+            signal.signal(number, signal.SIG_DFL)
+        if self._restart_state is not None and not self._signals.is_stop_requested:
+            log.info("restarting: starting the installed code")
+            self._launch.execute(self._restart_state)
+
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def stopService(self) -> Any:
         """Stop all services. The reactor calls this at shutdown."""
-        if self._signals is not None:
+        if self._signals is not None and self._restart_state is None:
             self._signals.remove()
         globalLogPublisher.removeObserver(cast(ILogObserver, self.observe_log))
         return self._stop()

@@ -3,6 +3,7 @@
     SIGTERM, SIGINT   Drain the clients and exit with status 0. A second signal stops immediately.
     SIGHUP            Reload the configuration. Ignored while draining, so that closed listeners stay closed.
     SIGUSR1           Reopen the log file, as log rotation rules for twistd expect.
+    SIGUSR2           Restart in the same process (``relay.node.process.restart``).
 
 twistd re-raises the signal that stopped its reactor, so the process would exit with status 143 instead of 0. The node
 therefore installs its own handlers. These handlers only schedule a call in the reactor, where the actual work is done.
@@ -21,6 +22,7 @@ from typing import Any, Final
 from twisted.internet.error import ReactorNotRunning
 from twisted.logger import Logger
 
+from relay.node.process.early_signals import DEFERRED, take_deferred_signals
 from relay.util.platforms import available_signals
 from relay.util.reactor_interface import IReactor
 
@@ -37,6 +39,10 @@ class Signals:
         drain: Starts a graceful shutdown.
         reload: Reloads the configuration.
         reopen: Reopens the log file.
+        restart: Starts a restart.
+
+    Attributes:
+        is_stop_requested: Whether a signal to stop has arrived, even if the reactor has not handled it yet.
     """
 
     def __init__(
@@ -45,18 +51,23 @@ class Signals:
         drain: Callable[[], None],
         reload: Callable[[], None],
         reopen: Callable[[], None] = lambda: None,
+        restart: Callable[[], None] = lambda: None,
     ) -> None:
         self._reactor = reactor
         self._drain = drain
         self._reload = reload
         self._reopen = reopen
+        self._restart = restart
+        self.is_stop_requested = False
         self._draining = False
         self._previous_handlers: dict[int, Any] = {}
 
     def install(self) -> None:
-        """Install the handlers. Call this in the main thread, once the reactor is running."""
-        for number in (*STOPPING, *available_signals("SIGHUP", "SIGUSR1")):
+        """Install the handlers, and handle the signals of the start-up. Call this in the running reactor."""
+        for number in (*STOPPING, *DEFERRED):
             self._previous_handlers[number] = signal.signal(number, self._caught)
+        for deferred in take_deferred_signals():
+            self._caught(deferred, None)
 
     def remove(self) -> None:
         """Restore the previous handlers."""
@@ -70,12 +81,15 @@ class Signals:
             self._reactor.stop()
 
     def _caught(self, number: int, frame: FrameType | None) -> None:
+        self.is_stop_requested |= number in STOPPING
         self._reactor.callFromThread(self._handle, number)
 
     def _handle(self, number: int) -> None:
         name = signal.Signals(number).name
         if name == "SIGUSR1":
             self._reopen()
+        elif name == "SIGUSR2":
+            self._restart()
         elif name == "SIGHUP":
             if self._draining:
                 log.info("SIGHUP ignored: the node is stopping")

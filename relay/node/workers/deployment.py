@@ -95,6 +95,12 @@ class PrimaryWorker(_Worker):
     key_services = (PrimaryKeyValueService,)
     supervisor_services = (WorkerSupervisor,)
 
+    def keep_sockets(self, listener: Listener) -> list[socket]:
+        return self.worker.sockets.keep(listener)
+
+    def adopt_sockets(self, listener: Listener, sockets: list[socket]) -> bool:
+        return self.worker.sockets.adopt(listener, sockets)
+
     def is_waiting_for_workers(self) -> bool:
         return not self.worker.complete
 

@@ -113,7 +113,8 @@ class WorkerProcess:
             )
 
     def _message_received(self, message: ControlMessage, files: list[int]) -> None:
-        if message.what == "drain":
+        if message.what in ("drain", "restart"):
+            self.services.is_restarting = message.what == "restart"
             self._drain()
         elif message.what == "stop":
             self._stop()
@@ -165,6 +166,7 @@ def main() -> None:
     end = socket.socket(fileno=int(sys.argv[1]))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    signal.signal(signal.SIGUSR2, signal.SIG_IGN)
     received = receive(end)
     if received is None:
         return

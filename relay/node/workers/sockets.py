@@ -46,6 +46,7 @@ class SharedSockets:
         self._count = count
         self._inherited = inherited or {}
         self._created: dict[Key, list[socket.socket]] = {}
+        self._kept: set[Key] = set()
 
     def local_socket(self, listener: Listener) -> socket.socket | None:
         """Return this process's socket for ``listener``, or None if it is not shared. May raise ``OSError``."""
@@ -78,6 +79,21 @@ class SharedSockets:
                 if sock.getsockname()[1] >= FREE_PORT or os.geteuid() == 0:
                     sock.close()
 
+    def keep(self, listener: Listener) -> list[socket.socket]:
+        """Return duplicates of the listener's open sockets, for a restart. ``retain`` then leaves their file alone."""
+        self._kept.add(_key(listener))
+        return [sock.dup() for sock in self._created.get(_key(listener), ()) if sock.fileno() >= 0]
+
+    def adopt(self, listener: Listener, sockets: list[socket.socket]) -> bool:
+        """Take over the sockets that a restart has kept. Return False if the workers cannot share the listener."""
+        if not can_share(listener):
+            return False
+        while len(sockets) < self._count:  # A worker was down. ``for_worker`` replaces a closed socket.
+            sockets.append(socket.socket())
+            sockets[-1].close()
+        self._created[_key(listener)] = sockets
+        return True
+
     def replace(self, inherited: dict[Key, socket.socket]) -> None:
         """Replace this worker's sockets, closing the previous ones."""
         before = self._inherited
@@ -90,7 +106,7 @@ class SharedSockets:
         keys = {_key(listener) for listener in listeners}
         for key in self._created.keys() - keys:
             created = self._created.pop(key)
-            if created[0].family == socket.AF_UNIX and key[1].startswith("unix:"):
+            if created[0].family == socket.AF_UNIX and key[1].startswith("unix:") and key not in self._kept:
                 Path(created[0].getsockname()).unlink(missing_ok=True)
             for sock in created:
                 sock.close()

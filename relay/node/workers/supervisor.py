@@ -216,7 +216,7 @@ class WorkerSupervisor(NodeService):
         self.reactor.callLater(self.config.timing.unready_s, self.identity.sockets.retain, ())
         for worker in self.workers:
             worker.cancel_restart()
-            worker.send_control("drain")
+            worker.send_control("restart" if self._node.is_restarting else "drain")
 
     def stopService(self) -> Deferred[None]:
         """Wait for the workers to exit, because they depend on this process's services until then."""

@@ -19,6 +19,7 @@ independently. Any of the ports may read a batch of datagrams, which is then dis
 
 from __future__ import annotations
 
+import os
 import socket
 from typing import Final, Protocol
 
@@ -90,6 +91,8 @@ class DatagramDemuxRegistry:
         if inherited is None and demux is not None and transport not in demux.members:
             _, shared_socket = next(iter(demux.members.values()))
             sock = shared_socket.dup()
+        elif inherited is not None and demux is not None and _reads_from(demux, inherited):
+            sock = inherited  # The transports shared it before a restart.
         else:
             sock = inherited or bound_socket(address, reuse_port)
             demux = DatagramDemux()
@@ -114,3 +117,7 @@ class DatagramDemuxRegistry:
     def port_numbers(self) -> set[int]:
         """Return the UDP port numbers in use."""
         return {address[1] for address in self._demuxes}
+
+
+def _reads_from(demux: DatagramDemux, sock: socket.socket) -> bool:
+    return any(os.path.sameopenfile(member.fileno(), sock.fileno()) for _, member in demux.members.values())

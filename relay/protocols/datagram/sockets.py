@@ -196,6 +196,10 @@ class DatagramSocket(DatagramSender):
         enable_packet_info(self._socket)
         self._reactor.addReader(self)
 
+    def duplicate(self) -> socket.socket:
+        """Return a duplicate of the socket, which the caller owns."""
+        return self._socket.dup()
+
     def close(self) -> None:
         """Stop reading and close the socket."""
         self._reactor.removeReader(self)

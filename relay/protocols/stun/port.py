@@ -8,6 +8,7 @@ response to be sent from a different one of the four.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from socket import socket
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
@@ -146,9 +147,10 @@ def _alternate_addresses(own: HostPort, ports: dict[HostPort, StunPort]) -> Alte
 
 @implementer(IStreamServerEndpoint)
 class StunEndpoint:
-    """A server endpoint that starts a ``StunPort``."""
+    """A server endpoint that starts a ``StunPort``, on the socket ``inherited`` if there is one."""
 
-    def __init__(self, reactor: IReactor, address: str, reuse_port: bool) -> None:
+    def __init__(self, reactor: IReactor, address: str, reuse_port: bool, inherited: socket | None = None) -> None:
+        self._inherited = inherited
         self._reactor = reactor
         self._address = address
         self._reuse_port = reuse_port
@@ -156,4 +158,4 @@ class StunEndpoint:
     def listen(self, factory: IProtocolFactory) -> Deferred[IListeningPort]:
         """Start listening. May raise ``ConfigError`` or ``OSError``."""
         assert isinstance(factory, ProtocolDetectorFactory)
-        return StunPort(factory, self._reactor).listen_at(self._address, self._reuse_port, None)
+        return StunPort(factory, self._reactor).listen_at(self._address, self._reuse_port, self._inherited)

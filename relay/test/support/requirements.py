@@ -193,6 +193,7 @@ REQUIREMENTS = {
     "prometheus": _program("prometheus", "prometheus"),
     "promtool": _program("promtool", "prometheus"),
     "systemd-analyze": _program("systemd-analyze", "systemd"),
+    "systemd-socket-activate": _program("systemd-socket-activate", "systemd"),
     # Fault injection.
     "unshare": _program("unshare", "util-linux"),
     "prlimit": _program("prlimit", "util-linux"),

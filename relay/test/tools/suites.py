@@ -35,6 +35,7 @@ EXTENDED_MODULES = frozenset(
         "test_doc_samples",
         "test_dynamic_members",
         "test_file_transfers",
+        "test_graceful_restart",
         "test_graceful_stop",
         "test_linters",
         "test_listener_control",

@@ -105,6 +105,7 @@ _FAULTS: Final = (
     *_of_both("kill", process_faults.kill, "node"),
     *_of_both("stop", process_faults.pause, "node"),
     *_of_both("term", process_faults.terminate, "node"),
+    *_of_both("restart", process_faults.restart, "node"),
     Fault("kill-all", process_faults.kill_all, "peers"),
     Fault("stop-long", process_faults.pause_long, "peers"),
     Fault("stop-all", process_faults.pause_all, "peers"),
@@ -163,6 +164,7 @@ FAULTS: Final = {fault.name: fault for fault in _FAULTS}
 COMMON_FAULTS: Final = (
     "kill-leader",
     "stop-leader",
+    "restart-leader",
     "stop-long",
     "stop-holder",
     "kill-worker",

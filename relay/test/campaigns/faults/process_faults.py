@@ -31,6 +31,17 @@ async def terminate(scene: Scene, role: str) -> None:
     node.start()
 
 
+async def restart(scene: Scene, role: str) -> None:
+    """Restart a node in its own process."""
+    node = scene.victim(role)
+    started = f"is running (pid {node.pid})"
+    count = node.log.count(started)
+    scene.strike(partial(node.signal, signal.SIGUSR2))
+    await scene.act()
+    await scene.wait(lambda: node.log.count(started) > count, f"node {node.node} does not restart")
+    await scene.hold()
+
+
 async def kill_all(scene: Scene) -> None:
     def kill() -> None:
         for node in scene.deployment.nodes.values():

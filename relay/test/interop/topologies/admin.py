@@ -8,7 +8,7 @@ from relay.client.aio import connect
 from relay.test.interop.topologies.behaviour import SETTLE_S, assert_becomes, assert_equal, assert_receives, behaviour
 from relay.test.interop.topologies.endpoints import HOST, http_request, new_user, token_for
 from relay.test.interop.topologies.fleet import FOUNDERS
-from relay.test.support.polling import until_response
+from relay.test.support.polling import until, until_response
 from relay.test.support.scenarios.workers import Values
 from relay.util.ports import free_port
 
@@ -393,6 +393,16 @@ async def only_a_cluster_changes_leaders_and_members(fleet):
     await asyncio.gather(fleet.add_node(learner=number), fleet.a.api("cluster.add", node=number, retry=True))
     assert str(number) in (await fleet.b.api("cluster.promote", node=number, retry=True))["voters"]
     assert_equal((await fleet.a.api("cluster.remove", node=number, retry=True))["voters"], ["1", "2", "3"])
+
+
+@behaviour("admin api", "last")
+async def another_node_is_restarted(fleet):
+    node = fleet.b.node
+    started = f"is running (pid {node.pid})"
+    count = node.log.count(started)
+    reply = await fleet.a.api("node.restart", node=await fleet.number_of(fleet.b))
+    assert_equal(int(reply["pid"]), node.pid)
+    await until(lambda: node.log.count(started) > count, "the node to run again")
 
 
 @behaviour("admin api", "freeze")

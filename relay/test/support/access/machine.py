@@ -230,6 +230,7 @@ class AccessMachine(Comparison):
                 assert status in (200, 403), body
                 self.compare(actor, f"HTTP {operation}", f"{channel} with {token}", expected, status == 200)
 
+            check("node.restart", False)  # No permission of a token makes up for the role admin.
             check("publish", may_publish, channel=channel, body={"text": text})
             for what in ("history", "presence"):
                 may_read = has_role and self.model.is_permitted_to_read(session, what, channel)

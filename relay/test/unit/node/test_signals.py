@@ -12,6 +12,7 @@ from twisted.internet.error import ReactorNotRunning
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
+from relay.node.process.early_signals import DEFERRED, take_deferred_signals
 from relay.node.process.main import Node
 from relay.node.process.signals import Signals
 
@@ -36,7 +37,7 @@ class SignalTests(SynchronousTestCase):
         self.calls: list[str] = []
         self.reactor = FakeReactor()
         drain, reload, reopen = (partial(self.calls.append, action) for action in ("drain", "reload", "reopen"))
-        self.signals = Signals(self.reactor, drain, reload, reopen)
+        self.signals = Signals(self.reactor, drain, reload, reopen, partial(self.calls.append, "restart"))
 
     def send(self, *numbers: int) -> None:
         for number in numbers:
@@ -58,13 +59,17 @@ class SignalTests(SynchronousTestCase):
         self.assertEqual((self.calls, self.reactor.stops), (["drain"], 1))
 
     def test_signals_do_not_kill_starting_node(self) -> None:
-        for number in (signal.SIGHUP, signal.SIGUSR1):
+        for number in DEFERRED:
             self.addCleanup(signal.signal, number, signal.getsignal(number))
         node = Node(Config(), None)
         node.setServiceParent(Application("relay"))
         for number in (signal.SIGHUP, signal.SIGUSR1):
             signal.raise_signal(number)
-        self.assertTrue(node._reload_pending)
+        self.assertIn(signal.SIGHUP, take_deferred_signals())
+
+    def test_sigusr2_restarts(self) -> None:
+        self.send(signal.SIGUSR2)
+        self.assertEqual((self.calls, self.signals.is_stop_requested), (["restart"], False))
 
     def test_no_reload_while_draining(self) -> None:
         """A reload would reopen the listeners."""

@@ -1,0 +1,53 @@
+"""Checks whether a node could start again. A node that is about to restart runs this module in a child process.
+
+It reads a ``RestartState`` from standard input, and prints each problem to standard error. The node may run an earlier
+version of relay, so the module's name and input must stay compatible.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+
+import msgspec
+
+from relay.cli.config_check import examine
+from relay.config import Config
+from relay.config.loader.load import load
+from relay.errors import ConfigError
+from relay.node.checks.config import check
+from relay.node.checks.preflight import check_ports, unwritable_directories, with_port_overrides
+from relay.node.endpoints import parse_endpoint
+from relay.node.process.kept_sockets import claim, without_listeners
+from relay.node.process.restart import RestartState
+
+
+def find_problems(state: RestartState) -> list[str]:
+    """Return the errors of ``relay config check``, or else those of its notes that would make a start fail."""
+    errors, _ = examine(state.path, os.environ) if state.path else ([], [])
+    if errors:
+        return errors
+    try:
+        config = with_port_overrides(load(state.path or None, os.environ), state.ports)
+        check(config)
+    except ConfigError as error:
+        return [str(error)]
+
+    unopened = without_listeners(config, claim(state.listeners, config))
+    own_ports = {parse_endpoint(listener.address).options.get("port", "") for listener in state.listeners}
+    problems = [message for message, _ in unwritable_directories(config)]
+    return [*problems, *check_ports(unopened, own_ports), *_unwritable_socket_files(unopened)]
+
+
+def _unwritable_socket_files(config: Config) -> Iterator[str]:
+    for listener in config.listeners:
+        path = parse_endpoint(listener.address).options.get("address")
+        directory = os.path.dirname(os.path.abspath(path)) if path else ""
+        if directory and not os.access(directory, os.W_OK | os.X_OK):
+            yield f"cannot listen on {listener.address}: {directory} is missing, or this user may not write to it"
+
+
+if __name__ == "__main__":
+    found = find_problems(msgspec.json.decode(sys.stdin.buffer.read(), type=RestartState))
+    sys.exit("\n".join(found) or None)

@@ -1,0 +1,159 @@
+"""Restarts a node in its own process, with the code that is installed now.
+
+    SIGUSR2, node.restart ─▶ check ─▶ keep the listening sockets, drain, stop ─▶ exec ─▶ adopt the sockets, start
+                               └─ fails: nothing changes
+
+The check runs in a child process, so that it sees the installed code rather than the loaded one. ``exec`` runs the
+original command line again, and passes a ``RestartState`` in an environment variable. Meanwhile the kernel queues new
+connections. Whatever twistd does only once stays done: the process is still a daemon, in its PID file, and under the
+user that it has switched to.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from typing import Any, Final, NoReturn
+
+import attrs
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.endpoints import _SystemdParser
+from twisted.logger import Logger
+
+from relay.errors import ConfigError
+from relay.node.process.early_signals import block_signals
+from relay.node.process.kept_sockets import KeptListener
+from relay.util import platforms
+from relay.util.reactor_interface import IReactor
+
+log = Logger(namespace="relay.tap")
+
+STATE_VARIABLE: Final = "_RELAY_RESTART"
+UNCHECKED_VARIABLE: Final = "_RELAY_RESTART_UNCHECKED"
+"""Set by ``relay run --reload``, which shows the errors of a failed start and then waits for a correction."""
+CHECK_MODULE: Final = "relay.cli.restart_check"
+CHECK_S_MAX: Final = 60.0
+
+
+class RestartState(msgspec.Struct, frozen=True):
+    """What a node tells its successor. That may be a later version, so a new field needs a default.
+
+    Attributes:
+        path: The configuration file, or "" if there is none.
+        ports: The ``--port`` options.
+    """
+
+    path: str
+    ports: tuple[str, ...]
+    listeners: tuple[KeptListener, ...]
+
+
+def take_restart_state() -> RestartState | None:
+    """Return the state if this start is a restart. Child processes inherit neither it nor its sockets."""
+    encoded = os.environ.pop(STATE_VARIABLE, None)
+    if encoded is None:
+        return None
+    state = msgspec.json.decode(encoded, type=RestartState)
+    for listener in state.listeners:
+        for descriptor in listener.descriptors:
+            os.set_inheritable(descriptor, False)
+    return state
+
+
+@attrs.frozen
+class Launch:
+    """How this process was started, before twistd or a plugin changed its directory or environment.
+
+    Attributes:
+        obstacle: Why it cannot be started again, or "".
+    """
+
+    arguments: Sequence[str]
+    directory: str
+    environment: dict[str, str]
+    obstacle: str = ""
+
+    @classmethod
+    def record(cls, twistd: Any) -> Launch:
+        """Describe the present process. ``twistd`` holds twistd's options, or is None if twistd does not run it."""
+        obstacle = ""
+        if not platforms.IS_POSIX:
+            obstacle = "a process cannot replace itself on Windows"
+        elif twistd is None:
+            obstacle = "it was not started by relay run or twistd relay"
+        elif twistd.get("chroot"):
+            obstacle = "the installed code is outside its --chroot"
+        try:
+            directory = os.getcwd()
+        except FileNotFoundError:
+            directory = os.sep
+        return cls(sys.orig_argv, directory, dict(os.environ), obstacle)
+
+    def check(self, reactor: IReactor, state: RestartState) -> Deferred[None]:
+        """Fail with ``ConfigError`` unless the installed code, run by the present user, accepts the configuration."""
+        checked: Deferred[None] = Deferred()
+        if UNCHECKED_VARIABLE in self.environment:
+            checked.callback(None)
+            return checked
+
+        def run() -> None:
+            problem = self._run_check(state)
+            if problem:
+                reactor.callFromThread(checked.errback, ConfigError(problem))
+            else:
+                reactor.callFromThread(checked.callback, None)
+
+        # A thread of the reactor's pool would delay a shutdown until the check has ended.
+        threading.Thread(target=run, name="restart check", daemon=True).start()
+        return checked
+
+    def _run_check(self, state: RestartState) -> str:
+        """Return the problems that the check has found, or ""."""
+        # "python -m" would add the working directory to the path, which a script does not.
+        python_options = [] if {"", self.directory} & set(sys.path) else ["-P"]
+        try:
+            result = subprocess.run(
+                [sys.executable, *python_options, "-m", CHECK_MODULE],
+                input=msgspec.json.encode(state),
+                capture_output=True,
+                cwd=self.directory,
+                env=self.environment,
+                timeout=CHECK_S_MAX,
+                check=False,
+            )
+        except subprocess.TimeoutExpired:
+            return f"checking the configuration took more than {CHECK_S_MAX:g} s"
+        except OSError as error:
+            return f"the configuration cannot be checked: {error}"
+        if result.returncode == 0:
+            return ""
+        return result.stderr.decode(errors="replace").strip() or f"the check ended with status {result.returncode}"
+
+    def execute(self, state: RestartState) -> NoReturn:
+        """Replace this process's program. Call this in the main thread, once all services have stopped."""
+        block_signals()
+        environment = {**self.environment, STATE_VARIABLE: msgspec.json.encode(state).decode()}
+        descriptors = [descriptor for listener in state.listeners for descriptor in listener.descriptors]
+
+        # Twisted has removed the variables with which systemd announced its sockets.
+        activated = _SystemdParser._sddaemon.inheritedDescriptors()
+        if activated:
+            environment |= {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": str(len(activated))}
+
+        atexit._run_exitfuncs()  # For libraries and plugins, this is the end of the process.
+        try:
+            for stream in (sys.__stdout__, sys.__stderr__):
+                if stream is not None and not stream.closed:
+                    stream.flush()
+            for descriptor in (*descriptors, *activated):
+                os.set_inheritable(descriptor, True)
+            os.chdir(self.directory)
+            os.execve(sys.executable, [sys.executable, *self.arguments[1:]], environment)
+        except OSError as error:
+            log.critical("the node cannot start again: {error}", error=str(error))
+        os._exit(1)
