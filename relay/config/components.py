@@ -1,6 +1,6 @@
 """Settings for Autobahn components that run inside the node: the ``components`` section."""
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -25,6 +25,9 @@ class Component(Section, frozen=True, kw_only=True):
     extra: Annotated[dict[str, Any], Meta(description="what it finds in `self.config.extra`")] = msgspec.field(
         default_factory=dict
     )
+    conventions: Annotated[
+        Literal["crossbar", "crossbar-exact"], Meta(description="as in the `wamp` section of a listener")
+    ] = "crossbar"
     directory: Annotated[
         str,
         Meta(description="a directory to import it from, besides that of the configuration file"),

@@ -46,6 +46,9 @@ EXTERNAL: Final = "external"
 Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
 """A protocol name. The loader checks it against ``relay.dialects.registry``, which plugins can extend."""
 
+FILE_ORIGINS: Final = ("null", "file://")
+"""The origins of the pages that a browser has loaded from a file."""
+
 
 class Secure(Section, frozen=True, kw_only=True):
     """The secure channel, which encrypts connections without TLS. See docs/integrations/secure-channel.md."""
@@ -244,3 +247,11 @@ class Listener(Section, frozen=True, kw_only=True):
     def label(self) -> str:
         """The name used in logs and metrics: ``name``, or the address if there is none."""
         return self.name or self.address
+
+    @property
+    def origins_with_credentials(self) -> tuple[str, ...]:
+        """Those of ``websocket.origins`` whose pages may be trusted with the user's cookies and headers."""
+        if not self.wamp.is_crossbar_exact:
+            return self.websocket.origins
+        # The import adds these because Crossbar admits them by default. Any site can send ``null`` from a sandbox.
+        return tuple(origin for origin in self.websocket.origins if origin not in FILE_ORIGINS)

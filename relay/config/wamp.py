@@ -72,12 +72,23 @@ class Wamp(Section, frozen=True, kw_only=True):
         Meta(description="accepted login methods; a client gets the first of its own that is listed. Empty: all"),
     ] = ()
     conventions: Annotated[
-        Literal["standard", "crossbar"],
+        Literal["standard", "crossbar", "crossbar-exact"],
         Meta(
             description="`crossbar`: `get_events` returns the newest events first, GOODBYE is answered with "
             "`wamp.close.normal`, guests must name a realm, `realms` also binds the guests of other protocols, and "
-            "without `http` the WebSocket path `/` stands for any path"
+            "without `http` the WebSocket path `/` stands for any path. `crossbar-exact`: the same, and logins, the "
+            "meta API, authenticators, authorizers and HTTP bridges also have Crossbar's messages"
         ),
     ] = "standard"
     cookie: Annotated[LoginCookie | None, Meta(description="remember logins by cookie; null: no")] = None
     http_bridges: Annotated[tuple[HttpBridge, ...], Meta(description="paths for publishing and calling over HTTP")] = ()
+
+    @property
+    def follows_crossbar(self) -> bool:
+        """Whether either of Crossbar's conventions applies."""
+        return self.conventions != "standard"
+
+    @property
+    def is_crossbar_exact(self) -> bool:
+        """Whether clients also receive Crossbar's messages."""
+        return self.conventions == "crossbar-exact"

@@ -61,13 +61,19 @@ class ExternalAuthorizer(Protocol):
     """A service outside the node that has to approve requests, in addition to the permissions."""
 
     async def approve(
-        self, session: Session, request: AccessRequest, prefix: str = "", identity: Identity | None = None
+        self,
+        session: Session,
+        request: AccessRequest,
+        prefix: str = "",
+        identity: Identity | None = None,
+        message: Message | None = None,
     ) -> None:
         """Raise ``RelayError`` unless the request is approved.
 
         Args:
             prefix: Restricts a pattern to the names that start with it.
             identity: The identity to decide about, if the session does not have it yet.
+            message: The request itself, if the authorizer is to be told its WAMP options.
         """
 
 

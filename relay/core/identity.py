@@ -45,6 +45,8 @@ class Identity:
         plugin_index: Which of this process's authenticator plugins accepted the client, if any. relay sets it.
         wamp_method: The method by which a WAMP client really logged in, or "" for other clients. relay sets it.
         wamp_listener: The label of the listener on which it did so.
+        claimed_extra: The ``authextra`` of its HELLO as JSON, or "" if that is not passed on. Unlike ``extra``, it is
+            the client's own word, and appears only in the messages of ``wamp.conventions: crossbar-exact``.
         has_guest_realm: Whether it is a guest that no authenticator has assigned to its realm.
         is_from_cookie: Whether a cookie has repeated that login.
         configured_subscriptions: Those of ``subscriptions`` that came only from a token issuer's or webhook's settings,
@@ -82,6 +84,7 @@ class Identity:
     has_guest_realm: bool = False
     is_from_cookie: bool = False
     configured_subscriptions: tuple[str, ...] = ()
+    claimed_extra: str = attrs.field(default="", repr=False)
 
     @property
     def source_kind(self) -> str:

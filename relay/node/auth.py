@@ -234,7 +234,7 @@ def redis_user_directory(node: NodeServices) -> RedisUserDirectory | None:
 
 def _with_own_guest_rules(listeners: Iterable[Listener]) -> list[Listener]:
     """Return the listeners whose guests have their own permissions, or are described differently to an authorizer."""
-    return [each for each in listeners if each.anonymous is not None or each.wamp.conventions == "crossbar"]
+    return [each for each in listeners if each.anonymous is not None or each.wamp.follows_crossbar]
 
 
 def _default_realms(config: Config) -> dict[str, str]:

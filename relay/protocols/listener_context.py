@@ -355,7 +355,7 @@ class PendingConnection:
         """Store the request headers that the application asks for. If the origin check fails, keep only Origin."""
         context = self.listener_context
         self.http_headers = context.header_filter.select(headers)
-        if self.http_headers and not passes_origin_check(headers, context.listener.websocket.origins):
+        if self.http_headers and not passes_origin_check(headers, context.listener.origins_with_credentials):
             # The origin is no credential, and an application that checks it must not take the client for a program.
             self.http_headers = tuple(header for header in self.http_headers if header[0] == b"origin")
 

@@ -220,7 +220,7 @@ class WebSocketAcceptor:
         """Apply the listener's current settings to future connections."""
         listener = self.listener_context.listener
         path = listener.websocket.path
-        ignores_path = listener.wamp.conventions == "crossbar" and path == "/" and "http" not in listener.protocols
+        ignores_path = listener.wamp.follows_crossbar and path == "/" and "http" not in listener.protocols
         self.selector = SubprotocolSelector(
             listener.protocols, path, disabled_websocket_specs(listener), WAMP if ignores_path else ""
         )

@@ -40,7 +40,7 @@ def issue_login_cookie(pending: PendingConnection, spec: DialectSpec, headers: H
     listener = pending.listener_context.listener
     cookie = listener.wamp.cookie
     # A foreign page must not be able to replace the browser's cookie with one for its own login.
-    if cookie is None or spec.protocol != WAMP or not passes_origin_check(headers, listener.websocket.origins):
+    if cookie is None or spec.protocol != WAMP or not passes_origin_check(headers, listener.origins_with_credentials):
         return ""
 
     pending.issued_cookie = secrets.token_hex(24)

@@ -74,6 +74,8 @@ class WampHello(msgspec.Struct, frozen=True):
         realm: The realm under the name that the client used, or "" if it named none.
         realm_alias: Another name under which WAMP clients know the listener's realm, or "".
         offers_cookie: Whether to try the client's cookie before ``method``.
+        is_crossbar_exact: Whether the listener has ``wamp.conventions: crossbar-exact``.
+        session_id: The ID that the session will have, if an authenticator may be told it. The core sets it.
     """
 
     method: str
@@ -84,6 +86,8 @@ class WampHello(msgspec.Struct, frozen=True):
     authrole: str = ""
     authextra: dict[str, Any] | None = None
     offers_cookie: bool = False
+    is_crossbar_exact: bool = False
+    session_id: str = ""
 
     def __repr__(self) -> str:
         return masked_repr(self, "authextra")

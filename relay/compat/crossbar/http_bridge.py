@@ -21,7 +21,7 @@ from msgspec import Raw
 
 from relay import errors
 from relay.core.auth.grant import check_permit, secret_text
-from relay.core.authorization import authorize_async
+from relay.core.authorization import AccessRequest, authorize
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.internal_session import SEQ, InternalSession
@@ -29,7 +29,7 @@ from relay.dialects.wamp import errors as wamp_errors
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.broker import audience_of, history_id_of
 from relay.dialects.wamp.messages import ID_MAX, PublishOptions
-from relay.dialects.wamp.uris import name_of
+from relay.dialects.wamp.uris import RESERVED_PREFIX, name_of
 from relay.http import origin
 from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
@@ -49,6 +49,12 @@ METHOD: Final = "http-bridge"
 SIGNED_PARAMETERS: Final = ("key", "timestamp", "seq", "nonce")
 TIMESTAMP_FORMAT: Final = "%Y-%m-%dT%H:%M:%S.%fZ"
 ID_BYTES: Final = 7
+ANY_METHOD: Final = ("POST", "PUT", "OPTIONS", "GET", "PATCH", "DELETE")
+CROSSBAR_HEADERS: Final = (
+    (b"Access-Control-Allow-Credentials", b"true"),
+    (b"Cache-Control", b"no-store,no-cache,must-revalidate,max-age=0"),
+    (b"Content-Type", b"application/json; charset=UTF-8"),
+)
 
 
 class _Publication(msgspec.Struct):
@@ -86,23 +92,49 @@ def check_bridges(listener: Listener, path: str) -> Iterator[str]:
 
 
 class HttpBridgeEndpoint:
-    """Serves one entry of ``wamp.http_bridges``."""
+    """Serves one entry of ``wamp.http_bridges`` on ``listener``."""
 
-    def __init__(self, settings: HttpBridge, hub: Hub, router: Router) -> None:
+    def __init__(self, settings: HttpBridge, listener: Listener, hub: Hub, router: Router) -> None:
         self._settings = settings
+        self._is_exact = listener.wamp.is_crossbar_exact
         self._hub = hub
         self._router = router
         self._secret = "" if settings.secret is None else secret_text(settings.secret, "wamp.http_bridges")
         self._networks = [ip_network(network, strict=False) for network in settings.allow]
         permissions = permissions_for(settings.permissions, "")
-        self._identity = Identity("", settings.realm, permissions, METHOD, authrole=settings.authrole)
+        self._identity = Identity(
+            "", settings.realm, permissions, METHOD, authrole=settings.authrole, wamp_listener=listener.label
+        )
 
     def routes(self) -> list[Route]:
         """Return the routes for requests, and for a browser's preflight request."""
         limits = RouteLimits(body_bytes_max=self._settings.body_bytes_max, answer_s=None)  # A call has a deadline.
         path = self._settings.path
-        routes = [Route(method, path, self._serve, limits, _render_refusal) for method in ("POST", "PUT")]
-        return [*routes, Route("OPTIONS", path, self._serve_preflight, limits, _render_refusal)]
+        if self._is_exact:
+            return [Route(method, path, self._serve_as_crossbar, limits, self._render_refusal) for method in ANY_METHOD]
+        routes = [Route(method, path, self._serve, limits, self._render_refusal) for method in ("POST", "PUT")]
+        return [*routes, Route("OPTIONS", path, self._serve_preflight, limits, self._render_refusal)]
+
+    async def _serve_as_crossbar(self, request: Request) -> Response:
+        """Answer with Crossbar's headers, with which a page that may use the bridge can also read a refusal."""
+        self._check_origin(request)
+        page = request.all(b"origin")
+        headers = [(b"Access-Control-Allow-Origin", b"*" if page in (b"", b"null") else page), *CROSSBAR_HEADERS]
+        requested_headers = request.all(b"access-control-request-headers")
+        if requested_headers:
+            headers.append((b"Access-Control-Allow-Headers", requested_headers))
+        if request.method == "OPTIONS":
+            methods = b"POST,PUT,OPTIONS"
+            return Response(headers=[*headers, (b"Allow", methods), (b"Access-Control-Allow-Methods", methods)])
+
+        try:
+            if request.method not in ("POST", "PUT"):
+                raise HttpError(HTTPStatus.METHOD_NOT_ALLOWED, "this path accepts only POST and PUT")
+            if not _is_utf8(request.all(b"content-type")):
+                raise HttpError(HTTPStatus.BAD_REQUEST, "the charset must be utf-8")
+            return Response(await self._process(request), headers=headers)
+        except HttpError as error:
+            return Response(_encode_refusal(error), error.status, [*headers, *error.headers])
 
     async def _serve_preflight(self, request: Request) -> Response:
         allowed = [
@@ -113,6 +145,10 @@ class HttpBridgeEndpoint:
 
     async def _serve(self, request: Request) -> Response:
         cors_headers = self._check_origin(request)
+        return Response(await self._process(request), headers=[JSON, NO_STORE, *cors_headers])
+
+    async def _process(self, request: Request) -> bytes:
+        """Publish or call, and return the body of the response. Raises ``HttpError``."""
         self._check_connection(request)
         if request.media_type not in (b"", b"application/json"):
             raise HttpError(HTTPStatus.BAD_REQUEST, "the Content-Type must be application/json")
@@ -127,7 +163,7 @@ class HttpBridgeEndpoint:
                 result = await self._call(_decode(body, _Call))
         except errors.RelayError as error:
             result = _describe_error(error)  # Crossbar's clients expect WAMP's errors with the status 200.
-        return Response(msgspec.json.encode(result), headers=[JSON, NO_STORE, *cors_headers])
+        return msgspec.json.encode(result)
 
     def _check_origin(self, request: Request) -> Headers:
         """Refuse a page that may not use the bridge, and return the headers that let any other read the response."""
@@ -170,7 +206,7 @@ class HttpBridgeEndpoint:
 
     async def _publish(self, publication: _Publication) -> dict[str, Any]:
         name = name_of(publication.topic)
-        body, codec = _pack(publication)
+        body, codec = _pack(publication, self._is_exact)
         options = publication.options or PublishOptions()
         publication_id = int.from_bytes(os.urandom(ID_BYTES)) % ID_MAX or 1
         fields: dict[int, Any] = {kinds.MESSAGE_ID: publication_id.to_bytes(ID_BYTES)}
@@ -179,23 +215,42 @@ class HttpBridgeEndpoint:
             fields[kinds.AUDIENCE] = audience
 
         session = InternalSession(self._hub, self._identity)
-        await authorize_async(session, "publish", "channel", name)
-        message = Message(kinds.PUBLISH, name, body, codec, kinds.RETAINED if options.retain else 0, SEQ, fields)
+        flags = kinds.NO_ECHO | (kinds.RETAINED if options.retain else 0)
+        message = Message(kinds.PUBLISH, name, body, codec, flags, SEQ, fields)
+        await self._authorize(session, AccessRequest("publish", "channel", name), message)
         reply = await _request(session, self._router.channels.publish, message)
         return {"id": history_id_of(reply) or publication_id}
 
     async def _call(self, call: _Call) -> dict[str, Any]:
-        name = name_of(call.procedure)
-        body, codec = _pack(call)
+        is_meta_procedure = self._is_exact and call.procedure.startswith(RESERVED_PREFIX)
+        name = f"${call.procedure}" if is_meta_procedure else name_of(call.procedure)
+        body, codec = _pack(call, self._is_exact)
         session = InternalSession(self._hub, self._identity)
-        await authorize_async(session, "call", "procedure", name)
         message = Message(kinds.PULL, name, body, codec, seq=SEQ)
+        if self._is_exact:
+            message.fields = {kinds.DEADLINE_MS: int(self._hub.config.limits.deadline_s_max * 1000)}
+        # The meta API checks the permissions again, and has stricter rules for the procedures that change something.
+        await self._authorize(session, AccessRequest("call", "procedure", name.removeprefix("$")), message)
         reply = await _request(session, self._router.procedures.route_call, message)
 
         args, kwargs = payload.unpack(self._hub.prepare_for_handler(reply))
         if not kwargs:
             return {"args": Raw(b"[null]" if args in payload.NOTHING else args)}
         return {"kwargs": Raw(kwargs)} if args in payload.NOTHING else {"args": Raw(args), "kwargs": Raw(kwargs)}
+
+    async def _authorize(self, session: InternalSession, request: AccessRequest, message: Message) -> None:
+        """Raise ``Denied`` unless the permissions and the role allow a request. Its options are in ``message``."""
+        authorize(session, *request)
+        if self._hub.authorizer is not None:
+            await self._hub.authorizer.approve(session, request, message=message if self._is_exact else None)
+
+    def _render_refusal(self, error: HttpError) -> Response:
+        """Describe an error without knowing the request's origin."""
+        headers = [JSON, NO_STORE]
+        if self._is_exact:
+            any_page = [(b"Access-Control-Allow-Origin", b"*")] if "*" in self._settings.origins else []
+            headers = [*any_page, *CROSSBAR_HEADERS]
+        return Response(_encode_refusal(error), error.status, [*headers, *error.headers])
 
 
 async def _request(session: InternalSession, handle: Callable[[Session, Message], object], message: Message) -> Message:
@@ -212,9 +267,10 @@ def _decode(body: bytes, type_: type[T]) -> T:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is invalid: {error}") from None
 
 
-def _pack(request: _Publication | _Call) -> tuple[bytes, int]:
+def _pack(request: _Publication | _Call, allows_null: bool) -> tuple[bytes, int]:
+    parts = [b"" if allows_null and bytes(part) == b"null" else bytes(part) for part in (request.args, request.kwargs)]
     try:
-        return payload.pack(bytes(request.args), bytes(request.kwargs))
+        return payload.pack(*parts)
     except msgspec.DecodeError as error:
         raise HttpError(HTTPStatus.BAD_REQUEST, f"the body is invalid: {error}") from None
 
@@ -227,6 +283,10 @@ def _describe_error(error: errors.RelayError) -> dict[str, Any]:
     return {"error": wamp_errors.uri_for(error.code), "args": [str(error)], "kwargs": {}}
 
 
-def _render_refusal(error: HttpError) -> Response:
-    body = msgspec.json.encode({"error": error.message, "args": [], "kwargs": {}})
-    return Response(body, error.status, [JSON, NO_STORE, *error.headers])
+def _is_utf8(content_type: bytes) -> bool:
+    charset = content_type.lower().partition(b"charset=")[2].partition(b";")[0]
+    return charset.strip() in (b"", b"utf-8", b"utf8")
+
+
+def _encode_refusal(error: HttpError) -> bytes:
+    return msgspec.json.encode({"error": error.message, "args": [], "kwargs": {}})

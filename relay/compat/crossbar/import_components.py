@@ -12,7 +12,7 @@ import msgspec
 from relay.compat.crossbar.import_logins import Logins
 from relay.compat.crossbar.import_roles import ImportedRole, Realms
 from relay.compat.crossbar.import_source import Section, resolve_path
-from relay.compat.crossbar.import_transports import WAMP_CONVENTIONS
+from relay.compat.crossbar.import_transports import CONVENTIONS, WAMP_CONVENTIONS
 from relay.config.imports.source_file import Json
 
 LISTENER: Final = "components"
@@ -92,6 +92,7 @@ class ComponentImporter:
     def _add_entry(self, worker: Section, component: Section, role: ImportedRole) -> None:
         role.is_assigned = role.has_component = True
         entry: Json = {"classname": component.require("classname"), "realm": role.realm, "role": role.name}
+        entry["conventions"] = CONVENTIONS
         # Crossbar adds its directory to the settings of every component in a router.
         entry["extra"] = {**component.take("extra", {}), "cbdir": str(self._directory)}
         paths = self._python_path(worker)

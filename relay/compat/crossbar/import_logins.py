@@ -67,6 +67,8 @@ class Logins:
             auth["wamp"] = list(self._users.values())
 
         is_dynamic = bool(self._authenticators)
+        if is_dynamic:
+            self._realms.add_implicit_roles()
         roles = list(self._realms.roles.values())
         # The permissions of these roles allow more than Crossbar did, and only their entries narrow them.
         checked = {role.name for role in roles if role.is_assigned and (role.authorizer or role.needs_rules)}
@@ -92,6 +94,9 @@ class Logins:
         if not section.finish():
             return False
         section.note("of the request's headers, the authenticator receives those in auth.procedures.headers")
+        section.note("as in Crossbar, it can assign the role trusted, which may do everything in its realm")
+        if method == "wampcra":
+            section.note("if its result has a salt, the secret must be the derived key")
         self._authenticators.append(entry)
         return True
 

@@ -26,6 +26,7 @@ ACTIONS: Final = ("call", "register", "publish", "subscribe")
 DISCLOSED_ACTIONS: Final = {"caller": "call", "publisher": "publish"}
 META_API: Final = "wamp.**"
 TRUSTED: Final = "trusted"
+ANONYMOUS: Final = "anonymous"
 HISTORY_LIMIT: Final = 1000
 ALLOW_ALL: Final = msgspec.convert({"uri": "", "match": "prefix", "allow": ACTIONS}, UriRule)
 
@@ -89,6 +90,8 @@ class Realms:
         self.names: list[str] = []
         self.roles: dict[tuple[str, str], ImportedRole] = {}
         self.channels: list[Json] = []
+        self._closed: set[str] = set()
+        """The realms whose options cannot be converted, and whose roles may therefore do nothing."""
         for section in sections:
             self._add_realm(section)
 
@@ -96,8 +99,15 @@ class Realms:
         """Return a role, or None if the realm lacks it. Every realm has the role ``trusted``."""
         if name == TRUSTED and realm in self.names:
             rule = msgspec.structs.replace(ALLOW_ALL, disclose=("call", "publish"))
-            self.roles.setdefault((realm, name), ImportedRole(name, realm, (rule,), needs_rules=True))
+            rules = () if realm in self._closed else (rule,)
+            self.roles.setdefault((realm, name), ImportedRole(name, realm, rules, needs_rules=bool(rules)))
         return self.roles.get((realm, name))
+
+    def add_implicit_roles(self) -> None:
+        """Add the roles that an authenticator may assign in every realm. ``anonymous`` may do nothing by default."""
+        for realm in self.names:
+            self.find(realm, TRUSTED)
+            self.roles.setdefault((realm, ANONYMOUS), ImportedRole(ANONYMOUS, realm))
 
     def with_role(self, name: str) -> list[ImportedRole]:
         """Return the roles of this name in all realms."""
@@ -115,9 +125,11 @@ class Realms:
         if not has_meta_api:
             options.refuse("cannot be turned off; remove the patterns for wamp. instead", "enable_meta_api")
 
+        if not (has_meta_api and is_complete):
+            self._closed.add(realm)
         for role_section in section.items("roles"):
             role = _convert_role(role_section, realm, history)
-            if not (has_meta_api and is_complete):
+            if realm in self._closed:
                 role = ImportedRole(role.name, realm)
             self.roles[realm, role.name] = role
         section.finish("stats")
@@ -166,7 +178,7 @@ def _convert_role(section: Section, realm: str, history: tuple[str, ...]) -> Imp
         return ImportedRole(name, realm)
 
     if authorizer:
-        section.note("of a request's options, the authorizer receives only `match`", "authorizer")
+        section.note("of the request's headers, the authorizer receives neither Cookie nor Authorization", "authorizer")
         if history:
             section.refuse("is not asked about get_events, so the role reads no history; list topics in its `history`")
     return ImportedRole(name, realm, rules, authorizer, history, needs_rules=not _fits_patterns(rules))

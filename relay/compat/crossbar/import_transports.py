@@ -10,10 +10,12 @@ from relay.compat.crossbar.import_logins import Logins
 from relay.compat.crossbar.import_roles import Realms
 from relay.compat.crossbar.import_source import Section, resolve_path
 from relay.config.imports.source_file import CLOSED, Json, listen_address
+from relay.config.listener import FILE_ORIGINS
 from relay.http.origin import DEFAULT_PORTS
 
 NO_PAGES: Final[Json] = {"page": False, "api": False, "events": False, "metrics": "off"}
-WAMP_CONVENTIONS: Final[Json] = {"conventions": "crossbar", "timeout_unit": "s"}
+CONVENTIONS: Final = "crossbar-exact"
+WAMP_CONVENTIONS: Final[Json] = {"conventions": CONVENTIONS, "timeout_unit": "s"}
 COOKIE_LIFETIME_S: Final = 604_800
 BODY_BYTES_DEFAULT: Final = 1_048_576
 _PAGES_WITHOUT_ACCESS: Final = ("nodeinfo", "json", "redirect", "archive", "schemadoc")
@@ -43,7 +45,6 @@ _TUNING: Final = (
     "require_masked_client_frames",
     "require_websocket_subprotocol",
     "external_port",
-    "allow_null_origin",
 )
 
 
@@ -113,7 +114,9 @@ class TransportImporter:
         if self._has_http:
             listener["http"] = self._http
         if self._bridges:
-            listener.setdefault("wamp", {"methods": ["anonymous"]})["http_bridges"] = self._bridges
+            listener.setdefault("wamp", {"methods": ["anonymous"], "conventions": CONVENTIONS})["http_bridges"] = (
+                self._bridges
+            )
         if self._is_closed:
             transport.note("the listener admits nobody until you remove its `deny`")
             listener |= CLOSED
@@ -297,8 +300,12 @@ def _convert_cookie(cookie: Section) -> Json | None:
 def _convert_origins(options: Section) -> Json:
     """Convert ``allowed_origins``. Crossbar compares them with an origin that always has its port."""
     patterns = options.take("allowed_origins", ["*"], list[str])
+    admits_files = options.take("allow_null_origin", True)
     if "*" in patterns:
-        return {"origins": ["*" if options.take("allow_null_origin", True) else "*://*"]}
+        if admits_files:
+            return {"origins": ["*"]}
+        options.note("pages of other schemes than http and https need their own websocket.origins", "allow_null_origin")
+        return {"origins": ["http://*", "https://*"]}
 
     origins = []
     for pattern in patterns:
@@ -313,4 +320,6 @@ def _convert_origins(options: Section) -> Json:
         origins.append(pattern)
         if pattern.endswith(":*"):
             origins.append(pattern.removesuffix(":*"))
+    if admits_files:
+        origins += FILE_ORIGINS
     return {"origins": origins, "same_origin": False}

@@ -47,6 +47,7 @@ def convert(path: str, run_components: bool = False) -> tuple[Json, list[str]]:
         raise ConfigError("\n".join([f"{path}: {error}", *notes])) from None
     align_size_limits(settings)
     notes += differing_defaults("Crossbar", _ORIGINAL_DEFAULTS, settings)
+    notes.append("the messages that still differ from Crossbar's are listed in docs/reference/crossbar-differences.md")
     return settings, list(dict.fromkeys(notes))
 
 

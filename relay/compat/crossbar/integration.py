@@ -34,7 +34,9 @@ class CrossbarIntegration(BuiltinIntegration):
         from relay.node.core import CoreService
 
         core = node[CoreService]
-        endpoints = [HttpBridgeEndpoint(bridge, core.hub, core.router) for bridge in listener.wamp.http_bridges]
+        endpoints = [
+            HttpBridgeEndpoint(bridge, listener, core.hub, core.router) for bridge in listener.wamp.http_bridges
+        ]
         return [route for endpoint in endpoints for route in endpoint.routes()]
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:

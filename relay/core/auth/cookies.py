@@ -32,6 +32,7 @@ from relay.core.auth.wamp_logins import ANONYMOUS, record_wamp_login
 from relay.core.identity import Identity
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.dialects.challenge_auth import AuthChallenge, is_token
+from relay.dialects.wamp.errors import NO_AUTH_METHOD, LoginRefused
 from relay.errors import AuthUnavailable, RelayError, Unauthenticated
 from relay.util.header_filter import forwarded_headers_of
 
@@ -329,7 +330,7 @@ def _may_remember(identity: Identity, hello: Hello) -> bool:
 async def _with_credentials(hello: Hello, wamp: WampHello, peer: IPeer) -> Hello:
     """Return the hello for the client's next method. A ticket is requested only now that the cookie has failed."""
     if wamp.method == NAME:
-        raise Unauthenticated("there is no valid cookie; log in by another method")
+        raise LoginRefused("there is no valid cookie; log in by another method", NO_AUTH_METHOD)
     if wamp.method != TICKET or not wamp.offers_cookie:
         return hello
     ticket = str(await peer.challenge(AuthChallenge(TICKET, {})))

@@ -33,9 +33,13 @@ from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.internal_session import SEQ, InternalSession
+from relay.core.wamp.crossbar_details import authenticator_details, authorizer_details, expects_crossbar_messages
 from relay.core.wamp.meta_objects import session_details, uri_and_match
+from relay.core.wamp.request_options import options_of
 from relay.dialects.wamp import payload
-from relay.dialects.wamp.uris import EXACT, name_of
+from relay.dialects.wamp.crossbar import format_peer
+from relay.dialects.wamp.errors import AUTHENTICATION_FAILED, NO_SUCH_ROLE, LoginRefused
+from relay.dialects.wamp.uris import EXACT, is_uri, name_of
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.header_filter import ForwardedHeaders, HeaderFilter, forwarded_headers_of, without_cookies
 from relay.util.redaction import mask_values
@@ -205,7 +209,10 @@ class ProcedureAuthenticator:
         if entry is not None and not entry.realm:
             # This is one tenant's procedure, and a login cookie may be valid in another realm.
             headers = without_cookies(headers, self._login_cookies)
-        details = _describe_login(wamp, peer, headers) | credentials
+        if wamp.is_crossbar_exact:
+            details = credentials | authenticator_details(wamp, method, peer, headers)
+        else:
+            details = _describe_login(wamp, peer, headers) | credentials
         if method == ANONYMOUS:
             details["authmethod"] = ANONYMOUS  # The client may have offered a ticket, and then sent an empty one.
 
@@ -222,7 +229,7 @@ class ProcedureAuthenticator:
         try:
             response = await self._caller.call(settings, settings.authenticator, args, str | Principal | bool | None)
         except errors.ApplicationError as error:
-            raise errors.Unauthenticated(mask_values(str(error), hello.password, hello.token)) from None
+            raise LoginRefused(mask_values(str(error), hello.password, hello.token), _uri_of_error(error)) from None
         if response is None or isinstance(response, bool):
             raise errors.Unauthenticated("the authenticator has assigned no role")
 
@@ -250,8 +257,14 @@ class ProcedureAuthenticator:
             return EVERYTHING
         role = self._settings.find_role(name, realm)
         if role is None:
-            raise errors.Unauthenticated(f"there is no role {name!r} (auth.procedures.roles)")
+            raise LoginRefused(f"there is no role {name!r} (auth.procedures.roles)", NO_SUCH_ROLE)
         return role.permissions
+
+
+def _uri_of_error(error: errors.ApplicationError) -> str:
+    """Return the URI with which a WAMP procedure has failed."""
+    uri = error.data.get("error") if isinstance(error.data, dict) else None
+    return uri if isinstance(uri, str) and is_uri(uri) else AUTHENTICATION_FAILED
 
 
 def _describe_login(wamp: WampHello, peer: IPeer, headers: ForwardedHeaders) -> dict[str, Any]:
@@ -350,11 +363,16 @@ def authorizer_for(auth: Auth, role: str, realm: str) -> Procedures | Role | Non
 
 
 class AuthorizerQuery(NamedTuple):
-    """The arguments of a call to the authorizer procedure, apart from the session. Also used as the cache key."""
+    """The arguments of a call to the authorizer procedure, apart from the session. Also used as the cache key.
+
+    Attributes:
+        wamp_options: Further options as a JSON object, for an authorizer that expects Crossbar's messages.
+    """
 
     uri: str
     action: str
     options: tuple[tuple[str, str], ...]
+    wamp_options: bytes = b"{}"
 
 
 def install_authorizer(hub: Hub, router: Router) -> None:
@@ -392,6 +410,9 @@ class ProcedureAuthorizer:
                 _apply_result(_evaluate_rules(settings, query), query, session, message)
             return message
 
+        if expects_crossbar_messages(session):
+            options = self._wamp_options(message)
+            queries = [query._replace(wamp_options=options) for query in queries]
         cached = self._cached_results(session)
         if not all(query in cached for query in queries):
             return self._authorize_all(settings, session, message, queries)
@@ -400,7 +421,12 @@ class ProcedureAuthorizer:
         return message
 
     async def approve(
-        self, session: Session, request: AccessRequest, prefix: str = "", identity: Identity | None = None
+        self,
+        session: Session,
+        request: AccessRequest,
+        prefix: str = "",
+        identity: Identity | None = None,
+        message: Message | None = None,
     ) -> None:
         """Ask the authorizer to approve a request, and raise ``RelayError`` if it does not.
 
@@ -410,7 +436,12 @@ class ProcedureAuthorizer:
         settings = self._authorizer_of(session, identity)
         if settings is not None:
             query = _build_query(request, None, prefix)
+            if message is not None:
+                query = query._replace(wamp_options=self._wamp_options(message))
             _check_result(await self._call_authorizer(settings, session, identity, query), query)
+
+    def _wamp_options(self, message: Message) -> bytes:
+        return msgspec.json.encode(options_of(message, self._hub.config.limits.deadline_s_max))
 
     def _authorizer_of(self, session: Session, identity: Identity) -> Procedures | Role | None:
         if session.is_in_process and identity.own_permissions:
@@ -455,7 +486,8 @@ class ProcedureAuthorizer:
         if query in cached:
             return cached[query]
 
-        args = [self._describe_session(session, identity), query.uri, query.action, dict(query.options)]
+        options = msgspec.json.decode(query.wamp_options) | dict(query.options)
+        args = [self._describe_session(session, identity), query.uri, query.action, options]
         try:
             response = await self._caller.call(settings, settings.authorizer, args, bool | AuthorizerResult)
         except errors.ApplicationError as error:
@@ -470,6 +502,9 @@ class ProcedureAuthorizer:
 
     def _describe_session(self, session: Session, identity: Identity) -> dict[str, Any]:
         """Build the ``session`` argument of an authorizer."""
+        if expects_crossbar_messages(session, identity):
+            return authorizer_details(session, identity, self._headers_for_authorizer(session))
+
         authid = authid_of(identity.acting_user, session.id)
         details: dict[str, Any] = session_details(session, identity=identity)
         details |= {"realm": session.realm.name, "authid": authid}
@@ -479,16 +514,14 @@ class ProcedureAuthorizer:
             # An authorizer that was written for Crossbar knows neither relay's authenticators nor bare addresses.
             details["authmethod"] = "cookie" if identity.is_from_cookie else identity.wamp_method
             if session.peer is not None:
-                details["transport"]["peer"] = _crossbar_peer(session.peer.address)
+                details["transport"]["peer"] = format_peer(session.peer.address)
         return details
 
-
-def _crossbar_peer(address: str) -> str:
-    """Format a client's address as Crossbar does. The port is always 0, because relay does not keep it."""
-    if not address:
-        return "unix"
-    family = "tcp6" if ":" in address else "tcp4"
-    return f"{family}:{address}:0"
+    def _headers_for_authorizer(self, session: Session) -> ForwardedHeaders:
+        """Return the headers that authenticators receive, except for those with which it could log in as the client."""
+        settings = self._hub.config.auth.procedures or Procedures()
+        allowed = [name for name in settings.headers if name.lower() not in ("authorization", "cookie")]
+        return HeaderFilter(allowed).select(session.http_headers)
 
 
 def _build_query(request: AccessRequest, message: Message | None, prefix: str = "") -> AuthorizerQuery:

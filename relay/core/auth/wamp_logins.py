@@ -11,7 +11,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 import attrs
+import msgspec
 
+from relay.core.auth.wamp import NAME as CONFIGURED_USER
 from relay.core.auth.wamp import TICKET, wamp_hello_of
 from relay.errors import Unauthenticated
 
@@ -19,11 +21,13 @@ if TYPE_CHECKING:
     from relay.config import Config, Listener
     from relay.core.identity import Identity
     from relay.interfaces import IPeer
-    from relay.wire.handshake import Hello
+    from relay.wire.handshake import Hello, WampHello
 
 ANONYMOUS: Final = "anonymous"
 APPROVED_GUEST: Final = "anonymous-approved"
 """The kind of source for the anonymous clients that an authenticator procedure has approved."""
+CLAIMED_BYTES_MAX: Final = 16_384
+"""The largest ``authextra`` that a session keeps. Its client need not have logged in."""
 
 
 def record_wamp_login(identity: Identity, hello: Hello, peer: IPeer) -> Identity:
@@ -45,7 +49,25 @@ def record_wamp_login(identity: Identity, hello: Hello, peer: IPeer) -> Identity
         wamp_method=ANONYMOUS if is_guest else wamp.method,
         wamp_listener=peer.listener,
         has_guest_realm=is_guest and (identity.source_kind == ANONYMOUS or has_requested_realm),
+        claimed_extra=_claimed_extra(identity, wamp),
     )
+
+
+def _claimed_extra(identity: Identity, wamp: WampHello) -> str:
+    """Return the client's ``authextra`` as JSON, for the two logins after which Crossbar passes it on.
+
+    Wherever an application has decided about the login, its authorizer may rely on ``authextra`` being that decision.
+    """
+    is_static = (identity.source_kind, wamp.method) in ((ANONYMOUS, ANONYMOUS), (CONFIGURED_USER, TICKET))
+    if not (wamp.is_crossbar_exact and is_static and wamp.authextra):
+        return ""
+    try:
+        claimed = msgspec.json.encode(wamp.authextra)
+    except (TypeError, ValueError, RecursionError):
+        raise Unauthenticated("authextra: use only values that JSON can represent") from None
+    if len(claimed) > CLAIMED_BYTES_MAX:
+        raise Unauthenticated(f"authextra has {len(claimed)} bytes; at most {CLAIMED_BYTES_MAX} are allowed")
+    return claimed.decode()
 
 
 def check_wamp_login(config: Config, identity: Identity) -> None:
@@ -74,7 +96,7 @@ def _check_guest_of_another_protocol(config: Config, identity: Identity) -> None
         return
     label = identity.source.split(":", 2)[-1]  # The source names the locality, and then the listener.
     listener = _find_listener(config, label)
-    if listener is not None and listener.wamp.conventions == "crossbar" and listener.wamp.realms:
+    if listener is not None and listener.wamp.follows_crossbar and listener.wamp.realms:
         _check_guest_realm(listener, identity)
 
 

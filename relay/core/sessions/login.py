@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -109,6 +110,11 @@ class PendingLogin:
     # --- 2. authenticate ------------------------------------------------------------------------------------------
 
     def _authenticate(self) -> None:
+        hello = self._hello
+        if isinstance(hello, Login) and hello.wamp is not None and hello.wamp.is_crossbar_exact:
+            # Crossbar tells an authenticator which session it decides about.
+            wamp = msgspec.structs.replace(hello.wamp, session_id=self._sessions.new_session_id())
+            self._hello = msgspec.structs.replace(hello, wamp=wamp)
         try:
             result = verify(self._admission.identify, self._hello, self._peer, Purpose.LOGIN)
             if isinstance(result, Verdict):

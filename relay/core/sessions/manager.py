@@ -121,7 +121,7 @@ class SessionManager:
 
         # If the replaced session was the realm's only one, the realm was removed with it.
         realm = hub.realms.setdefault(identity.realm, realm)
-        session = self._create_session(identity, realm, device)
+        session = self._create_session(identity, realm, device, _reserved_id(hello))
         session.is_in_process = connection.is_in_process
         timing = hub.config.timing
         secret = ""
@@ -176,9 +176,13 @@ class SessionManager:
             return None
         return _continued_session(realm, identity, identity.device or hello.device, peer, hello)
 
-    def _create_session(self, identity: Identity, realm: Realm, device: str) -> Session:
+    def new_session_id(self) -> str:
+        """Return an ID that no other session has or will have."""
         self._count += 1
-        session_id = f"{self._prefix}-{self._count:x}"
+        return f"{self._prefix}-{self._count:x}"
+
+    def _create_session(self, identity: Identity, realm: Realm, device: str, reserved_id: str = "") -> Session:
+        session_id = reserved_id or self.new_session_id()
         return Session(self._hub, session_id, identity, realm, device, started_at=self._hub.unix_time(), end=self.close)
 
     def _enforce_session_limits(
@@ -595,6 +599,10 @@ class SessionManager:
     def end_subscription(self, session: Session, name: str, reason: errors.RelayError) -> None:
         """End a subscription, if the session still has it, and notify the client."""
         self._router.channels.revoke(session, name, reason)
+
+
+def _reserved_id(hello: Hello) -> str:
+    return hello.wamp.session_id if isinstance(hello, Login) and hello.wamp is not None else ""
 
 
 def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> None:

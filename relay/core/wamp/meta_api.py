@@ -8,10 +8,10 @@ the caller may see (``relay.core.wamp.meta_visibility``).
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import attrs
 import msgspec
@@ -20,15 +20,23 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay import errors
-from relay.config.types import WHOLE_MAX
-from relay.core.authorization import authorize, is_explicitly_allowed
+from relay.core.wamp.crossbar_details import expects_crossbar_messages
+from relay.core.wamp.meta_calls import (
+    MATCH_POLICIES,
+    Handler,
+    MetaCall,
+    MetaError,
+    as_id,
+    as_text,
+    check_access,
+    without_repeats,
+)
+from relay.core.wamp.meta_crossbar import crossbar_procedures
 from relay.core.wamp.meta_directory import Kill, MetaDirectory, Removal
 from relay.core.wamp.meta_events import MetaEventPublisher
 from relay.core.wamp.meta_objects import Answer, Kind, ObjectSummary, object_details, session_details
-from relay.core.wamp.meta_visibility import Viewer
 from relay.dialects.wamp import payload
-from relay.dialects.wamp.errors import ERROR
-from relay.dialects.wamp.match_table import PREFIX, WILDCARD, build_entry
+from relay.dialects.wamp.match_table import build_entry
 from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds, names
@@ -45,57 +53,18 @@ if TYPE_CHECKING:
 log = Logger()
 
 NAMESPACE: Final = "$wamp"
-KILL: Final = "$wamp.session.kill"
-REMOVE: Final = ("$wamp.registration.remove_callee", "$wamp.subscription.remove_subscriber")
-MATCH_POLICIES: Final = (EXACT, PREFIX, WILDCARD)
-NO_ID: Final = -1
-"""An ID that no session, subscription or registration has."""
-
-Handler = Callable[..., Awaitable[Answer]]
-
-
-class _WampError(errors.ApplicationError):
-    """An error that is reported with a standard WAMP error URI."""
-
-    def __init__(self, uri: str) -> None:
-        super().__init__(uri, data={"error": ERROR + uri, "args": [uri.replace("_", " ")]})
-
-
-def check_access(session: Session, name: str) -> None:
-    """Raise ``Denied`` unless ``session`` may call the meta procedure ``name``."""
-    meta_name = name[1:]
-    if not (name.startswith(KILL) or name in REMOVE):
-        authorize(session, "call", "procedure", meta_name)
-    elif not is_explicitly_allowed(session.identity.permissions, "call", meta_name, "wamp."):
-        raise errors.Denied(
-            f"no permission `call` for procedure {meta_name}; it needs a pattern that starts with wamp."
-        )
-
-
-@attrs.frozen
-class MetaCall:
-    """A call of the meta procedure ``name``."""
-
-    session: Session
-    name: str
-
-    @property
-    def realm(self) -> str:
-        """The caller's realm."""
-        return self.session.realm.name
-
-    def viewer(self) -> Viewer:
-        """Return what the caller may see now. Call this after waiting, because its login may have changed meanwhile."""
-        check_access(self.session, self.name)
-        return Viewer(self.session, "call", self.name)
 
 
 @implementer(ILocalProvider)
 class MetaProcedure:
-    """Serves one meta procedure by calling ``handler`` with the ``MetaCall`` and the WAMP arguments."""
+    """Serves one meta procedure by calling ``handler`` with the ``MetaCall`` and the WAMP arguments.
 
-    def __init__(self, handler: Handler) -> None:
+    Clients that expect Crossbar's messages get ``crossbar_handler``, which is None if Crossbar lacks the procedure.
+    """
+
+    def __init__(self, handler: Handler, crossbar_handler: Handler | None) -> None:
         self._handler = handler
+        self._crossbar_handler = crossbar_handler
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Decode the WAMP arguments, run the procedure, and reply with its result as JSON."""
@@ -111,15 +80,22 @@ class MetaProcedure:
             args, kwargs = payload.unpack(message)
             values = msgspec.json.decode(args or b"[]")
             options = msgspec.json.decode(kwargs or b"{}")
-            text = ": ".join(str(options[key]) for key in ("reason", "message") if options.get(key))
-            keywords = {"text": text} if options else {}
-
-            result = await self._handler(MetaCall(session, message.name), *values, **keywords)
+            result = await self._call_handler(MetaCall(session, message.name), values, options)
             answer.reply(msgspec.json.encode(result), kinds.JSON)
         except errors.RelayError as error:
             answer.fail(error)
         except (TypeError, ValueError, AttributeError) as error:
             answer.fail(errors.BadBody(f"{uri_of(message.name[1:])}: {error}"))
+
+    async def _call_handler(self, call: MetaCall, values: list[Any], options: dict[str, Any]) -> Answer:
+        if expects_crossbar_messages(call.session):
+            if self._crossbar_handler is None:
+                raise errors.NoProvider(f"there is no procedure {call.name[1:]} (wamp.conventions)", temporary=False)
+            return await self._crossbar_handler(call, *values, **options)
+
+        text = ": ".join(str(options[key]) for key in ("reason", "message") if options.get(key))
+        keywords = {"text": text} if options else {}
+        return await self._handler(call, *values, **keywords)
 
     def push(self, session: Session, message: Message) -> None:
         """Reject the push, because meta procedures only handle calls."""
@@ -146,8 +122,9 @@ def add_procedures(hub: Hub, router: Router) -> MetaApi:
     handlers = _SessionProcedures(directory).by_name()
     handlers |= _ObjectProcedures(directory, "registration").by_name("callee")
     handlers |= _ObjectProcedures(directory, "subscription").by_name("subscriber")
+    crossbar_handlers = crossbar_procedures(directory, handlers)
     for name, handler in handlers.items():
-        hub.local_providers[f"{NAMESPACE}.{name}"] = MetaProcedure(handler)
+        hub.local_providers[f"{NAMESPACE}.{name}"] = MetaProcedure(handler, crossbar_handlers.get(name))
     return MetaApi(directory, MetaEventPublisher(hub))
 
 
@@ -176,25 +153,23 @@ class _SessionProcedures:
         sessions = await self._directory.list_sessions(call.realm)
         viewer = call.viewer()
         with_role = (session for session in sessions if role_set is None or session.role in role_set)
-        return _without_repeats(session.id for session in with_role if viewer.sees_session(session.id, session.name))
+        return without_repeats(session.id for session in with_role if viewer.sees_session(session.id, session.name))
 
     async def _describe(self, call: MetaCall, id_: object) -> Answer:
         if id_ == wamp_id_of(call.session.id):
             return session_details(call.session, is_own=True)
-        session = await self._directory.describe_session(call.realm, _as_id(id_))
+        session = await self._directory.describe_session(call.realm, as_id(id_))
         viewer = call.viewer()
-        if session is None:
-            raise _WampError("no_such_session")
-        if not viewer.sees_session(session.id, session.name) and not viewer.sees_as_member(session.channels):
-            raise _WampError("no_such_session")
+        if session is None or not viewer.sees_details(session):
+            raise MetaError("no_such_session")
         return msgspec.Raw(session.details)
 
     async def _kill_one(self, call: MetaCall, id_: object, text: str = "") -> int:
         if id_ == wamp_id_of(call.session.id):
             return 0
-        request = Kill(call.realm, "session", _as_id(id_), _as_text(text), call.session.id)
+        request = Kill(call.realm, "session", as_id(id_), as_text(text), call.session.id)
         if not await self._directory.kill_sessions(request):
-            raise _WampError("no_such_session")
+            raise MetaError("no_such_session")
         return 1
 
     async def _kill_matching(
@@ -202,10 +177,10 @@ class _SessionProcedures:
     ) -> int:
         if not isinstance(value, str):
             return 0
-        return await self._directory.kill_sessions(Kill(call.realm, by, value, _as_text(text), call.session.id))
+        return await self._directory.kill_sessions(Kill(call.realm, by, value, as_text(text), call.session.id))
 
     async def _kill_all(self, call: MetaCall, text: str = "") -> int:
-        return await self._directory.kill_sessions(Kill(call.realm, "all", "", _as_text(text), call.session.id))
+        return await self._directory.kill_sessions(Kill(call.realm, "all", "", as_text(text), call.session.id))
 
 
 class _ObjectProcedures:
@@ -236,16 +211,14 @@ class _ObjectProcedures:
         """Raise an error unless the object exists, and the caller may see its members."""
         viewer = call.viewer()
         if not target_names or not all(viewer.sees_target(self._kind, name) for name in target_names):
-            raise _WampError(f"no_such_{self._kind}")
+            raise MetaError(f"no_such_{self._kind}")
         for name in target_names:
             if not viewer.sees_members(self._kind, name):
                 raise errors.Denied(f"no permission `presence` for channel {name}")
 
     async def _list_ids(self, call: MetaCall) -> Answer:
         parts = await self._visible_parts(call)
-        return {
-            policy: _without_repeats(part.id for part in parts if part.match == policy) for policy in MATCH_POLICIES
-        }
+        return {policy: without_repeats(part.id for part in parts if part.match == policy) for policy in MATCH_POLICIES}
 
     async def _look_up(self, call: MetaCall, uri: str, options: dict[str, str] | None = None) -> int | None:
         id_ = wamp_id_of(f"{(options or {}).get('match', EXACT)} {uri}")
@@ -257,48 +230,31 @@ class _ObjectProcedures:
         matching = [part for part in parts if build_entry(part.uri, part.match).matches(name)]
         # Exact matches come first, then prefixes (longest first), then wildcards.
         matching.sort(key=lambda part: (MATCH_POLICIES.index(part.match), -len(part.uri)))
-        ids = _without_repeats(part.id for part in matching)
+        ids = without_repeats(part.id for part in matching)
         if not ids:
             return None
         return ids if self._kind == "subscription" else ids[0]
 
     async def _describe(self, call: MetaCall, id_: object) -> Answer:
-        parts = await self._visible_parts(call, _as_id(id_))
+        parts = await self._visible_parts(call, as_id(id_))
         if not parts:
-            raise _WampError(f"no_such_{self._kind}")
+            raise MetaError(f"no_such_{self._kind}")
         return object_details(min(parts, key=attrgetter("created_ms")))
 
     async def _list_members(self, call: MetaCall, id_: object) -> list[int]:
-        members = await self._directory.list_members(call.realm, self._kind, _as_id(id_))
+        members = await self._directory.list_members(call.realm, self._kind, as_id(id_))
         self._require_member_access(call, {member.target_name for member in members})
-        return _without_repeats(member.id for member in members)
+        return without_repeats(member.id for member in members)
 
     async def _count_members(self, call: MetaCall, id_: object) -> int:
-        parts = await self._directory.list_objects(call.realm, self._kind, _as_id(id_))
+        parts = await self._directory.list_objects(call.realm, self._kind, as_id(id_))
         self._require_member_access(call, {part.target_name for part in parts})
         return sum(part.member_count for part in parts)
 
     async def _remove_member(self, call: MetaCall, id_: object, session: object, text: str = "") -> bool:
-        request = Removal(call.realm, self._kind, _as_id(id_), _as_id(session), _as_text(text))
+        request = Removal(call.realm, self._kind, as_id(id_), as_id(session), as_text(text))
         was_removed = await self._directory.remove_member(request)
         if was_removed is not None:
             return was_removed
         exists = await self._directory.list_objects(call.realm, self._kind, request.id)
-        raise _WampError("no_such_session" if exists else f"no_such_{self._kind}")
-
-
-def _as_id(value: object) -> int:
-    """Return a client's argument as an ID that can be sent to other processes, or ``NO_ID`` if it cannot be one."""
-    if isinstance(value, int | float) and 0 <= value <= WHOLE_MAX + 1 and value == int(value):
-        return int(value)
-    return NO_ID
-
-
-def _as_text(value: object) -> str:
-    if not isinstance(value, str):
-        raise TypeError("the reason must be a string")
-    return value
-
-
-def _without_repeats(ids: Iterable[int]) -> list[int]:
-    return list(dict.fromkeys(ids))
+        raise MetaError("no_such_session" if exists else f"no_such_{self._kind}")

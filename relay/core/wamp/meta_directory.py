@@ -16,6 +16,7 @@ from twisted.internet.defer import Deferred, gatherResults
 
 from relay import errors
 from relay.core.realm import procedure_key
+from relay.core.wamp.crossbar_details import monitor_details
 from relay.core.wamp.meta_objects import (
     Kind,
     MetaObject,
@@ -38,8 +39,10 @@ if TYPE_CHECKING:
 LIST_SESSIONS: Final = "wamp.list_sessions"
 DESCRIBE_SESSION: Final = "wamp.describe_session"
 LIST_OBJECTS: Final = "wamp.list_objects"
+LIST_OBJECTS_OF: Final = "wamp.list_objects_of"
 LIST_MEMBERS: Final = "wamp.list_members"
 KILL_SESSIONS: Final = "wamp.kill_sessions"
+KILL_AND_LIST: Final = "wamp.kill_and_list"
 REMOVE_MEMBER: Final = "wamp.remove_member"
 
 PAGE_BYTES: Final = 1 << 20
@@ -61,12 +64,18 @@ class SessionSummary(msgspec.Struct, frozen=True):
 
 
 class SessionDescription(msgspec.Struct, frozen=True):
-    """A session with its ``details`` as JSON, as other sessions may see them, and the channels that it has joined."""
+    """A session with its ``details`` as JSON, as other sessions may see them, and the channels that it has joined.
+
+    Attributes:
+        crossbar_details: Its details in Crossbar's form. Like ``role``, it is empty if the process runs 0.5.
+    """
 
     id: int
     name: str
     details: bytes
     channels: list[str]
+    role: str = ""
+    crossbar_details: bytes = b""
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -93,13 +102,18 @@ class Page(msgspec.Struct, Generic[RowT], frozen=True):
 
 
 class Kill(msgspec.Struct, frozen=True):
-    """A request to close the sessions whose attribute ``by`` has ``value``, except for the caller's own."""
+    """A request to close the sessions whose attribute ``by`` has ``value``, except for the caller's own.
+
+    Attributes:
+        spared_role: A role whose sessions stay open, or "". Processes that run 0.5 ignore it.
+    """
 
     realm: str
     by: Literal["session", "authid", "authrole", "all"]
     value: int | str
     text: str
     caller: str
+    spared_role: str = ""
 
 
 class Removal(msgspec.Struct, frozen=True):
@@ -128,8 +142,10 @@ class MetaDirectory:
         requests.register(LIST_SESSIONS, Query, partial(_page_of, self._local_sessions))
         requests.register(DESCRIBE_SESSION, Query, partial(_page_of, self._local_descriptions))
         requests.register(LIST_OBJECTS, Query, partial(_page_of, self._local_objects))
+        requests.register(LIST_OBJECTS_OF, Query, partial(_page_of, self._local_objects_of))
         requests.register(LIST_MEMBERS, Query, partial(_page_of, self._local_members))
         requests.register(KILL_SESSIONS, Kill, self._kill_locally)
+        requests.register(KILL_AND_LIST, Kill, self._kill_and_list_locally)
         requests.register(REMOVE_MEMBER, Removal, self._remove_locally)
 
     # --- all processes ----------------------------------------------------------------------------------------------
@@ -152,6 +168,11 @@ class MetaDirectory:
         query = Query(realm, kind, id_)
         return self._local_objects(query) + await self._collect(LIST_OBJECTS, query, Page[ObjectSummary])
 
+    async def list_objects_of(self, realm: str, kind: Kind, session: int) -> list[ObjectSummary]:
+        """Return the subscriptions or registrations of one session."""
+        query = Query(realm, kind, session)
+        return self._local_objects_of(query) + await self._collect(LIST_OBJECTS_OF, query, Page[ObjectSummary])
+
     async def list_members(self, realm: str, kind: Kind, id_: int) -> list[Member]:
         """Return the subscribers or callees of one subscription or registration."""
         query = Query(realm, kind, id_)
@@ -164,6 +185,18 @@ class MetaDirectory:
             return count
         remote_counts: list[int] = await self._change_remotely(KILL_SESSIONS, request, int)
         return count + sum(remote_counts)
+
+    async def kill_and_list_sessions(self, request: Kill) -> list[int]:
+        """Close sessions, and return their IDs. Raises ``Unavailable`` afterwards if a process runs 0.5."""
+        ids = self._kill_and_list_locally(request)
+        requests = self._hub.peer_requests
+        if requests is None:
+            return ids
+        results = await requests.call_each(requests.peers(), KILL_AND_LIST, request, list[int])
+        remote_ids = _successes(results)
+        if len(remote_ids) < len(results):
+            raise errors.Unavailable("an older node has kept its sessions; try again when all nodes are upgraded")
+        return ids + [id_ for of_process in remote_ids for id_ in of_process]
 
     async def remove_member(self, request: Removal) -> bool | None:
         """Remove a subscriber or callee. Return whether that was possible, or None if there is no such member."""
@@ -218,12 +251,21 @@ class MetaDirectory:
             if id_ == query.id:
                 details = msgspec.json.encode(session_details(session))
                 channels = [subscription.channel.name for subscription in session.subscriptions.values()]
-                return [SessionDescription(id_, session.user or session.id, details, channels)]
+                name = session.user or session.id
+                crossbar_details = msgspec.json.encode(monitor_details(session))
+                return [SessionDescription(id_, name, details, channels, session.identity.known_as, crossbar_details)]
         return []
 
     def _local_objects(self, query: Query) -> list[ObjectSummary]:
         meta_objects = self._objects_in(query.realm, query.kind).values()
         return [summarize_object(meta_object) for meta_object in meta_objects if query.id in (None, meta_object.id)]
+
+    def _local_objects_of(self, query: Query) -> list[ObjectSummary]:
+        session = next((each for each in self._sessions_in(query.realm) if wamp_id_of(each.id) == query.id), None)
+        if session is None:
+            return []
+        meta_objects = self._objects_in(query.realm, query.kind).values()
+        return [summarize_object(meta_object) for meta_object in meta_objects if session in meta_object.sessions]
 
     def _local_members(self, query: Query) -> list[Member]:
         meta_object = None if query.id is None else self._objects_in(query.realm, query.kind).get(query.id)
@@ -232,11 +274,14 @@ class MetaDirectory:
         return [Member(wamp_id_of(session.id), meta_object.target.name) for session in meta_object.sessions]
 
     def _kill_locally(self, request: Kill) -> int:
+        return len(self._kill_and_list_locally(request))
+
+    def _kill_and_list_locally(self, request: Kill) -> list[int]:
         others = [session for session in self._sessions_in(request.realm) if session.id != request.caller]
         selected = [session for session in others if _is_selected(session, request) and not session.is_in_process]
         for session in selected:
             session.close(kinds.KICKED, request.text)
-        return len(selected)
+        return [wamp_id_of(session.id) for session in selected]
 
     def _remove_locally(self, request: Removal) -> bool | None:
         meta_object = self._objects_in(request.realm, request.kind).get(request.id)
@@ -254,6 +299,8 @@ class MetaDirectory:
 
 
 def _is_selected(session: Session, request: Kill) -> bool:
+    if session.identity.known_as == request.spared_role:
+        return False
     match request.by:
         case "session":
             return wamp_id_of(session.id) == request.value

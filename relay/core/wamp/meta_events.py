@@ -18,6 +18,7 @@ from twisted.logger import Logger
 from relay.core.authorization import require
 from relay.core.realm import Channel, Procedure, procedure_key
 from relay.core.sessions.rights import notify_revoked
+from relay.core.wamp.crossbar_details import expects_crossbar_messages, monitor_details
 from relay.core.wamp.meta_feeds import FeedReader, FeedServer
 from relay.core.wamp.meta_objects import (
     Change,
@@ -188,11 +189,12 @@ class MetaEventPublisher:
 
         try:
             encoded = msgspec.json.encode(arguments)
+            for_crossbar = msgspec.json.encode([monitor_details(session)]) if started else b""
         except (TypeError, ValueError):
             # A plugin can put anything into ``Identity.extra``, and the session must start nevertheless.
             log.failure("the details of {session!r} cannot be sent as a meta event", session=session)
             return
-        change = SessionChange(id_, started, session.user or session.id, encoded)
+        change = SessionChange(id_, started, session.user or session.id, encoded, for_crossbar)
         self._feeds.add(session.realm.name, change)
         self._queue_session_event(session.realm.name, change)
 
@@ -246,13 +248,23 @@ class MetaEventPublisher:
         waiting = self._waiting
         self._waiting = []
         for realm, topic, arguments, change in waiting:
-            body, codec = payload.pack(arguments, b"")
-            receivers = [
-                subscriber
-                for subscriber, is_confirmed in self._subscribers[topic].items()
-                if is_confirmed and _may_receive(subscriber, realm, topic, change)
-            ]
-            self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers)
+            receivers_by_arguments: dict[bytes, list[Session]] = {}
+            for subscriber, is_confirmed in self._subscribers[topic].items():
+                if is_confirmed and _may_receive(subscriber, realm, topic, change):
+                    own_arguments = _crossbar_arguments(subscriber, topic, change) or arguments
+                    receivers_by_arguments.setdefault(own_arguments, []).append(subscriber)
+            for own_arguments, receivers in receivers_by_arguments.items():
+                body, codec = payload.pack(own_arguments, b"")
+                self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers)
+
+
+def _crossbar_arguments(subscriber: Session, topic: str, change: Change) -> bytes:
+    """Return an event's arguments in Crossbar's form, or nothing if the subscriber gets the standard ones."""
+    if not isinstance(change, SessionChange) or not expects_crossbar_messages(subscriber):
+        return b""
+    if not change.has_started:
+        return msgspec.json.encode([change.session])
+    return change.crossbar_arguments if Viewer(subscriber, "subscribe", topic).sees_connection(change.session) else b""
 
 
 def _require_permission(session: Session, topic: str) -> None:

@@ -50,12 +50,14 @@ class SessionChange(msgspec.Struct, frozen=True, tag="session"):
     Attributes:
         name: What a ``presence`` permission must cover: the session's user, or else its ID in relay.
         arguments: The arguments of the meta event, as JSON.
+        crossbar_arguments: Those of ``on_join`` in Crossbar's form. It is empty if the process runs 0.5.
     """
 
     session: int
     has_started: bool
     name: str
     arguments: bytes
+    crossbar_arguments: bytes = b""
 
 
 class ObjectChange(msgspec.Struct, frozen=True, tag="object"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from relay.core.auth.dynamic import authorizer_for
@@ -13,6 +12,7 @@ from relay.dialects.wamp.uris import wamp_id_of
 if TYPE_CHECKING:
     from relay.core.permissions import Action
     from relay.core.sessions.session import Session
+    from relay.core.wamp.meta_directory import SessionDescription
     from relay.core.wamp.meta_objects import Kind
 
 
@@ -48,6 +48,12 @@ class Viewer:
             return True
         return session_may(self.session, "presence", "user", name)
 
-    def sees_as_member(self, channels: Iterable[str]) -> bool:
-        """Return whether a subscriber of ``channels`` is in a member list that it may read."""
-        return any(self.sees_members("subscription", channel) for channel in channels)
+    def sees_details(self, session: SessionDescription) -> bool:
+        """Return whether it may know that a session is online, or finds it in a member list that it may read."""
+        if self.sees_session(session.id, session.name):
+            return True
+        return any(self.sees_members("subscription", channel) for channel in session.channels)
+
+    def sees_connection(self, id_: int) -> bool:
+        """Return whether it may learn what presence does not show: a session's address, and the claims in its HELLO."""
+        return self._is_monitor or id_ == self._own_id

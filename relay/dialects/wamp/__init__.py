@@ -4,6 +4,7 @@ protocol            the state machine of one connection
 transports          WebSocket, batched WebSocket and RawSocket
 handshake           HELLO, challenges, WELCOME and realms
 broker              publish and subscribe
+crossbar            a login as Crossbar.io describes it
 dealer              registrations and calls
 match_table         exact, prefix and wildcard matching
 requests            requests that are pending in the core

@@ -23,6 +23,7 @@ CANCELED: Final = f"{ERROR}canceled"
 INVALID_URI: Final = f"{ERROR}invalid_uri"
 NO_AVAILABLE_CALLEE: Final = f"{ERROR}no_available_callee"
 NO_SUCH_REALM: Final = f"{ERROR}no_such_realm"
+NO_SUCH_ROLE: Final = f"{ERROR}no_such_role"
 NO_SUCH_REGISTRATION: Final = f"{ERROR}no_such_registration"
 NO_SUCH_SUBSCRIPTION: Final = f"{ERROR}no_such_subscription"
 NO_AUTH_METHOD: Final = f"{ERROR}no_auth_method"
@@ -30,6 +31,7 @@ HISTORY_UNAVAILABLE: Final = f"{ERROR}history_unavailable"
 OTHER_POLICY: Final = f"{ERROR}procedure_exists_with_different_invocation_policy"
 ALL_BUSY: Final = "crossbar.error.max_concurrency_reached"
 PAYLOAD_SIZE_EXCEEDED: Final = f"{ERROR}payload_size_exceeded"
+TESTAMENT_ERROR: Final = f"{ERROR}testament_error"
 PROTOCOL_VIOLATION: Final = f"{ERROR}protocol_violation"
 UNAVAILABLE: Final = f"{ERROR}unavailable"
 AUTHENTICATION_FAILED: Final = f"{ERROR}authentication_failed"
@@ -49,6 +51,14 @@ URIS: Final[dict[int, str]] = {
     errors.APPLICATION_CODE_MIN: f"{ERROR}runtime_error",
 }
 """The relay errors that have a standard WAMP URI."""
+
+
+class LoginRefused(errors.Unauthenticated):
+    """A login has failed for a reason for which Crossbar.io sends the URI ``reason`` in its ABORT."""
+
+    def __init__(self, message: str, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
 
 
 def uri_for(code: int) -> str:

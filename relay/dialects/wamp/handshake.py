@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay.dialects.challenge_auth import CHALLENGE_PLACEHOLDER, CRYPTOSIGN, SCRAM, WAMPCRA, AuthChallenge, is_token
-from relay.dialects.wamp import errors
+from relay.dialects.wamp import crossbar, errors
 from relay.dialects.wamp.broker import ANONYMOUS
 from relay.dialects.wamp.features import roles
 from relay.dialects.wamp.messages import Authenticate, Hello, HelloDetails
@@ -139,9 +139,12 @@ class Handshake:
             return self._build_login(token=ticket)
         return self._build_login(self.hello.details.authid or "", ticket)
 
-    def details(self, welcome: Welcome, identity: Any) -> dict[str, Any]:
-        """Build the details of WELCOME."""
+    def details(self, welcome: Welcome, identity: Any, address: str = "") -> dict[str, Any]:
+        """Build the details of WELCOME for a client at ``address``."""
+        is_exact = self._listener.wamp.is_crossbar_exact
         extra = identity.extra if isinstance(identity.extra, dict) else {}
+        if is_exact:
+            extra = crossbar.authextra_of(extra, identity.claimed_extra, address)
         if self.challenge is not None:
             extra = extra | self.challenge.welcome
 
@@ -149,7 +152,7 @@ class Handshake:
         details: dict[str, Any] = {}
         if extra or self.challenge is not None:
             details["authextra"] = extra
-        return details | {
+        details |= {
             "realm": self.realm if self._is_alias(self.realm, welcome.realm) else welcome.realm,
             "authid": authid_of(welcome.user, welcome.session),
             "authrole": identity.known_as,
@@ -157,6 +160,11 @@ class Handshake:
             "authprovider": COOKIE if by_cookie else PROVIDER,
             "roles": roles(),
         }
+        if is_exact:
+            details["authmethod"] = identity.wamp_method or self.method
+            details["authprovider"] = crossbar.authprovider_of(identity)
+            details |= crossbar.router_extra(address)
+        return details
 
     def _check_realm(self, requested: str) -> str:
         """Return the requested realm. Raises ``HandshakeAborted`` if an anonymous client requests an unknown one.
@@ -164,7 +172,7 @@ class Handshake:
         If the requested realm is empty, the realm comes from the listener or from the client's credentials.
         """
         realms = self._listener.wamp.realms or (self._listener.realm, TUTORIAL_REALM)
-        is_checked = bool(requested) or self._listener.wamp.conventions == "crossbar"
+        is_checked = bool(requested) or self._listener.wamp.follows_crossbar
         if is_checked and requested not in realms and self.method == ANONYMOUS:
             raise HandshakeAborted(
                 errors.NO_SUCH_REALM, f"there is no realm {requested!r}; there are {', '.join(realms)}"
@@ -195,6 +203,7 @@ class Handshake:
             authrole=details.authrole or "",
             authextra=details.authextra,
             offers_cookie=self._offers_cookie,
+            is_crossbar_exact=listener.wamp.is_crossbar_exact,
         )
         return Login(
             realm="" if is_default_alias or self.realm == listener.realm else self.realm,

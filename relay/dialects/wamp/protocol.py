@@ -24,7 +24,7 @@ from relay.dialects.wamp.requests import CODES, PendingRequests
 from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionProcedures
 from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import wamp_id_of
-from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError
+from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError, Unauthenticated
 from relay.wire import kinds
 from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
@@ -177,7 +177,7 @@ class WampProtocol(DialectProtocol):
 
     def _handle_goodbye(self, message: m.Goodbye) -> Requested:
         self.state = CLOSED
-        is_standard = self.setting.listener.wamp.conventions == "standard"
+        is_standard = not self.setting.listener.wamp.follows_crossbar
         self.write_message(codes.GOODBYE, {}, "wamp.close.goodbye_and_out" if is_standard else CLOSE_URIS[kinds.NORMAL])
         if message.reason == LOGOUT:
             return (write(kinds.GOODBYE, Goodbye(kinds.NORMAL, text=LOGOUT)),)
@@ -220,7 +220,8 @@ class WampProtocol(DialectProtocol):
     def _send_welcome(self, welcome: Welcome) -> None:
         """Send WELCOME for a new or resumed session."""
         self.state = OPEN
-        details = self._handshake.details(welcome, self.identity)
+        address = getattr(self.line, "address", "")  # A plugin's transport need not have one.
+        details = self._handshake.details(welcome, self.identity, address)
         if self.session_state is not None:
             self.session_state.token = self.session_state.token or f"{welcome.session}:{welcome.secret}"
             details |= {"resumable": True, "resumed": welcome.resumed, "resume_token": self.session_state.token}
@@ -258,7 +259,12 @@ class WampProtocol(DialectProtocol):
             uri, text = errors.split(text, KILLED)
         aborted = self.state != OPEN or uri == errors.PROTOCOL_VIOLATION
         self.state = CLOSED
-        self.write_message(codes.ABORT if aborted else codes.GOODBYE, {"message": text or goodbye.name}, uri)
+        details = {"message": text or goodbye.name}
+        if self.setting.listener.wamp.is_crossbar_exact:
+            details = {"message": text} if text else {}
+            if isinstance(self.refused, Unauthenticated):
+                uri = self.refused.reason if isinstance(self.refused, errors.LoginRefused) else errors.NOT_AUTHORIZED
+        self.write_message(codes.ABORT if aborted else codes.GOODBYE, details, uri)
 
     def _send_response(self, encoded: EncodedMessage) -> None:
         """Send the core's response to one of the client's requests."""

@@ -17,7 +17,7 @@ from msgspec import Raw
 from relay.dialects.wamp import codes, errors, payload
 from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested
 from relay.dialects.wamp.match_table import MatchEntry
-from relay.dialects.wamp.messages import Call, PublishOptions
+from relay.dialects.wamp.messages import ID_MAX, Call, PublishOptions
 from relay.dialects.wamp.uris import EXACT, name_of, uri_of
 from relay.errors import BadBody, BadName
 from relay.wire import kinds
@@ -39,6 +39,10 @@ SCOPES: Final = {DESTROYED: math.inf, "detached": 0.0}
 
 Infinity means that the testament is published when the session ends.
 """
+
+
+class _UnknownScope(BadBody):
+    """A testament's scope is not one of ``SCOPES``."""
 
 
 class Testament(msgspec.Struct):
@@ -113,8 +117,14 @@ class SessionProcedures:
         try:
             return handler(message)
         except (BadBody, BadName) as error:
-            self.wamp.refuse(Call, message.request, errors.URIS[error.code], str(error))
+            is_testament_error = self._is_crossbar_exact and isinstance(error, _UnknownScope)
+            uri = errors.TESTAMENT_ERROR if is_testament_error else errors.URIS[error.code]
+            self.wamp.refuse(Call, message.request, uri, str(error))
             return NOTHING
+
+    @property
+    def _is_crossbar_exact(self) -> bool:
+        return self.wamp.setting.listener.wamp.is_crossbar_exact
 
     def will_messages(self) -> list[tuple[float, Message]]:
         """Return each testament with its delay in seconds."""
@@ -141,7 +151,12 @@ class SessionProcedures:
         self.testaments.append((arguments.scope, publication))
         self._sizes.append(size)
         self.wamp.line.changed()
-        self.wamp.write_message(codes.RESULT, message.request, {})
+        if self._is_crossbar_exact:
+            # Crossbar returns a random ID, which the event does not have either.
+            testament_id = int.from_bytes(self.wamp.setting.random_bytes(7)) % ID_MAX or 1
+            self.wamp.write_message(codes.RESULT, message.request, {}, [testament_id])
+        else:
+            self.wamp.write_message(codes.RESULT, message.request, {})
         return NOTHING
 
     def _flush_testaments(self, message: Call) -> Requested:
@@ -176,7 +191,7 @@ class SessionProcedures:
         limit = max(1, arguments.limit)
         is_newest_first = arguments.reverse
         if is_newest_first is None:
-            is_newest_first = self.wamp.setting.listener.wamp.conventions == "crossbar"
+            is_newest_first = self.wamp.setting.listener.wamp.follows_crossbar
         options = HistoryOptions(
             after=after,
             before=before if before < OFFSETS else 0,
@@ -209,17 +224,36 @@ class SessionProcedures:
             args, kwargs = payload.unpack(message)
         except BadBody:
             return  # Skip a publication that has no JSON form, as a replay does.
+        if self._is_crossbar_exact:
+            events.collected.append(self._describe_as_crossbar(events.topic, encoded, (args, kwargs)))
+            return
         events.collected.append(
             {
                 "timestamp": format_iso_time(accepted_at),
                 "subscription": events.entry.id,
                 "publication": encoded.publication,
                 "details": {"topic": events.topic},
-                **({"topic": events.topic} if self.wamp.setting.listener.wamp.conventions == "crossbar" else {}),
+                **({"topic": events.topic} if self.wamp.setting.listener.wamp.follows_crossbar else {}),
                 "args": Raw(args or b"[]"),
                 "kwargs": Raw(kwargs or b"{}"),
             }
         )
+
+    def _describe_as_crossbar(self, topic: str, encoded: EncodedMessage, parts: payload.Parts) -> dict[str, Any]:
+        """Describe a stored event. Unlike Crossbar, this names its publisher only if subscribers were told it too."""
+        publisher = encoded.details("publisher")
+        args, kwargs = parts
+        return {
+            "time_ns": encoded.message.get(kinds.ACCEPTED_AT, 0) * 1_000_000,
+            "realm": self.wamp.identity.realm,
+            "session_id": publisher.get("publisher"),
+            "authid": publisher.get("publisher_authid"),
+            "authrole": publisher.get("publisher_authrole"),
+            "publication": encoded.publication,
+            "topic": topic,
+            "args": Raw(args or (b"[]" if kwargs else b"null")),
+            "kwargs": Raw(kwargs or b"null"),
+        }
 
     def _bind_arguments(self, message: Call, type_: Any) -> Any:
         """Bind a call's positional and keyword arguments to the fields of ``type_``. Raises ``BadBody``."""
@@ -227,6 +261,8 @@ class SessionProcedures:
         try:
             values = msgspec.json.decode(args or b"[]", type=list[Raw])
             named = msgspec.json.decode(kwargs or b"{}", type=dict[str, Raw])
+            if self._is_crossbar_exact and "subscription_id" in named:
+                named["subscription"] = named.pop("subscription_id")
             arguments = dict(zip(type_.__struct_fields__, values, strict=False)) | named
             return msgspec.json.decode(msgspec.json.encode(arguments), type=type_)
         except msgspec.DecodeError as error:
@@ -249,4 +285,4 @@ def _to_unix_ms(time: datetime | None, default: float) -> float:
 
 def _check_scope(scope: str) -> None:
     if scope not in SCOPES:
-        raise BadBody(f"scope: one of {', '.join(SCOPES)}, not {scope!r}")
+        raise _UnknownScope(f"scope: one of {', '.join(SCOPES)}, not {scope!r}")

@@ -90,8 +90,7 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
             raise ConfigError(f"components, {component.classname!r}: {type(error).__name__}: {error}") from error
 
         self.factory = WampRawSocketClientFactory(lambda: self._instance, JsonSerializer())
-        # These are the conventions of the router that components are usually written for.
-        conventions = Wamp(realms=(component.realm,), conventions="crossbar", timeout_unit="s")
+        conventions = Wamp(realms=(component.realm,), conventions=component.conventions, timeout_unit="s")
         listener = Listener(name=IN_PROCESS, address="external", realm=component.realm, wamp=conventions)
         self.node_side = connect_in_process(admission, identity, RawJson, self, listener)
 

@@ -37,7 +37,7 @@ HOST = "127.0.0.1"
 class Login(NamedTuple):
     """A credential as it is sent. With a WAMP ``challenge`` method, ``password`` is the secret that signs.
 
-    ``realm`` and ``headers`` are what the client asks for, and what it adds to a WebSocket's request.
+    ``realm`` is what the client asks for. It adds ``headers`` to a WebSocket's request, and ``authextra`` to a HELLO.
     """
 
     user: str = ""
@@ -47,6 +47,7 @@ class Login(NamedTuple):
     challenge: str = ""
     realm: str = ""
     headers: tuple = ()
+    authextra: tuple = ()
 
 
 class Delivery(NamedTuple):
@@ -321,8 +322,10 @@ class WampClient(WebSocketClient):
         details = {"roles": {"caller": {}, "callee": {}, "publisher": {}, "subscriber": {}}, "authmethods": [method]}
         if login.user:
             details["authid"] = login.user
+        if login.authextra:
+            details["authextra"] = dict(login.authextra)
         if method == "cryptosign":
-            details["authextra"] = {"pubkey": public_key(login.password)}
+            details["authextra"] = {"pubkey": public_key(login.password), **dict(login.authextra)}
 
         self._send([wamp.HELLO, login.realm or "default", details])
         reply = self._next_reply()

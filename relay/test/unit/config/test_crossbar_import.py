@@ -137,6 +137,27 @@ class RoleTests(ImportCase):
         self.assertEqual([(each["realm"], each["rules"][0]["uri"]) for each in roles], [("a", "a"), ("b", "b")])
 
 
+class ImplicitRoleTests(ImportCase):
+    def roles_for_authenticator(self, **realm):
+        auth = {"ticket": {"type": "dynamic", "authenticator": "app.check"}}
+        self.convert(websocket(auth=auth), realms=[{"name": "shop", "roles": [STAFF], **realm}])
+        return {each["name"]: each["permissions"] for each in self.settings["auth"]["procedures"]["roles"]}
+
+    def test_authenticator_can_assign_trusted(self):
+        self.assertEqual(self.roles_for_authenticator()["trusted"]["call"], ["**", "wamp.**"])
+        self.assertIn("the role trusted", "\n".join(self.notes))
+
+    def test_undefined_anonymous_role_may_do_nothing(self):
+        self.assertEqual(self.roles_for_authenticator()["anonymous"], {"history": []})
+
+    def test_trusted_may_do_nothing_in_a_realm_that_cannot_be_converted(self):
+        self.assertEqual(self.roles_for_authenticator(options={"enable_meta_api": False})["trusted"], {"history": []})
+
+    def test_static_logins_get_no_further_roles(self):
+        self.convert(websocket(auth=tickets()))
+        self.assertNotIn("procedures", self.settings["auth"])
+
+
 class LoginTests(ImportCase):
     def test_transport_with_credentials_admits_no_guests(self):
         self.convert(websocket(auth=tickets()))
@@ -231,7 +252,17 @@ class TransportTests(ImportCase):
     def test_origins_lose_their_default_port(self):
         origins = ["https://a.example:443", "http://b.example:81", "http://no-port.example"]
         self.convert(websocket(options={"allowed_origins": origins}))
-        self.assertEqual(self.listener["websocket"]["origins"], ["https://a.example", "http://b.example:81"])
+        self.assertEqual(
+            self.listener["websocket"]["origins"], ["https://a.example", "http://b.example:81", "null", "file://"]
+        )
+
+    def test_pages_from_files_can_be_refused(self):
+        for allowed, expected in (
+            (["*"], ["http://*", "https://*"]),
+            (["http://b.example:81"], ["http://b.example:81"]),
+        ):
+            self.convert(websocket(options={"allowed_origins": allowed, "allow_null_origin": False}))
+            self.assertEqual(self.listener["websocket"]["origins"], expected)
 
     def test_directory_is_relative_to_the_file(self):
         self.convert(web(assets={"type": "static", "directory": "."}))

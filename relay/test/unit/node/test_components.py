@@ -107,6 +107,14 @@ class RunningTests(ComponentCase):
         self.wait(self.connect_outside().publish("app.news", {"number": 1}))
         self.assertEqual(self.component.events, [{"number": 1}])
 
+    def test_exact_conventions_give_crossbars_meta_events(self):
+        self.start_component(conventions="crossbar-exact")
+        departures = []
+        self.wait(self.component.subscribe(lambda *args: departures.append(args), "wamp.session.on_leave"))
+        self.wait(self.connect_outside().close())
+        self.pass_time(1)
+        self.assertEqual([len(args) for args in departures], [1])
+
     def test_bytes_stay_bytes(self):
         self.start_component()
         self.assertEqual(self.wait(self.connect().call("app.echo", b"\x00\xff")).value, b"\x00\xff")

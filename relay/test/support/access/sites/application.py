@@ -122,4 +122,4 @@ def _refuse(*arguments):
 
 
 def _authorize(procedure, session, uri, action, options):
-    return authorizer_verdict(procedure, uri, session["authmethod"])
+    return authorizer_verdict(procedure, uri, session["authmethod"], session["authextra"] or {})

@@ -85,7 +85,8 @@ def _accounts(model, listener):
         accounts += [{"method": "ticket", "user": WEBHOOK_USER, "secret": secret_of(WEBHOOK_USER)}]
         accounts += [{"method": "anonymous", "carrier": carrier} for carrier in ("cookie", "header")]
     if {"authenticator", "authenticators"} & set(model.logins.procedures):
-        for method, user in (*[("ticket", "pat")] * 2, ("ticket", "pam"), ("wampcra", "pat"), ("cryptosign", "pat")):
+        tickets = [("ticket", user) for user in ("pat", "pat", "pam", "trudy")]
+        for method, user in (*tickets, ("wampcra", "pat"), ("cryptosign", "pat")):
             accounts.append({"method": method, "user": user, "secret": secret_of(user)})
     return accounts
 

@@ -9,6 +9,7 @@ from relay.test.support.access.sites.leaks import Secrets
 from relay.test.support.access.sites.model import Session
 from relay.test.support.access.sites.world import (
     AUTHENTICATOR,
+    CLAIMS,
     INBOX,
     PROCEDURES,
     STRICT,
@@ -125,7 +126,8 @@ class SiteComparison(Comparison):
             headers["X-Session"] = secret_of(WEBHOOK_USER)
         headers["Cookie"] = "; ".join(f"{name}={value}" for name, value in cookies.items())
         token = self.issue(attempt.token) if attempt.token else ""
-        return Login(attempt.user, attempt.secret, token, "", attempt.method, attempt.realm, tuple(headers.items()))
+        login = Login(attempt.user, attempt.secret, token, "", attempt.method, attempt.realm, tuple(headers.items()))
+        return login._replace(authextra=tuple(CLAIMS.items()))
 
     def issue(self, token):
         self.secrets.add(token.text.rpartition(".")[2], "a token")

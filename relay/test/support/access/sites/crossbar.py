@@ -12,11 +12,13 @@ from relay.test.support.access.sites.strategies import ROLES, rules, section, so
 from relay.test.support.access.sites.world import (
     AUTHENTICATOR,
     AUTHORIZERS,
+    CROSSBAR_EXACT,
     GUEST_ROLE,
     LISTENERS,
     LOOPBACK,
     REMOTE,
     TICK_S,
+    TRUSTED_ROLE,
     secret_of,
 )
 from relay.test.support.access.strategies import choice, mostly, without_none
@@ -109,16 +111,21 @@ def file_of(router, ports):
     return {"version": 2, "workers": [{"type": "router", "realms": realms, "transports": transports}]}
 
 
-def meaning_of(router):
-    """Return a site that allows what the router allows."""
+def meaning_of(router, is_exact=True):
+    """Return a site that allows what the router allows. The import of version 0.5 is not ``is_exact``."""
     roles = [
         {"name": name, "realm": realm}
         | (role if "authorizer" in role else {"rules": [*map(_as_rule, role["permissions"])]})
         for realm, by_name in router["realms"].items()
         for name, role in by_name.items()
     ]
+    if is_exact:
+        everything = {"uri": "", "match": "prefix", "allow": list(EVERYTHING), "disclose": ["call"]}
+        roles += [{"name": TRUSTED_ROLE, "realm": realm, "rules": [everything]} for realm in router["realms"]]
     auth = {"wamp": [], "procedures": {"roles": roles}}
     listeners = {name: _listener_for(name, paths, router, auth) for name, paths in router["transports"].items()}
+    for listener in listeners.values():
+        listener["wamp"]["conventions"] = CROSSBAR_EXACT if is_exact else "crossbar"
     return {"auth": auth, "listeners": listeners, "api": {"keys": []}}
 
 
@@ -129,7 +136,7 @@ def _realms_with(role, router):
 def _listener_for(name, paths, router, auth):
     """Return the listener for a transport, and add its users and authenticators to ``auth``."""
     logins = paths["ws"]["auth"]
-    wamp = {"conventions": "crossbar", "realms": list(REALMS), "methods": list(logins)}
+    wamp = {"realms": list(REALMS), "methods": list(logins)}
     guests = {"access": "off"}
     for method, login in logins.items():
         if method == "cookie":

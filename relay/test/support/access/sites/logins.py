@@ -10,6 +10,7 @@ from relay.test.support.access.sites import gates
 from relay.test.support.access.sites.gates import setting
 from relay.test.support.access.sites.world import (
     AUTHENTICATOR,
+    CROSSBAR_CONVENTIONS,
     GUEST_ROLE,
     IN_PROCESS,
     PROCEDURE_ROLES,
@@ -116,7 +117,8 @@ class Logins:
             return True
         if attempt.protocol != "wamp":
             wamp = self.listeners[identity.listener].get("wamp", {})
-            is_held = identity.source == "anonymous" and wamp.get("conventions") == "crossbar" and "realms" in wamp
+            follows_crossbar = wamp.get("conventions") in CROSSBAR_CONVENTIONS
+            is_held = identity.source == "anonymous" and follows_crossbar and "realms" in wamp
             return not is_held or identity.realm in wamp["realms"]
         if not identity.is_guest and attempt.method != "anonymous":
             return self._accepts_method(identity.listener, attempt.method)

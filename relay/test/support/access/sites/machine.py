@@ -18,6 +18,7 @@ from relay.test.support.access.sites.comparison import SiteComparison
 from relay.test.support.access.sites.leaks import Outputs
 from relay.test.support.access.sites.model import Session, SiteModel
 from relay.test.support.access.sites.world import (
+    CROSSBAR_EXACT,
     LISTENERS,
     PROCEDURES,
     TICK_S,
@@ -55,6 +56,7 @@ class SiteMachine(SiteComparison):
         configuration = data.draw(self.configurations)
         if self.search.release:
             configuration.get("auth", {}).pop("required_roles", None)
+            configuration = edits.renamed(configuration, CROSSBAR_EXACT, "crossbar")
         return configuration
 
     @initialize(data=st.data(), is_traced=choice(True, False))
@@ -309,7 +311,7 @@ class ImportedSiteMachine(SiteMachine):
 
     def apply(self, configuration):
         self.nodes.configure_from_crossbar(configuration)
-        return crossbar.meaning_of(configuration)
+        return crossbar.meaning_of(configuration, is_exact=not self.search.release)
 
     def knows_what_is_kept(self, session):
         """A reload ends what permissions refuse, but not what rules do, and the import may express a role as either."""

@@ -8,6 +8,9 @@ from relay.test.support.access.sites import gates
 from relay.test.support.access.sites.gates import setting
 from relay.test.support.access.sites.logins import Grant, Logins, hash_of
 from relay.test.support.access.sites.world import (
+    CLAIMS,
+    CROSSBAR_CONVENTIONS,
+    CROSSBAR_EXACT,
     IN_PROCESS,
     OWN_PAGE,
     PAGES,
@@ -79,7 +82,7 @@ class SiteModel:
 
     def configure(self, settings):
         for name, former in self.settings["listeners"].items():
-            if "anonymous" in former or setting(former, "wamp.conventions") == "crossbar":
+            if "anonymous" in former or setting(former, "wamp.conventions") in CROSSBAR_CONVENTIONS:
                 self._closed_to_guests.add(name)
         self._closed_to_guests -= set(settings["listeners"])
         self.settings = settings
@@ -98,7 +101,12 @@ class SiteModel:
         if identity is None:
             return None
         lifetime_s = setting(listener, "wamp.cookie.lifetime_s", WEEK_S) if attempt.secret else 0
-        return Login(identity, self.now, self.now + lifetime_s)
+        is_static = (identity.source, attempt.method) in (("anonymous", "anonymous"), ("wamp", "ticket"))
+        return Login(identity, self.now, self.now + lifetime_s, has_claims=is_static and self._is_exact(identity))
+
+    def _is_exact(self, identity):
+        listener = self.logins.listeners.get(identity.listener, {})
+        return identity.attempt.protocol == "wamp" and setting(listener, "wamp.conventions") == CROSSBAR_EXACT
 
     def connect_in_process(self, realm, user, permissions):
         """Return the login of a plugin's client, which no authenticator is asked about (plugins.md)."""
@@ -187,7 +195,9 @@ class SiteModel:
             is_configured_user = session.identity.source in ("static", "wamp")
             if not is_configured_user and name not in grant.permissions.get("register", ()):
                 return Verdict()
-        return self._judge(grant, session.realm, self._authmethod(session), action, name)
+        shows_claims = session.login.has_claims and self._is_exact(session.identity)
+        authextra = {"is_vip": CLAIMS["is_vip"]} if shows_claims else {}
+        return self._judge(grant, session.realm, self._authmethod(session), authextra, action, name)
 
     def may_read_statistics(self, session):
         """Return whether a session may subscribe to ``$SYS``, for which no drawn permission suffices (mqtt.md)."""
@@ -198,7 +208,7 @@ class SiteModel:
         """Return ``anonymous`` if that is the ``authmethod`` which an authorizer is told."""
         identity = session.identity
         listener = self.logins.listeners.get(identity.listener, {})
-        if identity.attempt.protocol == "wamp" and setting(listener, "wamp.conventions") == "crossbar":
+        if identity.attempt.protocol == "wamp" and setting(listener, "wamp.conventions") in CROSSBAR_CONVENTIONS:
             return "anonymous" if identity.is_guest else identity.attempt.method
         return identity.source
 
@@ -212,7 +222,7 @@ class SiteModel:
             names += [procedures.get("authenticator"), procedures.get("authorizer")]
         return name in names
 
-    def _judge(self, grant, realm, authmethod, action, name):
+    def _judge(self, grant, realm, authmethod, authextra, action, name):
         if not _permits(grant, action, name) or self.logins.lacks_role(grant.role, realm):
             return Verdict()
         role = self.logins.find_role(grant.role, realm) or {}
@@ -224,7 +234,7 @@ class SiteModel:
             authorizer = self.logins.procedures.get("authorizer")
         if authorizer is None:
             return Verdict(allow=True)
-        return Verdict(**authorizer_verdict(authorizer, name, authmethod), by=authorizer)
+        return Verdict(**authorizer_verdict(authorizer, name, authmethod, authextra), by=authorizer)
 
     # HTTP
 
@@ -277,7 +287,7 @@ class SiteModel:
                 return False
         grant = Grant(bridge["permissions"], bridge.get("authrole", "anonymous"))
         action = "publish" if bridge["kind"] == "publisher" else "call"
-        return self._judge(grant, bridge.get("realm", "default"), "bridge", action, request.name).allow
+        return self._judge(grant, bridge.get("realm", "default"), "bridge", {}, action, request.name).allow
 
 
 def _permits(grant, action, name):

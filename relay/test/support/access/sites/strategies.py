@@ -12,6 +12,7 @@ from relay.test.support.access.sites.logins import hash_of
 from relay.test.support.access.sites.world import (
     AUTHENTICATOR,
     AUTHORIZERS,
+    CROSSBAR_CONVENTIONS,
     GUEST_ROLE,
     IN_PROCESS,
     INBOX,
@@ -266,7 +267,7 @@ listeners = section(
     wamp=section(
         realms=choice(list(REALMS), None, ["default"], ["acme"]),
         methods=choice(None, None, None, ["ticket", "anonymous"], ["ticket", "wampcra", "cryptosign"], ["anonymous"]),
-        conventions=choice(None, "crossbar"),
+        conventions=choice(None, *CROSSBAR_CONVENTIONS),
         cookie=sometimes(cookies),
         http_bridges=entries(sometimes(bridges("/publish", "publisher")), st.none() | bridges("/call", "caller")),
     ),

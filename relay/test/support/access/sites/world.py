@@ -12,7 +12,12 @@ PAGES = ("/metrics", "/console", "/events")
 
 AUTHENTICATOR = "auth.login"
 REFUSING_AUTHENTICATOR = "auth.closed"
-LENIENT, STRICT, MEMBERS_ONLY = AUTHORIZERS = ("auth.lenient", "auth.strict", "auth.members")
+AUTHORIZERS = ("auth.lenient", "auth.strict", "auth.members", "auth.credulous")
+LENIENT, STRICT, MEMBERS_ONLY, CREDULOUS = AUTHORIZERS
+CROSSBAR_EXACT = "crossbar-exact"
+CROSSBAR_CONVENTIONS = ("crossbar", CROSSBAR_EXACT)
+CLAIMS = {"is_vip": True, "x_cb_peer": "forged"}
+"""The ``authextra`` of every WAMP client. No authenticator returns any of it."""
 
 PARTNER = "https://partner.example"
 STRANGER = "https://stranger.example"
@@ -23,7 +28,11 @@ REMOTE = "203.0.113.7"
 
 TOKEN_USERS = ("tom", "tim")
 WEBHOOK_USER = "wes"
-PROCEDURE_ROLES = {"pat": {"default": "staff", "acme": "member"}, "pam": {"default": "", "acme": ""}}
+PROCEDURE_ROLES = {
+    "pat": {"default": "staff", "acme": "member"},
+    "pam": {"default": "", "acme": ""},
+    "trudy": {"default": "trusted", "acme": "member"},
+}
 """For each user of the authenticator procedure, the role that its provider in each realm returns."""
 GUEST_ROLE = "guest"
 IN_PROCESS = "in-process"
@@ -39,8 +48,11 @@ def secret_of(owner, number=0):
     return f"{SECRET_MARKER}of-{owner}-which-nobody-can-guess-number-{number}"
 
 
-def authorizer_verdict(procedure, uri, authmethod):
+def authorizer_verdict(procedure, uri, authmethod, authextra):
     """Return the result of one of the application's authorizers."""
+    if procedure == CREDULOUS:
+        is_forged = authextra.get("x_cb_peer") == CLAIMS["x_cb_peer"]
+        return {"allow": is_forged or authextra.get("is_vip", False) != uri.startswith("open.")}
     if procedure == MEMBERS_ONLY:
         return {"allow": authmethod != "anonymous"}
     if procedure == STRICT:
@@ -137,12 +149,17 @@ class Identity(Record):
 
 @dataclass(eq=False)
 class Login:
-    """A login that cookies may remember. Its cookies and their sessions share this object."""
+    """A login that cookies may remember. Its cookies and their sessions share this object.
+
+    Attributes:
+        has_claims: Whether it has kept the client's own ``authextra``.
+    """
 
     identity: Identity
     at: float
     remembered_until: float
     has_ended: bool = False
+    has_claims: bool = False
 
 
 @dataclass(frozen=True)
