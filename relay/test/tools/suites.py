@@ -29,6 +29,7 @@ EXTENDED_MODULES = frozenset(
         "test_client_tx",
         "test_cluster_readiness",
         "test_crossbar_node",
+        "test_crossbar_topologies",
         "test_data_formats",
         "test_deploy",
         "test_direct_client",
