@@ -46,6 +46,8 @@ class Options(usage.Options):
         super().__init__()  # type: ignore[no-untyped-call]  # twisted's is untyped
         self.ports: list[str] = []
         self.restart_state = take_restart_state()
+        self.own_pidfile = ""
+        """After a restart, the PID file that twistd has already written for this process."""
         self.kept: dict[str, KeptListener] = {}
         """After a restart, the sockets that have stayed open, by the label of their listener."""
 
@@ -94,6 +96,11 @@ class Options(usage.Options):
         except ConfigError as error:
             raise usage.UsageError(str(error)) from None
 
+        if self.restart_state is not None and self.parent is not None:
+            # twistd would take the PID file for that of another node.
+            self.own_pidfile = self.parent["pidfile"] and os.path.abspath(self.parent["pidfile"])
+            self.parent["pidfile"] = ""
+
     def _load(self) -> None:
         self.loaded = with_port_overrides(load(self["config"] or None, os.environ), self.ports)
         check(self.loaded)
@@ -125,7 +132,7 @@ def makeService(options: Options) -> Node:
     if parent is not None and parent.get("logfile"):
         logfile = parent.get("logfile")
     if options.restart_state is not None and parent is not None:
-        _skip_process_setup(parent)
+        _skip_process_setup(parent, options.own_pidfile)
         daemon = False
     is_on_terminal = sys.stdout is not None and sys.stdout.isatty()
     shows_banner = bool(options["banner"]) or (is_on_terminal and not options["no-banner"])
@@ -146,11 +153,10 @@ def makeService(options: Options) -> Node:
     return node
 
 
-def _skip_process_setup(twistd: Any) -> None:
+def _skip_process_setup(twistd: Any, pidfile: str) -> None:
     """Keep twistd from repeating, after a restart, what it has already done to this process."""
     from twisted.internet import reactor
 
-    # twistd would take the PID file for that of another node. It must still remove the file in the end.
+    twistd.update(nodaemon=True, uid=None, gid=None)
     running_reactor: Any = reactor
-    running_reactor.callWhenRunning(twistd.update, pidfile=twistd["pidfile"])
-    twistd.update(nodaemon=True, pidfile="", uid=None, gid=None)
+    running_reactor.callWhenRunning(twistd.update, pidfile=pidfile)  # twistd must still remove it in the end.
