@@ -265,10 +265,11 @@ def presence(**options: Any) -> None:
 )
 @_json_option
 def status(urls: tuple[str, ...], token: str, timeout_s: float, as_json: bool) -> None:
-    """Show a node's health, readiness and main metrics.
+    """Show a node's health, readiness and main metrics, and what needs attention in its cluster.
 
     --url may be the node's HTTP, WebSocket or TCP address. The exit status is 0 if the node is healthy and ready, 1 if
-    it is not, and 3 if it cannot be reached. To see the metrics from another machine, pass an API key as --token.
+    it is not, and 3 if it cannot be reached. What needs attention, such as a dead node or dead letters, does not change
+    the exit status. To see it, or the metrics from another machine, pass an API key as --token.
     """
     from relay.cli.client_status import show_status
 

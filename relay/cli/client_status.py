@@ -1,4 +1,4 @@
-"""Implements ``relay status``, which summarizes a node's /healthz, /readyz and /metrics."""
+"""Implements ``relay status``, which summarizes a node's /healthz, /readyz and /metrics, and what needs attention."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from relay.cli.attention import AttentionCheck, find_concerns
 from relay.cli.exit_codes import FAILED, exit_status, show_error
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
@@ -138,16 +139,22 @@ def show_status(url: str, timeout_s: float, as_json: bool, token: str = "") -> i
     is_ready = ready_status == 200
     state, problems = _parse_readiness(ready_text)
 
+    check = AttentionCheck(lambda operation: _get(f"{base_url}/api/v1/{operation}", timeout_s, token.strip())[:2])
+    concerns = list(find_concerns(check))
+
     if as_json:
-        print(
-            json.dumps(
-                {"url": base_url, "healthy": is_healthy, "ready": is_ready, "problems": problems, "metrics": metrics}
-            )
-        )
+        facts = {"url": base_url, "healthy": is_healthy, "ready": is_ready, "problems": problems, "metrics": metrics}
+        print(json.dumps(facts | {"attention": concerns, "unchecked": check.failure}))
     else:
         print(f"{base_url} is {_describe_state(is_healthy, is_ready, state if is_healthy else health_text)}")
         for problem in problems:
             print(f"  problem ({problem.get('kind')}): {problem.get('message')}")
+        own_messages = [problem.get("message") for problem in problems]
+        for concern in concerns:
+            if concern not in own_messages:
+                print(f"  needs attention: {concern}")
+        if check.failure:
+            print(f"  other nodes, queues and bridges were not checked: {check.failure}")
         _print_metrics(metrics, metrics_status)
 
     if not metrics and metrics_status == 200:

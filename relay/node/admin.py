@@ -50,6 +50,7 @@ from relay.core.rpc.local_access import AnonymousLocalGuard
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
 from relay.node.bridges.webhooks import WebhookService
+from relay.node.charts import ChartService
 from relay.node.config_view import list_settings
 from relay.node.core import CoreService
 from relay.node.health import HealthService
@@ -147,6 +148,7 @@ class AdminService(NodeService):
             lambda: node.is_draining or gate.draining.is_active,
             refusals,
             self.log_buffer,
+            node[ChartService].recorder.departed_runs,
         )
         self._time_series = operations.time_series
 

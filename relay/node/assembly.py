@@ -10,6 +10,7 @@ from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.bridges.tracing import TracingService
 from relay.node.bridges.webhooks import WebhookService
+from relay.node.charts import ChartService
 from relay.node.deployment import Deployment, choose_deployment
 from relay.node.handlers import HandlerService
 from relay.node.health import HealthService
@@ -74,6 +75,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
     yield from deployment.process.counting_services
     yield TracingService
     yield HealthService
+    yield ChartService
     yield AdminService
     yield ListenersService
     yield from deployment.process.supervisor_services

@@ -71,6 +71,11 @@ class HealthService(NodeService):
             self._workers = node[WorkerHealthService]
         self.collectors = (HealthCollector(self),)
 
+    @property
+    def node_name(self) -> str:
+        """The name under which operators see the node."""
+        return self._node.config.node_name or self._default_name
+
     def current_problems(self) -> list[Problem]:
         """Return the node's problems. The problems that make the node unready come first."""
         problems = self._node.problems()
@@ -119,7 +124,7 @@ class HealthService(NodeService):
             resident_bytes=resident_bytes() + sum(report.resident_bytes for report in worker_reports),
             disk_free_bytes=free,
             disk_total_bytes=total,
-            name=self._node.config.node_name or self._default_name,
+            name=self.node_name,
             per_node=tuple(per_node_warnings(self._node.config)),
             access_warnings=self._current_access_warnings(),
         )

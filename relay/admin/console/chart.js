@@ -6,6 +6,10 @@ import { rate, timeOfDay } from "./format.js";
 const HEIGHT = 132;
 const FOOT = 20;
 const TOP = 8;
+/** The symbol for each kind of mark, as an SVG path around the origin. @type {Record<string, string>} */
+const SYMBOLS = { start: "M-4 4 0-4 4 4z", stop: "M-3.5-3.5h7v7h-7z", reload: "M0-4a4 4 0 1 0 .1 0z", failover: "M0-5 5 0 0 5-5 0z" };
+
+/** @typedef {{at_ms: number, event: string}} Mark an event on the time axis */
 
 /**
  * @typedef {object} Line
@@ -31,7 +35,7 @@ const TOP = 8;
  * @param {readonly number[]} values
  */
 export function recentMean(values) {
-  const last = values.slice(-5);
+  const last = values.slice(-5).filter(Number.isFinite);
   return last.reduce((sum, each) => sum + each, 0) / (last.length || 1);
 }
 
@@ -63,6 +67,22 @@ export function spark(...rows) {
     svg("polyline", { class: `stroke line${number}`, points: row.map((value, at) => `${(SPARK - row.length + at) * 4},${(21 - (20 * value) / top).toFixed(1)}`).join(" ") })));
 }
 
+/** Return the start and end of each stretch of values that pass a test. @param {number[]} values @param {(value: number) => boolean} test */
+function stretches(values, test) {
+  /** @type {[number, number][]} */
+  const found = [];
+  values.forEach((value, at) => {
+    if (!test(value)) return;
+    const previous = found.at(-1);
+    if (previous?.[1] === at) previous[1] += 1;
+    else found.push([at, at + 1]);
+  });
+  return found;
+}
+
+/** Render the symbol of a mark, for a legend. @param {string} event */
+export const symbol = (event) => svg("svg", { class: `mark ${event}`, width: 12, height: 12, viewBox: "-6 -6 12 12", "aria-hidden": "true" }, svg("path", { d: SYMBOLS[event] }));
+
 export class Chart {
   /** @param {Kind} kind */
   constructor(kind) {
@@ -75,6 +95,8 @@ export class Chart {
     /** @type {number | null} the selected moment, in steps before the end */
     this.back = null;
     this.width = 0;
+    /** @type {readonly Mark[]} */
+    this.marks = [];
     this.numbers = kind.lines.map(() => h("strong"));
     this.time = h("span", { class: "moment" });
     this.drawing = svg("svg", { height: HEIGHT, role: "img", "aria-label": `${kind.title}: ${kind.about}` });
@@ -108,13 +130,14 @@ export class Chart {
   }
 
   /**
-   * @param {(readonly number[])[]} rows the values of each line, oldest first
+   * @param {(readonly number[])[]} rows the values of each line, oldest first; NaN where nothing was measured
    * @param {number} step milliseconds between values
    * @param {number} end the time of the last value, as Unix time in milliseconds
    * @param {number} slots the number of values that fill the chart
+   * @param {readonly Mark[]} [marks]
    */
-  show(rows, step, end, slots) {
-    Object.assign(this, { rows, step, end, slots });
+  show(rows, step, end, slots, marks = []) {
+    Object.assign(this, { rows, step, end, slots, marks });
     this.draw();
   }
 
@@ -149,7 +172,7 @@ export class Chart {
     kind.lines.forEach((line, number) => {
       const values = rows[number] ?? [];
       const value = this.back === null ? (line.now ?? recentMean)(values) : values[values.length - 1 - this.back] ?? 0;
-      const text = values.length ? kind.write(value) : "–";
+      const text = values.length && Number.isFinite(value) ? kind.write(value) : "–";
       if (this.numbers[number].textContent !== text) this.numbers[number].textContent = text;
     });
     this.time.textContent = this.back === null ? "" : timeOfDay(this.end - this.back * this.step, true);
@@ -157,7 +180,7 @@ export class Chart {
     // Draw at most one point per two pixels, or the line turns into a solid block.
     const stride = Math.ceil((2 * this.slots) / width);
     const lines = rows.map((row) => this.#downsample(row, stride));
-    const top = rounded(Math.max(kind.least, ...lines.flat()), kind.base ?? 10);
+    const top = rounded(Math.max(kind.least, ...lines.flat().filter(Number.isFinite)), kind.base ?? 10);
     const room = HEIGHT - FOOT - TOP;
     /** @param {number} value */
     const y = (value) => TOP + room * Math.max(0, 1 - value / top);
@@ -166,11 +189,13 @@ export class Chart {
     put(
       this.drawing,
       ...[0, 0.5, 1].map((part) => svg("line", { class: part ? "grid" : "ground", x1: 0, x2: width, y1: y(top * part), y2: y(top * part) })),
+      ...this.#gaps(lines[0], stride),
       ...lines.flatMap((values, number) => this.#line(values, stride, number, y)),
       ...[0.5, 1].map((part) => svg("text", { class: "scale", x: 4, y: y(top * part) + 12 }, kind.write(top * part))),
       ...this.#times(),
+      ...this.marks.map((mark) => this.#mark(mark)),
       this.back === null ? null : svg("line", { class: "pointer", x1: this.x(this.back), x2: this.x(this.back), y1: TOP, y2: HEIGHT - FOOT }),
-      ...(this.back === null ? [] : rows.map((row, number) =>
+      ...(this.back === null ? [] : rows.map((row, number) => Number.isFinite(row[row.length - 1 - (this.back ?? 0)]) &&
         svg("circle", { class: `line${number}`, r: 3.5, cx: this.x(this.back ?? 0), cy: y(row[row.length - 1 - (this.back ?? 0)] ?? 0) }))),
     );
   }
@@ -187,10 +212,28 @@ export class Chart {
 
   /** @param {number[]} values newest first @param {number} stride @param {number} number @param {(value: number) => number} y */
   #line(values, stride, number, y) {
-    if (!values.length) return [];
-    const points = values.map((value, at) => `${this.x(at * stride).toFixed(1)} ${y(value).toFixed(1)}`).join("L");
-    const ground = `L${this.x((values.length - 1) * stride).toFixed(1)} ${y(0)}L${this.width} ${y(0)}Z`;
-    return [svg("path", { class: `area line${number}`, d: `M${points}${ground}` }), svg("path", { class: `stroke line${number}`, d: `M${points}` })];
+    let stroke = "";
+    let area = "";
+    for (const [first, end] of stretches(values, Number.isFinite)) {
+      const points = values.slice(first, end).map((value, at) => `${this.x((first + at) * stride).toFixed(1)} ${y(value).toFixed(1)}`).join("L");
+      stroke += `M${points}h0`;
+      area += `M${points}V${y(0)}H${this.x(first * stride).toFixed(1)}Z`;
+    }
+    return stroke ? [svg("path", { class: `area line${number}`, d: area }), svg("path", { class: `stroke line${number}`, d: stroke })] : [];
+  }
+
+  /** Shade the times at which nothing was measured. @param {number[]} values newest first @param {number} stride */
+  #gaps(values, stride) {
+    return stretches(values, Number.isNaN).map(([first, end]) => {
+      const x = this.x(end * stride);
+      return svg("rect", { class: "gap", x, width: this.x((first - 1) * stride) - x, y: TOP, height: HEIGHT - FOOT - TOP });
+    });
+  }
+
+  /** @param {Mark} mark */
+  #mark({ at_ms, event }) {
+    const x = this.x((this.end - at_ms) / this.step).toFixed(1);
+    return svg("g", { class: `mark ${event}`, transform: `translate(${x} ${HEIGHT - FOOT})` }, svg("line", { y2: TOP + FOOT - HEIGHT }), svg("path", { d: SYMBOLS[event] }));
   }
 
   /** Return the time axis labels, at whole minutes or hours. */

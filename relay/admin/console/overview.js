@@ -1,21 +1,23 @@
 /** The Overview page: charts of the last ten minutes or the last day, for one node or all of them. */
 
 /**
- * @import {FiguresShown, NodeShown, View} from "./operations.js"
+ * @import {ChartsShown, FiguresShown, NodeShown, View} from "./operations.js"
  */
 
 import { ask, clusterStatus } from "./api.js";
 import { Attention } from "./attention.js";
-import { Chart, last } from "./chart.js";
+import { Chart, last, symbol } from "./chart.js";
 import { h, named, pairs, update } from "./dom.js";
-import { bytes, count, dateAndTime, duration, milliseconds, rate, several } from "./format.js";
+import { bytes, count, dateAndTime, duration, milliseconds, rate, several, timeOfDay } from "./format.js";
 import { answered, chooser, nodeName, nodesOf, rememberNames } from "./nodes.js";
 import { Polled } from "./polled.js";
 import { EndedProblems } from "./problems.js";
 
 const EACH_MS = 2000;
-/** A node that has been up for this much less than the charts show is marked as having started later. */
-const LATE_START_MS = 10_000;
+/** The share of messages on the fast path covers a minute, so it is read less often than the charts. */
+const PATHS_EACH_MS = 10_000;
+const MARKS_LISTED = 8;
+const EVENTS = { start: "started", stop: "stopped", reload: "reloaded its configuration", failover: "took over as the leader" };
 
 /** @typedef {Exclude<keyof FiguresShown, "step_s" | "end_at_ms" | "paths" | "answered" | "missing">} Row */
 
@@ -56,6 +58,9 @@ export class Overview extends Polled {
     this.state = state;
     this.charts = CHARTS.map(([, kind]) => new Chart(kind));
     this.coverage = h("p", { class: "under coverage", hidden: true });
+    this.marks = h("ul", { class: "marks", "aria-label": "Events in the charts" });
+    /** @type {{node?: string, at: number, paths: FiguresShown["paths"]}} */
+    this.routing = { at: 0, paths: [] };
     this.place = h("h2");
     this.facts = h("dl", { class: "usage" });
     this.attention = new Attention();
@@ -71,6 +76,7 @@ export class Overview extends Polled {
       this.attention.element,
       this.ended.element,
       this.coverage,
+      this.marks,
       h("div", { class: "cards charts" }, ...this.charts.map((each) => each.element)),
       h("section", { class: "card more" }, this.place, this.facts),
     );
@@ -96,9 +102,25 @@ export class Overview extends Polled {
   async load() {
     const span = this.span;
     const node = this.state.get("node") ?? "all";
-    const [figures, shown, { views }] = await Promise.all([ask("node.figures", { span, node }), ask("node.show", { node }), clusterStatus()]);
+    const [figures, shown, { views }] = await Promise.all([
+      ask("node.charts", { span, of_node: this.state.get("node") ?? "" }), ask("node.show", { node }).catch((error) => this.#absent(node, error)), clusterStatus(), this.#readPaths(node),
+    ]);
     rememberNames(views);
     if (!this.closed && span === this.span && node === (this.state.get("node") ?? "all")) this.#draw(figures, shown, views.filter((each) => node === "all" || each.node === node));
+  }
+
+  /** Report that the chosen node does not answer. Its past can still be shown. @param {string} node @param {Error} error */
+  #absent(node, error) {
+    if (node === "all") throw error;
+    update(this.under, h("strong", { class: "warn" }, `Node ${nodeName(node)} does not answer: ${error.message}`));
+    return undefined;
+  }
+
+  /** @param {string} node */
+  async #readPaths(node) {
+    if (node === this.routing.node && Date.now() - this.routing.at < PATHS_EACH_MS) return;
+    const figures = await ask("node.figures", { node }).catch((error) => this.#absent(node, error));
+    this.routing = { node, at: Date.now(), paths: figures?.paths ?? [] };
   }
 
   /** @param {string} text */
@@ -107,48 +129,45 @@ export class Overview extends Polled {
   }
 
   /**
-   * @param {FiguresShown} figures
-   * @param {NodeShown} node
+   * @param {ChartsShown} figures
+   * @param {NodeShown | undefined} node
    * @param {readonly View[]} views
    */
   #draw(figures, node, views) {
     const slots = figures.step_s === 1 ? 600 : 1440;
+    const gaps = new Set(figures.gaps);
+    const series = new Map(figures.series.map(({ figure, values }) => [figure, values.map((value, at) => (gaps.has(at) ? NaN : value))]));
     this.charts.forEach((chart, number) =>
-      chart.show(CHARTS[number][0].map((row) => figures[row]), figures.step_s * 1000, figures.end_at_ms, slots));
+      chart.show(CHARTS[number][0].map((row) => series.get(row) ?? []), figures.step_s * 1000, figures.end_at_ms, slots, figures.marks));
+    update(this.marks, ...legend(figures));
+    this.coverage.hidden = !figures.silent.length;
+    update(this.coverage, figures.silent.map((each) => `The charts lack the newest figures of node ${nodeName(each.node)}: ${each.why}.`).join(" "));
+    if (!node) return update(this.facts);
     const all = nodesOf(node);
-    const isSum = !this.state.has("node") && (all > 1 || views.some((view) => view.sees.by !== "alone"));
-    this.coverage.hidden = !isSum;
-    update(this.coverage, isSum && coverage(figures, views));
     const chosen = this.state.get("node");
     update(this.place, all > 1 ? `Sum over ${several(node.answered, "node")}` : chosen ? `On node ${nodeName(chosen)}` : "On this node");
     update(
       this.under, ...(all > 1 ? [`${all} nodes`] : ["node ", named(views[0]?.health.name || node.node)]), ` · ${all > 1 ? "this one: " : ""}relay ${node.version} · `,
-      h("span", { title: `since ${dateAndTime(node.started_at_ms)}` }, `up ${duration(figures.end_at_ms - node.started_at_ms)}`),
+      h("span", { title: `since ${dateAndTime(node.started_at_ms)}` }, `up ${duration(views[0]?.health.uptime_s && all === 1 ? views[0].health.uptime_s * 1000 : Date.now() - node.started_at_ms)}`),
       node.draining && h("strong", { class: "warn" }, " · shutting down"), answered(node),
     );
     const [disk] = views.map((each) => each.health).filter((each) => each.disk_total_bytes).sort((one, two) => one.disk_free_bytes - two.disk_free_bytes);
     update(this.facts, ...pairs([
       ["Users", count(node.users)], ["Connections", count(node.connections)], ["Disconnected", count(node.detached)],
       ["Subscribed channels", count(node.channels)], ["Procedures", count(node.procedures)], ["Queues", count(node.queues)],
-      [views.length > 1 ? "Disk of the fullest node" : "Disk", disk ? `${bytes(disk.disk_free_bytes)} free of ${bytes(disk.disk_total_bytes)}` : null], ["Fast path, last minute", share(figures.paths)],
+      [views.length > 1 ? "Disk of the fullest node" : "Disk", disk ? `${bytes(disk.disk_free_bytes)} free of ${bytes(disk.disk_total_bytes)}` : null], ["Fast path, last minute", share(this.routing.paths)],
     ]));
   }
 }
 
-/**
- * Say which nodes the charts cover. Each node keeps its own past in memory, so it is lost when the node stops.
- * @param {FiguresShown} figures @param {readonly View[]} views
- */
-function coverage(figures, views) {
-  const spanMs = (figures.sessions.length - 1) * figures.step_s * 1000;
-  const covered = views.filter((view) => !figures.missing.some((missing) => missing.node === view.node));
-  const labels = covered.map(({ node, health }) => {
-    const uptimeMs = health.uptime_s * 1000;
-    const isNew = health.state && uptimeMs + LATE_START_MS < spanMs;
-    return isNew ? `${nodeName(node)} for the last ${duration(uptimeMs)}` : nodeName(node);
-  });
-  const nodes = labels.length ? `: ${labels.join(", ")}` : "";
-  return `The charts cover the nodes that answer now${nodes}. A node that has stopped is left out of the past, too.`;
+/** List the latest marks, and explain the shading of gaps. @param {ChartsShown} figures */
+function legend({ marks, gaps, step_s }) {
+  return [
+    marks.length > MARKS_LISTED && h("li", {}, `${several(marks.length - MARKS_LISTED, "earlier event")} …`),
+    ...marks.slice(-MARKS_LISTED).map(({ at_ms, event, of_node }) =>
+      h("li", {}, symbol(event), h("time", {}, timeOfDay(at_ms, step_s === 1)), " ", named(of_node), ` ${EVENTS[event]}`)),
+    gaps.length > 0 && h("li", {}, h("span", { class: "gap" }), "nothing was measured"),
+  ];
 }
 
 /** Describe the share of messages on the fast path, and the main reason for the rest. @param {FiguresShown["paths"]} paths */

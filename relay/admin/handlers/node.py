@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.fanout.merge import merge_replies
+from relay.admin.monitoring.chart_archive import Run, add_up, to_columns
 from relay.admin.monitoring.log_buffer import LogBuffer
 from relay.admin.monitoring.rejection_log import RejectionLog
-from relay.admin.monitoring.timeseries import MINUTE, Sample, TimeSeries
+from relay.admin.monitoring.timeseries import MINUTE, Sample, TimeSeries, read_sample
 from relay.admin.schema import node as schema
 from relay.admin.schema.node import (
     AskFigures,
@@ -27,7 +28,6 @@ from relay.admin.schema.node import (
 from relay.core.fastpath.route_cache import count_paths
 from relay.util.process_limits import resident_bytes
 from relay.util.version import installed_version
-from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.config import Listener
@@ -35,12 +35,15 @@ if TYPE_CHECKING:
 
 Listeners = Callable[[], Mapping[str, tuple["Listener", int]]]
 """Returns each listener and its connection count, by label."""
-MESSAGES: Final = (kinds.PUBLISH, kinds.EVENT, kinds.PUSH, kinds.PULL)
-"""The kinds of frame that count as messages. The others are replies and control frames."""
 
 
 class NodeOperations:
-    """Handles most of the ``node.*`` operations. ``draining`` returns whether the node is shutting down."""
+    """Handles most of the ``node.*`` operations.
+
+    Args:
+        draining: Returns whether the node is shutting down.
+        departed_runs: Returns the past of the processes that have stopped, for a step in seconds.
+    """
 
     def __init__(
         self,
@@ -51,6 +54,7 @@ class NodeOperations:
         draining: Callable[[], bool],
         refusals: RejectionLog,
         lines: LogBuffer,
+        departed_runs: Callable[[int], list[Run]] = lambda step_s: [],
     ) -> None:
         self._admission = admission
         self._hub = admission.hub
@@ -62,6 +66,7 @@ class NodeOperations:
         self._path_totals: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
         self._rejection_log = refusals
         self._log_buffer = lines
+        self._departed_runs = departed_runs
 
         dispatcher.register(schema.SHOW_NODE, self._show)
         dispatcher.register(schema.FIGURES, self._statistics)
@@ -69,27 +74,8 @@ class NodeOperations:
         dispatcher.register(schema.LOG, self._show_log)
 
     def _sample(self) -> Sample:
-        hub = self._hub
-        metrics = hub.metrics
-        # Only stalled connections have data queued for any length of time.
-        waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
-        self._path_totals.append(count_paths(self._admission.fast_path, metrics))
-        return Sample(
-            received=sum(metrics.frames_in),
-            sent=sum(metrics.frames_out),
-            errors=sum(metrics.errors.values()),
-            refused=sum(metrics.refused.values()),
-            messages_in=sum(metrics.frames_in[kind] for kind in MESSAGES),
-            messages_out=sum(metrics.frames_out[kind] for kind in MESSAGES),
-            bytes_in=sum(metrics.bytes_in),
-            bytes_out=sum(metrics.bytes_out),
-            cpu_percent=round(time.process_time() * 100),
-            sessions=len(hub.sessions),
-            connections=len(self._admission.connections),
-            waiting_bytes=waiting,
-            lag_ms=metrics.lag_s * 1000,
-            resident_bytes=resident_bytes(),
-        )
+        self._path_totals.append(count_paths(self._admission.fast_path, self._hub.metrics))
+        return read_sample(self._admission)
 
     def _show(self, request: ShowNode, caller: Caller) -> NodeShown:
         admission = self._admission
@@ -133,7 +119,15 @@ class NodeOperations:
         columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
         series: dict[str, Any] = dict(zip(Sample._fields, columns, strict=True))
         now_ms = int(self._hub.unix_time() * 1000)
-        return FiguresShown(step_s=step_s, end_at_ms=now_ms, paths=self._count_recent_paths(), **series)
+        figures = FiguresShown(step_s=step_s, end_at_ms=now_ms, paths=self._count_recent_paths(), **series)
+
+        departed = add_up(self._departed_runs(step_s)) if request.node == "all" else {}
+        if not departed:
+            return figures
+        assert samples.maxlen is not None
+        end = now_ms // 1000 // step_s
+        past: dict[str, Any] = to_columns(departed, range(max(end - samples.maxlen, min(departed)), end))
+        return merge_replies([figures, FiguresShown(step_s=step_s, end_at_ms=now_ms, answered=0, **past)])
 
     def _count_recent_paths(self) -> tuple[PathCount, ...]:
         """Return how many messages took each routing path during the last minute."""

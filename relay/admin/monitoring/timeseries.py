@@ -1,18 +1,26 @@
-"""In-memory time series of a node's activity, for the console's charts.
+"""Samples a process's activity, and keeps the time series of ``node.figures``.
 
-It keeps one sample per second for ten minutes and one per minute for a day, in about 1 MB. The console can
-therefore show recent history as soon as it opens, without an external monitoring system.
+It keeps one sample per second for ten minutes and one per minute for a day, in about 1 MB.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from relay.util.process_limits import resident_bytes
+from relay.wire import kinds
+
+if TYPE_CHECKING:
+    from relay.core.sessions.admission import ConnectionAdmission
 
 SECONDS: Final = 600
 MINUTES: Final = 1440
 MINUTE: Final = 60
+MESSAGES: Final = (kinds.PUBLISH, kinds.EVENT, kinds.PUSH, kinds.PULL)
+"""The kinds of frame that count as messages. The others are replies and control frames."""
 
 
 class Sample(NamedTuple):
@@ -39,6 +47,30 @@ class Sample(NamedTuple):
 
 COUNTER_FIELDS: Final = 9
 """The number of leading ``Sample`` fields that are counters."""
+
+
+def read_sample(admission: ConnectionAdmission) -> Sample:
+    """Return the process's cumulative counters and current gauges."""
+    hub = admission.hub
+    metrics = hub.metrics
+    # Only stalled connections have data queued for any length of time.
+    waiting = sum(outbox.queued_bytes for outbox in hub.flusher.stalled)
+    return Sample(
+        received=sum(metrics.frames_in),
+        sent=sum(metrics.frames_out),
+        errors=sum(metrics.errors.values()),
+        refused=sum(metrics.refused.values()),
+        messages_in=sum(metrics.frames_in[kind] for kind in MESSAGES),
+        messages_out=sum(metrics.frames_out[kind] for kind in MESSAGES),
+        bytes_in=sum(metrics.bytes_in),
+        bytes_out=sum(metrics.bytes_out),
+        cpu_percent=round(time.process_time() * 100),
+        sessions=len(hub.sessions),
+        connections=len(admission.connections),
+        waiting_bytes=waiting,
+        lag_ms=metrics.lag_s * 1000,
+        resident_bytes=resident_bytes(),
+    )
 
 
 class TimeSeries:

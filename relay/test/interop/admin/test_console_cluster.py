@@ -1,6 +1,5 @@
 """Tests, in Chromium, that the console's figures cover all nodes of a real cluster or say which ones they cover."""
 
-import re
 import signal
 import time
 
@@ -73,7 +72,7 @@ class ClusterConsoleTests(SynchronousTestCase):
     def test_figures_say_that_a_dead_node_is_missing(self):
         self.nodes[3].signal(signal.SIGKILL)
         sign_in(self.tab, self.nodes[1], "overview")
-        self.tab.wait(lambda: re.findall(r"n\d", "".join(self.tab.texts(".coverage"))) == ["n1", "n2"])
+        self.tab.wait(lambda: "2 of 3 nodes answered" in self.tab.one(".head .under").text)
         self.tab.wait(lambda: "Sum over 2 nodes" in self.tab.texts("h2"))
 
         self.tab.driver.execute_script("location.hash = '#/cluster'")

@@ -271,6 +271,17 @@ async def statistics_cover_all_nodes(fleet):
 
 
 @behaviour("admin api")
+async def charts_include_another_nodes_sessions(fleet):
+    clients = [await fleet.b.client() for _ in range(3)]
+
+    def has_the_sessions(charts):
+        (sessions,) = [series["values"] for series in charts["series"] if series["figure"] == "sessions"]
+        return max(sessions, default=0) >= len(clients) and not charts["silent"]
+
+    await until_response(lambda: fleet.a.api("node.charts"), has_the_sessions)
+
+
+@behaviour("admin api")
 async def rejections_are_listed_anywhere(fleet):
     user = new_user()
     client = await fleet.b.client(user, claims={"permissions": {}})

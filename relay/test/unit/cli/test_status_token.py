@@ -22,8 +22,9 @@ class StatusTokenTests(SynchronousTestCase):
         self.assertEqual(done.exit_code, 0, done.output)
         return sent
 
-    def test_token_is_sent_only_for_metrics(self):
-        self.assertEqual(self.sent("http://node:8080"), {"http://node:8080/metrics": "relay_key"})
+    def test_token_is_sent_only_for_metrics_and_the_api(self):
+        urls = ("http://node:8080/metrics", "http://node:8080/api/v1/cluster.status")
+        self.assertEqual(self.sent("http://node:8080"), dict.fromkeys(urls, "relay_key"))
 
     def test_token_does_not_follow_redirect_to_another_host(self):
         self.assertEqual(self.sent("http://other:8080"), {})

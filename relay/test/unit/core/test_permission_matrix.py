@@ -567,7 +567,7 @@ ROLES = {
         user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
         node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
         drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list direct.list turn.list
-        queue.jobs queue.job queue.workers schedule.list retained.list bridge.list problem.list
+        queue.jobs queue.job queue.workers schedule.list retained.list bridge.list problem.list node.charts
     """,
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge

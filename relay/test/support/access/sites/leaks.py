@@ -16,6 +16,7 @@ READING_OPERATIONS = (
     "user.list",
     "procedure.list",
     "listener.list",
+    "node.charts",
     "node.config",
     "node.log",
     "node.refusals",

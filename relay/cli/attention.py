@@ -1,0 +1,82 @@
+"""Finds what the console's Overview lists under "Needs attention", for ``relay status``.
+
+``relay/admin/console/attention.js`` asks the same questions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
+
+import msgspec
+
+from relay.admin.schema._bridges import BridgePage
+from relay.admin.schema.base import Reply
+from relay.admin.schema.queues import QueuePage
+from relay.admin.schema.status import ClusterStatus
+from relay.client.protocol.connection import CannotConnect
+
+QUEUES_MAX: Final = 5
+OVERDUE_MS_MIN: Final = 10_000
+NEEDS_KEY: Final = "pass an API key with the role read, for all realms, as --token"
+
+ReplyT = TypeVar("ReplyT", bound=Reply)
+
+
+class AttentionCheck:
+    """Asks a node's HTTP API what needs attention.
+
+    Args:
+        get: Fetches an operation, which may have a query, and returns the HTTP status and the body.
+
+    Attributes:
+        failure: Why some of the questions were not answered, or "".
+    """
+
+    def __init__(self, get: Callable[[str], tuple[int, str]]) -> None:
+        self._get = get
+        self.failure = ""
+
+    def ask(self, operation: str, reply_type: type[ReplyT]) -> ReplyT | None:
+        """Return an operation's reply, or record why there is none."""
+        try:
+            status, text = self._get(operation)
+            if status == 200:
+                return msgspec.json.decode(text, type=reply_type)
+        except (CannotConnect, msgspec.MsgspecError) as error:
+            self.failure = str(error)
+        else:
+            self.failure = NEEDS_KEY if status in (401, 403) else f"the HTTP API answered with {status}"
+        return None
+
+
+def find_concerns(check: AttentionCheck) -> Iterator[str]:
+    """Yield a line for each concern."""
+    status = check.ask("cluster.status", ClusterStatus)
+    if status is None:
+        return  # The other questions would be refused, or time out, in the same way.
+    yield from status.troubles
+    yield from dict.fromkeys(warning for view in status.views for warning in view.health.access_warnings)
+
+    bridges = check.ask("bridge.list", BridgePage)
+    for bridge in () if bridges is None else bridges.bridges:
+        if bridge.state != "up":
+            reason = f"; {bridge.outages[0].error}" if bridge.state == "stalled" else ""
+            yield f"bridge {bridge.bridge} is {bridge.state}, with a backlog of {bridge.waiting}{reason}"
+
+    overdue = check.ask(f"queue.list?order=overdue&limit={QUEUES_MAX}", QueuePage)
+    for queue in () if overdue is None else overdue.queues:
+        if queue.overdue_ms >= OVERDUE_MS_MIN:
+            state = "paused" if queue.paused else _count(queue.consumers, "consumer")
+            yield f"queue {queue.queue} is {queue.overdue_ms // 1000} s behind: {queue.waiting} queued, {state}"
+
+    dead = check.ask(f"queue.list?order=dead&limit={QUEUES_MAX}", QueuePage)
+    for queue in () if dead is None else dead.queues:
+        if queue.dead:
+            yield f"queue {queue.queue} has {_count(queue.dead, 'dead letter')}"
+    if dead is not None and dead.warning:
+        yield dead.warning
+
+
+def _count(number: int, noun: str) -> str:
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
