@@ -8,8 +8,8 @@ import { Reader } from "./reader.js";
 const QUEUES_MAX = 5;
 const OVERDUE_MS_MIN = 10_000;
 
-/** @param {string} queue @param {string} text */
-const queueItem = (queue, text) => h("li", {}, h("a", { href: `#/queues/${encodeURIComponent(queue)}` }, named(queue)), ` ${text}`);
+/** @param {string} queue @param {string} text @param {string} [query] */
+const queueItem = (queue, text, query = "") => h("li", {}, h("a", { href: `#/queues/${encodeURIComponent(queue)}${query}` }, named(queue)), ` ${text}`);
 
 /** @param {import("./operations.js").QueueShown} row */
 function backlogItem(row) {
@@ -44,7 +44,7 @@ export class Attention extends Reader {
       ...accessWarnings.map((text) => h("li", {}, ...marked(text))),
       ...bridges.filter((row) => row.state !== "up").map(bridgeItem),
       ...overdue.queues.filter((row) => row.overdue_ms >= OVERDUE_MS_MIN).map(backlogItem),
-      ...dead.queues.filter((row) => row.dead).map((row) => queueItem(row.queue, `has ${several(row.dead, "dead letter")}`)),
+      ...dead.queues.filter((row) => row.dead).map((row) => queueItem(row.queue, `has ${several(row.dead, "dead letter")}`, "?state=dead")),
     ];
     if (dead.warning) items.push(h("li", {}, dead.warning));
     update(this.element, h("h2", {}, items.length ? "Needs attention" : "Nothing needs attention"), h("ul", {}, ...items));

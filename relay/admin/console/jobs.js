@@ -1,99 +1,68 @@
-/** The part of a queue's details that finds, cancels and runs single jobs, and lists the workers. */
+/** The part of a queue's page that finds jobs, and retries, cancels or copies them. */
 
 /**
- * @import {JobPage, QueuedShown, QueueShown, WorkerPage, WorkerShown} from "./operations.js"
- * @import {Detail} from "./detail.js"
+ * @import {JobPage, QueuedShown, QueueShown} from "./operations.js"
+ * @import {Reader} from "./reader.js"
  */
 
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, named, notify, update } from "./dom.js";
-import { count, dateAndTime, several } from "./format.js";
+import { h, notify, update } from "./dom.js";
+import { count, several } from "./format.js";
+import { enqueueCopy } from "./job_copy.js";
+import { JobTable } from "./job_table.js";
 import { nodeLabel } from "./nodes.js";
-import { heading, line, whole } from "./value.js";
 
 const PAGE = 20;
-const WORKERS_SHOWN = 50;
 /** A search stops after this many requests, each of which examines up to 10,000 jobs. */
 const REQUESTS_MAX = 10;
-const STATES = /** @type {const} */ (["waiting", "delayed", "retrying", "running"]);
+/** A search that examines more jobs than this is not repeated by itself. */
+const LIVE_EXAMINED_MAX = 2000;
+const STATES = /** @type {const} */ (["", "waiting", "running", "retrying", "delayed", "dead"]);
+const TITLES = { "": "All queued", waiting: "Waiting", running: "Running", retrying: "Retrying", delayed: "Delayed", dead: "Dead" };
 const OFFSET = /^#([1-9]\d{0,14})$/;
 
-/**
- * Render a job or dead letter.
- * @param {QueuedShown} job
- * @param {...import("./dom.js").Child} actions
- */
-export function jobItem(job, ...actions) {
-  const facts = [
-    job.user && `from ${job.user}`,
-    job.deliveries && `delivered ${several(job.deliveries, "time")}`,
-    job.worker && `worker ${job.worker}`,
-    job.due_ms && `not before ${dateAndTime(job.due_ms)}`,
-    job.expires_ms && `expires ${dateAndTime(job.expires_ms)}`,
-    job.ordering_key && `ordering key ${job.ordering_key}`,
-  ];
-  const title = job.state && job.state !== "waiting" ? `${job.name} (${job.state})` : job.name;
-  const summary = h(
-    "summary",
-    {},
-    heading(job, title),
-    job.reason && h("span", { class: "reason" }, job.reason),
-    h("span", { class: "line", dir: "auto" }, line(job)),
-  );
-  return h(
-    "li",
-    { "data-id": job.offset },
-    h("details", {}, summary, whole(job), h("p", { class: "about" }, facts.filter(Boolean).join(" · "))),
-    actions.some(Boolean) && h("p", { class: "actions" }, ...actions),
-  );
-}
+/** @param {QueuedShown} job */
+const canRetry = (job) => ["dead", "delayed", "retrying"].includes(job.state);
 
-/** @param {WorkerShown} worker */
-function workerRow(worker) {
-  const name = worker.worker.startsWith("$")
-    ? "inside the node"
-    : h("a", { href: `#/sessions/${encodeURIComponent(worker.worker)}` }, named(worker.user, worker.worker));
-  const notes = [worker.node && nodeLabel(worker.node), !worker.connected && "disconnected"];
-  return h(
-    "tr",
-    { "data-id": worker.worker },
-    h("td", {}, name, h("small", {}, notes.filter(Boolean).join(" · "))),
-    h("td", { class: "number" }, `${count(worker.running)} of ${count(worker.prefetch)}`),
-  );
-}
-
-/** @param {WorkerPage} page */
-function workerTable({ workers, next }) {
-  const titles = h("tr", {}, h("th", { scope: "col" }, "User"), h("th", { scope: "col", class: "number" }, "Running"));
-  return [
-    h("h3", {}, next ? `Workers, the first ${workers.length}` : `Workers (${workers.length})`),
-    h("table", { class: "small" }, h("thead", {}, titles), h("tbody", {}, ...workers.map(workerRow))),
-  ];
-}
+/** @param {QueuedShown} job */
+const canCancel = (job) => job.state !== "running";
 
 export class JobBrowser {
-  /** @param {Detail<QueueShown>} detail the panel of the queue */
-  constructor(detail) {
-    this.detail = detail;
-    this.queue = detail.id;
+  /**
+   * @param {Reader} page the page of the queue
+   * @param {string} queue
+   * @param {URLSearchParams} address the page's state in the URL
+   */
+  constructor(page, queue, address) {
+    this.page = page;
+    this.queue = queue;
+    this.address = address;
+    /** @type {QueueShown | undefined} */
+    this.summary = undefined;
+    this.state = STATES.find((each) => each === address.get("state")) ?? "";
     /** The `after` of each page up to the current one. */
     this.cursors = [0];
     /** The search that was last submitted. */
-    this.term = "";
+    this.term = address.get("find") ?? "";
     /** Counts the searches, so that an overtaken one is not shown. */
     this.searches = 0;
+    this.isLive = true;
+    /** The node that serves the console, if each node has its own queues. */
+    this.localNode = "";
+    /** The node of the jobs that are shown. On another one, the same offset may be a different job. */
+    this.shownNode = "";
 
     const restart = (/** @type {Event} */ event) => {
       event.preventDefault();
-      this.term = this.search.value.trim();
-      this.#turnTo([0]);
+      this.#restart();
     };
     const label = "Text, or #offset";
     this.search = h("input", {
       type: "search",
       id: "job-search",
+      value: this.term,
       placeholder: label,
       "aria-label": `Find jobs: ${label}`,
       maxlength: 1000,
@@ -101,54 +70,93 @@ export class JobBrowser {
       autocomplete: "off",
       input: (/** @type {Event} */ event) => this.search.value || restart(event),
     });
-    const states = STATES.map((state) => h("option", {}, state));
-    this.state = h("select", { id: "job-state", "aria-label": "State", change: restart }, h("option", { value: "" }, "Any state"), ...states);
+    this.states = h("div", { class: "tabs", role: "group", "aria-label": "State" });
     this.node = h("select", { id: "job-node", "aria-label": "Node", hidden: true, change: restart });
-    this.workers = h("div", { class: "workers" });
-    this.title = h("h3");
-    this.results = h("div");
-    const form = h("form", { class: "finder", submit: restart }, this.search, this.state, this.node, h("button", {}, "Find"));
-    this.element = h("div", { class: "jobs" }, this.workers, this.title, form, this.results);
+    this.bulk = h("div", { class: "actions bulk" });
+    this.table = new JobTable(() => this.#drawActions(), (job) =>
+      action("Edit a copy", () => void this.#copy(job), { needs: "publish", cannot: this.#onlyHere }));
+    this.results = h("div", { class: "results" });
+    const form = h("form", { class: "finder", submit: restart }, this.search, this.node, h("button", {}, "Find"));
+    this.element = h("section", { class: "card jobs", "aria-label": "Jobs" }, h("header", {}, this.states, form), this.bulk, this.table.element, this.results);
   }
 
   get #isFiltered() {
-    return Boolean(this.term || this.state.value);
+    return Boolean(this.term || this.state);
   }
 
   get #target() {
     return { queue: this.queue, node: this.node.value };
   }
 
-  /**
-   * Refresh the workers and the jobs. A search is not repeated, because it may read much of the queue.
-   * @param {QueueShown | undefined} queue
-   */
-  async refresh(queue) {
-    // A queue is on several nodes only if they do not share their queues.
-    const nodes = queue?.nodes ?? [];
-    update(this.node, ...nodes.map((node) => h("option", { value: node, "data-id": node }, nodeLabel(node))));
-    this.node.hidden = nodes.length < 2;
-    update(this.title, `Queued (${count(queue?.waiting ?? 0)})`);
+  /** Why dead letters and copies are unavailable, or false. Their operations always act on the node that gets them. */
+  get #onlyHere() {
+    return this.shownNode !== "" && this.shownNode !== this.localNode && "Each node has its own queues. Open the console on that node to do this.";
+  }
 
-    if (!this.#isFiltered) await this.#find();
-    const page = queue?.consumers ? await ask("queue.workers", { ...this.#target, limit: WORKERS_SHOWN }) : undefined;
-    update(this.workers, ...(page?.workers.length ? workerTable(page) : []));
+  /** @param {QueueShown | undefined} queue */
+  async refresh(queue) {
+    if (!this.searches && !this.address.has("state") && queue?.dead && !queue.waiting) this.state = "dead";
+    this.summary = queue;
+    // A queue is on several nodes only if they do not share their queues.
+    const nodes = queue && queue.nodes.length > 1 ? queue.nodes : [];
+    if (nodes.length && !this.localNode) this.localNode = (await ask("queue.jobs", { queue: this.queue, limit: 1 })).node;
+    update(this.node, ...nodes.map((node) => h("option", { value: node, "data-id": node, selected: node === this.localNode }, nodeLabel(node))));
+    this.node.hidden = !nodes.length;
+    this.#drawStates();
+    if (this.isLive) await this.#find();
+  }
+
+  #drawStates() {
+    const { waiting = 0, in_flight = 0, dead = 0 } = this.summary ?? {};
+    /** @type {Record<string, number | undefined>} the node counts only these */
+    const counts = { "": waiting, running: in_flight, dead };
+    update(this.states, ...STATES.map((state) => {
+      const number = counts[state];
+      const choose = () => {
+        this.state = state;
+        this.#restart();
+      };
+      return h("button", { type: "button", "data-id": state || "all", "aria-pressed": String(state === this.state), click: choose },
+        TITLES[state], number !== undefined && h("span", { class: state === "dead" && number ? "bad" : "none" }, ` ${count(number)}`));
+    }));
+  }
+
+  #restart() {
+    this.term = this.search.value.trim();
+    this.address.set("state", this.state);
+    if (this.term) this.address.set("find", this.term);
+    else this.address.delete("find");
+    history.replaceState(null, "", `#/queues/${encodeURIComponent(this.queue)}?${this.address}`);
+    this.#drawStates();
+    this.#turnTo([0]);
   }
 
   /** @param {number[]} cursors */
   #turnTo(cursors) {
     this.cursors = cursors;
+    this.table.show([], this.summary);
+    update(this.results, h("p", { class: "empty" }, "Loading …"));
     void this.#find();
   }
 
   async #find() {
     const search = ++this.searches;
-    const isCurrent = () => search === this.searches && !this.detail.closed;
+    const { node } = this.#target;
+    const isCurrent = () => search === this.searches && !this.page.closed;
+    // A periodic refresh must not overtake a slow search, or that would never end.
+    this.isLive = false;
     try {
       const page = await this.#read(isCurrent);
-      if (isCurrent()) this.#draw(page);
+      if (!isCurrent()) return;
+      if (node !== this.shownNode) this.table.select([]);
+      this.shownNode = node;
+      this.isLive = page.examined <= LIVE_EXAMINED_MAX;
+      this.#draw(page);
     } catch (error) {
-      if (isCurrent()) update(this.results, h("p", { class: "failed", role: "status" }, /** @type {Error} */ (error).message));
+      if (!isCurrent()) return;
+      this.isLive = !this.term;
+      this.table.show([], this.summary);
+      update(this.results, h("p", { class: "failed", role: "status" }, /** @type {Error} */ (error).message));
     }
   }
 
@@ -163,7 +171,7 @@ export class JobBrowser {
       return { jobs: [job], next: 0, examined: 1 };
     }
 
-    const state = STATES.find((each) => each === this.state.value);
+    const { state } = this;
     /** @type {QueuedShown[]} */
     const jobs = [];
     let next = this.cursors.at(-1) ?? 0;
@@ -181,53 +189,104 @@ export class JobBrowser {
   /** @param {Omit<JobPage, "node">} page */
   #draw({ jobs, next, examined }) {
     const { cursors } = this;
-    const nothing = this.#isFiltered ? `No match among ${several(examined, "job")}${next ? "; more follow" : ""}.` : "No jobs.";
+    const nothing = examined ? `No match among ${several(examined, "job")}${next ? "; more follow" : ""}.` : "No jobs.";
     const previous = h("button", { type: "button", disabled: cursors.length < 2, click: () => this.#turnTo(cursors.slice(0, -1)) }, "Previous");
     const following = h("button", { type: "button", disabled: !next, click: () => this.#turnTo([...cursors, next]) }, "Next");
+    this.table.show(jobs, this.summary);
     update(
       this.results,
-      jobs.length ? h("ol", { class: "said" }, ...jobs.map((job) => this.#item(job))) : h("p", { class: "about" }, nothing),
+      !jobs.length && h("p", { class: "empty" }, nothing),
+      !this.isLive && h("p", { class: "about" }, "This search read many jobs, so it does not update by itself. Press Find to repeat it."),
       (next > 0 || cursors.length > 1) && h("nav", { class: "pages", "aria-label": "Pages of jobs" }, previous, following),
     );
   }
 
-  /** @param {QueuedShown} job */
-  #item(job) {
-    const isPostponed = job.state === "delayed" || job.state === "retrying";
-    const canCancel = isPostponed || job.state === "waiting";
-    // The node is fixed now: on another one, the same offset may be a different job.
-    const target = { ...this.#target, offset: job.offset };
-    return jobItem(
-      job,
-      isPostponed && action("Run now", () => void this.#run(target)),
-      canCancel && action("Cancel …", () => void this.#cancel(target), { bad: true }),
+  #drawActions() {
+    const { jobs, selected } = this.table;
+    const retried = selected.filter(canRetry);
+    const cancelled = selected.filter(canCancel);
+    const blocked = selected.some((job) => job.state === "dead") && this.#onlyHere;
+    const showsDead = this.state === "dead" && !this.term;
+    this.bulk.hidden = !jobs.length;
+    update(
+      this.bulk,
+      action("Retry now", () => void this.#retry(retried), { cannot: blocked || (!retried.length && "Select dead, retrying or delayed jobs.") }),
+      action("Cancel …", () => void this.#cancel(cancelled), { bad: true, cannot: blocked || (!cancelled.length && "Select jobs that are not running.") }),
+      h("span", { class: "about", role: "status" }, selected.length ? `${count(selected.length)} selected` : "Select jobs to retry or cancel them."),
+      showsDead && action("Retry all dead", () => void this.#requeueAll(), { cannot: this.#onlyHere }),
+      showsDead && action("Delete all dead …", () => void this.#removeAll(), { bad: true, cannot: this.#onlyHere }),
     );
   }
 
-  /** @param {{queue: string, node: string, offset: number}} target */
-  async #run(target) {
-    await this.#change(target.offset, "is due now", async () => (await ask("queue.run", target)).outcome);
+  /** @param {QueuedShown[]} jobs */
+  async #retry(jobs) {
+    await this.#changeEach({ queue: this.queue, node: this.shownNode }, jobs, "queue.requeue", "queue.run", "due now");
   }
 
-  /** @param {{queue: string, node: string, offset: number}} target */
-  async #cancel(target) {
-    const consequences = ["The job is deleted and will not be delivered.", "This cannot be undone."];
-    if ((await confirm(`Cancel job ${target.offset} in ${this.queue}?`, consequences, "Cancel the job", "", "Keep the job")) === null) return;
-    await this.#change(target.offset, "was cancelled", async () => (await ask("queue.cancel", target)).outcome);
+  /** @param {QueuedShown[]} jobs */
+  async #cancel(jobs) {
+    const target = { queue: this.queue, node: this.shownNode };
+    const [what, them] = jobs.length === 1 ? [`job ${jobs[0].offset}`, "the job"] : [several(jobs.length, "job"), "the jobs"];
+    const consequences = ["A cancelled job is deleted and will not be delivered.", "This cannot be undone."];
+    if ((await confirm(`Cancel ${what} in ${this.queue}?`, consequences, `Cancel ${them}`, "", `Keep ${them}`)) === null) return;
+    await this.#changeEach(target, jobs, "queue.remove", "queue.cancel", "cancelled");
   }
 
   /**
-   * @param {number} offset
-   * @param {string} success what to say about the job if the change was made
-   * @param {() => Promise<string>} change returns the outcome
+   * @param {{queue: string, node: string}} target
+   * @param {QueuedShown[]} jobs
+   * @param {"queue.requeue" | "queue.remove"} forDead
+   * @param {"queue.run" | "queue.cancel"} forOthers
+   * @param {string} result what to say about the jobs that were changed
    */
-  async #change(offset, success, change) {
-    await this.detail.change(async () => {
-      const failure = { running: "is already running", gone: "is no longer in the queue" }[await change()];
-      notify(`Job ${offset} ${failure ?? success}.`, Boolean(failure));
+  async #changeEach({ queue, node }, jobs, forDead, forOthers, result) {
+    this.table.select([]);
+    await this.#change(async () => {
+      let changed = 0;
+      for (const { offset, state } of jobs) {
+        if (state === "dead") changed += (await ask(forDead, { queue, offsets: [offset] })).messages;
+        else if (!["running", "gone"].includes((await ask(forOthers, { queue, node, offset })).outcome)) changed += 1;
+      }
+      const missed = jobs.length - changed;
+      notify(`${several(changed, "job")} ${result}.${missed ? ` ${count(missed)} had started or left the queue meanwhile.` : ""}`, missed > 0);
     });
-    if (!this.#isFiltered) return;
-    if (OFFSET.test(this.term)) this.term = this.search.value = "";
-    await this.#find();
+  }
+
+  async #requeueAll() {
+    await this.#change(async () => {
+      const { messages } = await ask("queue.requeue", { queue: this.queue });
+      notify(`${several(messages, "job")} due now.`);
+    });
+  }
+
+  async #removeAll() {
+    if ((await confirm(`Delete all dead letters in ${this.queue}?`, ["This cannot be undone."], "Delete")) === null) return;
+    await this.#change(async () => {
+      const { messages } = await ask("queue.remove", { queue: this.queue });
+      notify(`${several(messages, "job")} deleted.`);
+    });
+  }
+
+  /** @param {QueuedShown} job */
+  async #copy(job) {
+    const offset = await enqueueCopy(this.queue, job);
+    if (offset === undefined) return;
+    notify(`The copy is job ${offset}.`);
+    await this.page.read();
+  }
+
+  /** Apply a change, report any error, and show the result. @param {() => Promise<void>} change */
+  async #change(change) {
+    try {
+      await change();
+    } catch (error) {
+      notify(/** @type {Error} */ (error).message, true);
+    }
+    if (OFFSET.test(this.term)) {
+      this.search.value = "";
+      this.#restart();
+    }
+    this.isLive = true;
+    await this.page.read();
   }
 }

@@ -197,5 +197,6 @@ def describe_queued(item: dict[str, Any], caller: Caller) -> QueuedShown:
         last_error=get("last_error", ""),
         state=get("state", ""),
         worker=get("worker", ""),
+        metadata=get("metadata", {}),
         **describe_body(b64decode(item["data"]), get("codec", kinds.RAW), caller.verbatim_bodies),
     )

@@ -107,6 +107,7 @@ class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     state: Annotated[str, field(15, "waiting, delayed, retrying, running or dead; absent in `queue.peek`")] = ""
     worker: Annotated[str, field(16, "the worker that is running it, as in `queue.workers`")] = ""
     last_error: Annotated[str, field(17, "why its latest failed delivery failed; a dead letter has `reason`")] = ""
+    metadata: Annotated[dict[str, str], field(18, "metadata from the sender; absent in `queue.peek`")] = {}
 
 
 class Peeked(Reply, frozen=True, kw_only=True):

@@ -131,6 +131,9 @@ def _contains(item: QueueItem, search: str) -> bool:
 def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
     description = describe_item(item)
     description["state"] = state
+    metadata = _senders_metadata(item)
+    if metadata:
+        description["metadata"] = metadata
     holder = holder_of(queue, item.number) if state == "running" else None
     if holder is not None:
         description["worker"] = _worker_id(holder)
@@ -138,6 +141,15 @@ def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
         entry = None if queue.window is None else queue.window.entries.get(item.number)
         description["deliveries"] = item.deliveries + 1 if entry is None else entry.deliveries
     return description
+
+
+def _senders_metadata(item: QueueItem) -> dict[str, str]:
+    """Return a job's metadata without the server's own entries, such as the digest of its cancel key."""
+    try:
+        metadata = decode_frame(item.frame).get(kinds.METADATA, {})
+    except errors.RemoteProtocolError:
+        return {}
+    return {key: value for key, value in metadata.items() if not key.startswith("relay.")}
 
 
 def describe_item(item: QueueItem) -> dict[str, Any]:

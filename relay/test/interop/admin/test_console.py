@@ -278,19 +278,22 @@ class ConsoleTests(ConsoleCase):
 
         tab.one("#job-search").send_keys("שרה", Keys.ENTER)
         self.wait_for(".jobs .line", HTML_NAME)
-        tab.one(".jobs .said .bad").send_keys(Keys.ENTER)
+        tab.one("#job-all").send_keys(Keys.SPACE)
+        tab.one(".bulk .bad").send_keys(Keys.ENTER)
         self.assertEqual(tab.texts("dialog button"), ["Keep the job", "Cancel the job"])
         tab.one("dialog .main").click()
-        self.wait_for(".jobs > div > .about", "No match among 21 jobs.")
+        self.wait_for(".jobs .empty", "No match among 21 jobs.")
 
         tab.one("#job-search").send_keys(Keys.CONTROL + "a", Keys.NULL, "#7", Keys.ENTER)
         self.wait_for(".jobs .line", "remind 7")
-        tab.one(".jobs [data-id='Run now']").send_keys(Keys.ENTER)
+        tab.one("#job-all").send_keys(Keys.SPACE)
+        tab.one(".jobs [data-id='Retry now']").send_keys(Keys.ENTER)
         self.assertEqual(courier.hear("push")["text"], "remind 7")
         tab.wait(lambda: len(tab.texts(".jobs .line")) == 20)
-        tab.one("#job-state").send_keys("running")
+        tab.one(".tabs [data-id=running]").send_keys(Keys.ENTER)
         self.wait_for(".jobs .line", "remind 7")
-        self.assertEqual((tab.texts(".jobs .said button"), tab.complaints()), ([], []))
+        tab.one("#job-all").send_keys(Keys.SPACE)
+        self.assertEqual((tab.texts(".bulk button:enabled"), tab.complaints()), ([], []))
 
     def test_last_value_is_found_and_deleted(self):
         tab = self.tab
@@ -325,14 +328,15 @@ class ConsoleTests(ConsoleCase):
         tab.driver.get(node.page + "console#/queues")
         tab.wait(lambda: tab.texts(".sheet tbody a") == ["parcels"])
         tab.one(".sheet tbody a").send_keys(Keys.ENTER)
-        tab.wait(lambda: tab.texts(".detail .reason") == ["no such street"])
-        self.assertEqual(tab.texts(".detail .line"), [HTML_NAME])
-        tab.one(".said .actions button").send_keys(Keys.ENTER)
-        tab.wait(lambda: not tab.texts(".detail .reason"))
+        tab.wait(lambda: tab.texts(".jobs .reason") == ["no such street"])
+        self.assertEqual(tab.texts(".jobs .line"), [HTML_NAME])
+        tab.one("[data-id='Retry all dead']").send_keys(Keys.ENTER)
+        tab.wait(lambda: not tab.texts(".jobs .reason"))
         self.assertEqual(courier.hear("push")["offset"], parcel["offset"])
         in_an_hour_ms = int(time.time() + 3600) * 1000
         operate(node, "enqueue", {"name": "later", "queue": "parcels", "text": "x", "deliver_at": in_an_hour_ms})
-        tab.wait(lambda: ["(delayed)" in text for text in tab.texts(".detail summary")] == [False, True])
+        tab.one(".tabs [data-id=all]").click()
+        tab.wait(lambda: tab.texts(".jobs [data-title=State]") == ["running", "delayed"])
 
         tab.driver.get(node.page + "console#/trace?channel=orders.*")
         tab.wait(lambda: tab.texts(".trace .tools .main") == [] and "Waiting" in tab.one(".trace .under").text)
@@ -395,6 +399,64 @@ class ConsoleTests(ConsoleCase):
             self.wait_for(".places [aria-current]", PLACES.get(place, place.title()))
             tab.wait(lambda: tab.texts(".failed:not([hidden])") == [] and "\u00a0" not in tab.texts(".under"))
         self.assertEqual(tab.complaints(), [])
+
+
+class QueuePageTests(ConsoleCase):
+    def make_config(self):
+        return CONFIG | {"queues": [{"pattern": "parcels", "backoff_s_min": 3600, "backoff_s_max": 3600}]}
+
+    def fail_jobs(self, *dead):
+        """Enqueue a job for each argument and let it fail, for good if the argument is true. Then open the page."""
+        courier = Talker(self.node.stream, "courier")
+        self.addCleanup(courier.close)
+        courier.ask(kind="consume", name="parcels")
+        for is_dead in dead:
+            operate(self.node, "enqueue", {"queue": "parcels", "text": "tea"})
+            offset = courier.hear("push")["offset"]
+            courier.ask(kind="nack", name="parcels", offset=offset, body={"dead": is_dead, "reason": HTML_NAME})
+        courier.ask(kind="unconsume", name="parcels")
+        sign_in(self.tab, self.node, "queues/parcels")
+        self.tab.wait(lambda: len(self.tab.texts(".jobs .reason")) == len(dead))
+
+    def select(self, *offsets):
+        for offset in offsets:
+            self.tab.one(f"[aria-label='Select job {offset}']").click()
+
+    def jobs(self, state=""):
+        return operate(self.node, "queue.jobs", {"queue": "parcels", "state": state})["jobs"]
+
+    def test_retrying_job_shows_its_attempts_error_and_next_run(self):
+        self.fail_jobs(False)
+        state, attempts, error, next_run = self.tab.texts(".jobs td[data-title]")
+        self.assertEqual((state, attempts, error), ("retrying", "1", HTML_NAME))
+        self.assertRegex(next_run, r"^in \d")
+
+    def test_only_the_selected_jobs_are_cancelled(self):
+        self.fail_jobs(False, False, False)
+        self.select(1, 3)
+        self.tab.one(".bulk .bad").click()
+        self.tab.one("dialog .main").click()
+        self.wait_for(".notes p", "2 jobs cancelled.")
+        self.assertEqual([job["offset"] for job in self.jobs()], [2])
+
+    def test_only_the_selected_dead_letters_are_retried(self):
+        self.fail_jobs(True, True, True)
+        self.select(1, 3)
+        self.tab.one("[data-id='Retry now']").click()
+        self.wait_for(".notes p", "2 jobs due now.")
+        self.assertEqual([job["offset"] for job in self.jobs("dead")], [2])
+
+    def test_edited_copy_keeps_the_other_fields(self):
+        kept = {"name": "ship", "priority": 1, "ordering_key": "ann", "metadata": {"tenant": "north"}}
+        operate(self.node, "enqueue", {"queue": "parcels", "text": "tea", "cancel_key": "secret", **kept})
+        sign_in(self.tab, self.node, "queues/parcels")
+        self.wait_for(".jobs .line", "tea")
+        self.tab.one("[data-id='Edit a copy']").click()
+        self.tab.one("#copy-body").send_keys(Keys.END, "pot")
+        self.tab.one("dialog .main").click()
+        self.wait_for(".notes p", "The copy is job 2.")
+        jobs = [{name: job[name] for name in ("text", *kept)} for job in self.jobs()]
+        self.assertEqual(jobs, [{"text": "tea", **kept}, {"text": "teapot", **kept}])
 
 
 class ConfiguredWorkTests(ConsoleCase):

@@ -132,7 +132,7 @@ class ExactnessCase(SynchronousTestCase):
         return self.tab.driver.execute_script("return window.saved")
 
     def check_queue(self, codec, body):
-        """A body that is typed into Try is enqueued and shown."""
+        """A body that is typed into Try is enqueued, shown and copied."""
         queue = f"refunds.{next(self.numbers)}"
         self.open(f"try?what=push&name=refund&queue={queue}", "#try-value")
         self.tab.driver.execute_script(FILL, "try-value", *as_typed(codec, body))
@@ -141,6 +141,11 @@ class ExactnessCase(SynchronousTestCase):
 
         self.open(f"queues/{queue}", ".jobs .line")
         self.assertEqual(self.shown(".jobs"), comparable(codec, body))
+
+        self.tab.driver.execute_script("document.querySelector('.job-table td > button').click()")
+        self.tab.driver.execute_script("document.querySelector('dialog form').requestSubmit()")
+        self.tab.wait(lambda: not self.tab.texts("dialog"))
+        self.assertEqual(self.stored("queue.jobs", {"queue": queue}, "jobs"), [(codec, body)] * 2)
 
     def check_channel(self, codec, body):
         """A last value is shown and exported, and a channel's form publishes the same body."""
@@ -197,7 +202,7 @@ class ChromiumExactnessTests(ExactnessCase):
         self.start(Tab)
 
     @settings(
-        max_examples=12,
+        max_examples=10,
         deadline=None,
         database=None,
         phases=[Phase.explicit, Phase.generate],

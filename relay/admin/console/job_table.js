@@ -1,0 +1,109 @@
+/** The table of a queue's jobs, in which the user can select some. */
+
+/** @import {QueuedShown, QueueShown} from "./operations.js" */
+
+import { h, named, update } from "./dom.js";
+import { count, dateAndTime, duration, since } from "./format.js";
+import { line, whole } from "./value.js";
+
+const PREVIEW_CHARS = 200;
+const STATE_CLASSES = { retrying: "warn", dead: "bad" };
+
+/** @param {QueuedShown} job @param {QueueShown | undefined} queue */
+function nextRun(job, queue) {
+  if (job.state === "running") return "running now";
+  if (job.state === "dead") return "never, unless retried";
+  if (job.state !== "waiting") {
+    return h("span", {}, `in ${duration(job.due_ms - Date.now())}`, h("small", {}, dateAndTime(job.due_ms)));
+  }
+  if (queue?.paused) return "when the queue is resumed";
+  return queue?.consumers ? "when a worker is free" : "when a worker connects";
+}
+
+/** @param {QueuedShown} job */
+function content(job) {
+  const facts = [
+    job.user && `from ${job.user}`,
+    job.worker && `worker ${job.worker}`,
+    `priority ${job.priority ?? 0}`,
+    job.expires_ms && `expires ${dateAndTime(job.expires_ms)}`,
+    job.ordering_key && `ordering key ${job.ordering_key}`,
+    ...Object.entries(job.metadata ?? {}).map(([key, value]) => `${key}: ${value}`),
+  ];
+  const preview = h("span", { class: "line", dir: "auto" }, line(job).slice(0, PREVIEW_CHARS) || "No body");
+  return h("details", {}, h("summary", {}, preview), whole(job), h("p", { class: "about" }, facts.filter(Boolean).join(" · ")));
+}
+
+/** @param {QueuedShown} job */
+function lastError({ reason, last_error }) {
+  const errors = [...new Set([reason, last_error].filter(Boolean))];
+  return errors.length ? errors.map((text) => h("span", { class: "reason", dir: "auto" }, text)) : [named("")];
+}
+
+export class JobTable {
+  /**
+   * @param {() => void} selectionChanged
+   * @param {(job: QueuedShown) => import("./dom.js").Child} rowAction
+   */
+  constructor(selectionChanged, rowAction) {
+    this.selectionChanged = selectionChanged;
+    this.rowAction = rowAction;
+    /** @type {readonly QueuedShown[]} */
+    this.jobs = [];
+    /** The offsets of the selected jobs, all of which are visible. @type {Set<number>} */
+    this.offsets = new Set();
+    const selectAll = () => this.select(this.all.checked ? this.jobs.map((job) => job.offset) : []);
+    this.all = h("input", { type: "checkbox", id: "job-all", "aria-label": "Select all jobs on this page", change: selectAll });
+    const titles = ["Job", "State", "Attempts", "Last error", "Next run", "Actions"].map((title) =>
+      h("th", { scope: "col" }, h("span", { class: title === "Actions" ? "unseen" : "" }, title)));
+    this.body = h("tbody");
+    const head = h("thead", {}, h("tr", {}, h("td", {}, h("label", { class: "tick" }, this.all)), ...titles));
+    this.element = h("table", { class: "job-table", hidden: true }, head, this.body);
+  }
+
+  get selected() {
+    return this.jobs.filter((job) => this.offsets.has(job.offset));
+  }
+
+  /** @param {readonly QueuedShown[]} jobs @param {QueueShown | undefined} queue */
+  show(jobs, queue) {
+    this.jobs = jobs;
+    this.element.hidden = !jobs.length;
+    update(this.body, ...jobs.map((job) => this.#row(job, queue)));
+    this.select(this.selected.map((job) => job.offset));
+  }
+
+  /** @param {number[]} offsets */
+  select(offsets) {
+    this.offsets = new Set(offsets);
+    for (const box of this.body.querySelectorAll("input")) box.checked = this.offsets.has(Number(box.value));
+    this.all.checked = offsets.length > 0 && offsets.length === this.jobs.length;
+    this.all.indeterminate = offsets.length > 0 && !this.all.checked;
+    this.selectionChanged();
+  }
+
+  /** @param {number} offset */
+  #toggle(offset) {
+    if (!this.offsets.delete(offset)) this.offsets.add(offset);
+    this.select([...this.offsets]);
+  }
+
+  /** @param {QueuedShown} job @param {QueueShown | undefined} queue */
+  #row(job, queue) {
+    const { offset } = job;
+    const box = h("input", { type: "checkbox", value: offset, "aria-label": `Select job ${offset}`, change: () => this.#toggle(offset) });
+    const title = h("p", {}, h("strong", {}, `#${offset}`), " ", named(job.name), job.at_ms > 0 && h("small", {}, " · ", since(job.at_ms)));
+    const stateClass = STATE_CLASSES[/** @type {keyof typeof STATE_CLASSES} */ (job.state)];
+    return h(
+      "tr",
+      { "data-id": offset },
+      h("td", {}, h("label", { class: "tick" }, box)),
+      h("th", { scope: "row" }, title, content(job)),
+      h("td", { "data-title": "State" }, h("span", { class: stateClass }, job.state)),
+      h("td", { "data-title": "Attempts" }, count(job.deliveries ?? 0)),
+      h("td", { "data-title": "Last error" }, ...lastError(job)),
+      h("td", { "data-title": "Next run" }, nextRun(job, queue)),
+      h("td", {}, this.rowAction(job)),
+    );
+  }
+}

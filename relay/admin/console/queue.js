@@ -1,0 +1,134 @@
+/** The page of one queue: its jobs, and below them its charts and workers. */
+
+/** @import {QueueShown, WorkerPage, WorkerShown} from "./operations.js" */
+
+import { ask } from "./api.js";
+import { Chart, last, SAMPLES, STEP_MS } from "./chart.js";
+import { confirm } from "./confirm.js";
+import { action, readOnlyNotice } from "./detail.js";
+import { h, named, notify, put, update } from "./dom.js";
+import { bytes, count, duration, rate, several } from "./format.js";
+import { targetOf } from "./job_copy.js";
+import { JobBrowser } from "./jobs.js";
+import { nodeLabel } from "./nodes.js";
+import { Polled } from "./polled.js";
+
+const EACH_MS = 2000;
+const WORKERS_SHOWN = 50;
+
+/** @param {WorkerShown} worker */
+function workerRow(worker) {
+  const name = worker.worker.startsWith("$")
+    ? "inside the node"
+    : h("a", { href: `#/sessions/${encodeURIComponent(worker.worker)}` }, named(worker.user, worker.worker));
+  const notes = [worker.node && nodeLabel(worker.node), !worker.connected && "disconnected"];
+  return h(
+    "tr",
+    { "data-id": worker.worker },
+    h("td", {}, name, h("small", {}, notes.filter(Boolean).join(" · "))),
+    h("td", { class: "number" }, `${count(worker.running)} of ${count(worker.prefetch)}`),
+  );
+}
+
+/** @param {WorkerPage | undefined} page */
+function workerTable(page) {
+  if (!page?.workers.length) return [h("h2", {}, "Workers"), h("p", { class: "warn" }, "No worker consumes this queue.")];
+  const { workers, next } = page;
+  const titles = h("tr", {}, h("th", { scope: "col" }, "User"), h("th", { scope: "col", class: "number" }, "Running"));
+  return [
+    h("h2", {}, next ? `Workers, the first ${workers.length}` : `Workers (${workers.length})`),
+    h("table", { class: "small" }, h("thead", {}, titles), h("tbody", {}, ...workers.map(workerRow))),
+  ];
+}
+
+/** @param {QueueShown | undefined} queue */
+function summarize(queue) {
+  if (!queue) return ["Empty, with no workers"];
+  const facts = [several(queue.consumers, "worker"), bytes(queue.bytes), queue.oldest_ms && `oldest job: ${duration(queue.oldest_ms)}`];
+  return [queue.paused && h("strong", { class: "warn" }, "Paused: nothing is delivered · "), facts.filter(Boolean).join(" · ")];
+}
+
+export class QueuePage extends Polled {
+  /** @param {string} name @param {URLSearchParams} state */
+  constructor(name, state) {
+    super(name, EACH_MS);
+    this.name = name;
+    this.jobs = new JobBrowser(this, name, state);
+    this.search = this.jobs.search;
+    this.workers = h("section", { class: "card workers" });
+    this.depth = new Chart({
+      title: "Depth",
+      about: "all messages, even if delayed or in flight",
+      write: count,
+      least: 10,
+      lines: [{ name: "queued", now: last }],
+    });
+    this.rates = new Chart({
+      title: "Rates",
+      about: "messages per second",
+      unit: "/s",
+      write: rate,
+      least: 1,
+      lines: [{ name: "enqueued", now: last }, { name: "acknowledged", now: last }],
+    });
+    // The summary changes at every refresh, which a screen reader should not announce.
+    this.under.removeAttribute("role");
+    put(/** @type {HTMLElement} */ (this.element.querySelector("h1")), h("a", { href: "#/queues" }, "Queues"), " / ", named(name));
+    this.element.classList.add("queue");
+    const cards = h("div", { class: "cards charts more" }, this.depth.element, this.rates.element, this.workers);
+    this.element.append(readOnlyNotice() ?? "", this.jobs.element, cards);
+    void this.read();
+  }
+
+  async load() {
+    const [queue] = (await ask("queue.list", { pattern: this.name, samples: SAMPLES, limit: 1 })).queues;
+    if (this.closed) return;
+    update(this.under, ...summarize(queue));
+    this.#drawActions(queue);
+    this.depth.show([queue?.depths ?? []], STEP_MS, Date.now(), SAMPLES);
+    this.rates.show([queue?.enqueued ?? [], queue?.acked ?? []], STEP_MS, Date.now(), SAMPLES);
+    await this.jobs.refresh(queue);
+
+    const request = { queue: this.name, node: this.jobs.node.value, limit: WORKERS_SHOWN };
+    update(this.workers, ...workerTable(queue?.consumers ? await ask("queue.workers", request) : undefined));
+  }
+
+  /** @param {QueueShown | undefined} queue */
+  #drawActions(queue) {
+    const pause = queue?.paused ? action("Resume", () => void this.#resume()) : action("Pause", () => void this.#pause());
+    pause.dataset.id = "pause";
+    const push = new URLSearchParams([["what", "push"], ...Object.entries(targetOf(this.name))]);
+    update(
+      this.tools,
+      pause,
+      h("a", { class: "button", href: `#/try?${push}` }, "Enqueue a message"),
+      h("a", { class: "button", href: `#/trace?queue=${encodeURIComponent(this.name)}` }, "Trace"),
+      action("Purge …", () => void this.#purge(queue?.waiting ?? 0), { bad: true, cannot: !queue?.waiting && "Nothing is queued." }),
+    );
+  }
+
+  #pause() {
+    return this.change(() => ask("queue.pause", { queue: this.name }), `${this.name} is paused, and stays paused if the node restarts.`);
+  }
+
+  #resume() {
+    return this.change(() => ask("queue.resume", { queue: this.name }), `${this.name} was resumed.`);
+  }
+
+  /** @param {number} waiting */
+  async #purge(waiting) {
+    const consequences = [
+      `${several(waiting, "message")} will be deleted permanently, including any that consumers have not acknowledged yet.`,
+      "Dead letters are not affected.",
+    ];
+    if ((await confirm(`Purge ${this.name}?`, consequences, "Purge")) === null) return;
+    try {
+      const { messages } = await ask("queue.purge", { queue: this.name });
+      notify(`${several(messages, "message")} deleted.`);
+    } catch (error) {
+      notify(/** @type {Error} */ (error).message, true);
+    }
+    this.jobs.isLive = true;
+    await this.read();
+  }
+}
