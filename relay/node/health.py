@@ -7,6 +7,7 @@ services are queried each time it is read, so a problem disappears as soon as it
 from __future__ import annotations
 
 import copy
+import math
 import socket
 from collections import deque
 from collections.abc import Collection, Iterator
@@ -39,6 +40,9 @@ NAME_ID_DIGITS: Final = 6
 ACCESS_WARNINGS_MAX: Final = 20
 DISCONNECT_OVER_S: Final = 3.0
 """Disconnections are spread over this many seconds, so that the clients do not all reach other nodes at once."""
+STARTUP_KINDS: Final = ("majority", "catching-up", "missing-node")
+"""The kinds of problem that every node has while its cluster is starting."""
+STARTUP_S_MAX: Final = 60.0
 NO_MAJORITY: Final = "this node has no majority in its cluster; connect to another node"
 
 
@@ -58,6 +62,7 @@ class HealthService(NodeService):
         self._latest_problems: dict[str, Problem] = {}  # by kind, as of the last tick
         self._ended_problems: deque[EndedProblem] = deque(maxlen=PROBLEMS_MAX)
         self._outages = OutageTracker(node)
+        self._first_ready_s = math.inf
         self._has_disconnected_clients = False
         self._default_name = f"{socket.gethostname()}-{node[CoreService].node_id[:NAME_ID_DIGITS]}"
         # Every worker sees the same problems, so only one logs them.
@@ -144,6 +149,8 @@ class HealthService(NodeService):
     def tick(self, now_s: float) -> None:
         """React to the kinds of problem that have appeared or ended since the last tick."""
         problem_by_kind: dict[str, Problem] = {problem.kind: problem for problem in reversed(self.current_problems())}
+        if self._first_ready_s == math.inf and self.ready():
+            self._first_ready_s = now_s
         for kind, problem in problem_by_kind.items():
             if kind not in self._first_seen_s:
                 self._first_seen_s[kind] = now_s
@@ -152,12 +159,15 @@ class HealthService(NodeService):
                 self._log_problem(problem)  # There has been no warning yet.
         for kind in self._first_seen_s.keys() - problem_by_kind.keys():
             ended = self._latest_problems[kind]
-            self._record_ended(kind, ended.message, now_s - self._first_seen_s.pop(kind), unready=ended.unready)
+            started_s = self._first_seen_s.pop(kind)
+            if not self._was_part_of_start(kind, started_s, now_s):
+                self._record_ended(kind, ended.message, now_s - started_s, unready=ended.unready)
             self._problem_ended(kind)
         self._latest_problems = problem_by_kind
         if self._node.owns_data:
             for outage, duration_s in self._outages.collect_ended(now_s):
-                self._record_ended(outage.kind, outage.message, duration_s, unready=False)
+                if not self._was_part_of_start(outage.kind, now_s - duration_s, now_s):
+                    self._record_ended(outage.kind, outage.message, duration_s, unready=False)
 
         cluster = self._node.config.cluster
         if cluster is None or not cluster.disconnect_after_s or self._has_disconnected_clients:
@@ -177,6 +187,10 @@ class HealthService(NodeService):
         self._log_problem(problem)
         if problem.kind == "removed" and not self._node.is_draining:
             self._admission.draining.start(DISCONNECT_OVER_S)
+
+    def _was_part_of_start(self, kind: str, started_s: float, ended_s: float) -> bool:
+        """Return whether a problem was only the ordinary wait for the other nodes before this one was first ready."""
+        return kind in STARTUP_KINDS and started_s < self._first_ready_s and ended_s - started_s < STARTUP_S_MAX
 
     def _record_ended(self, kind: str, message: str, duration_s: float, *, unready: bool) -> None:
         now_s = self._hub.unix_time()

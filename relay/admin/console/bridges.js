@@ -28,7 +28,8 @@ const KIND = {
   title: "Bridges",
   one: "bridge",
   order: "by name",
-  empty: "No bridges are configured. See docs/integrations/brokers.md to set one up.",
+  empty: "No bridges are configured.",
+  settings: "bridges",
   read: async ({ search }, limit, after) => {
     const page = await ask("bridge.list", { search, limit, after });
     return { rows: page.bridges, next: page.next, from: page };

@@ -77,6 +77,7 @@ class ChannelDetail extends Detail {
   #publisher() {
     const editor = new BodyEditor("say", { format: "auto", value: "" });
     editor.area.rows = 2;
+    editor.area.placeholder = "Message";
     editor.area.ariaLabel = `Message to ${this.id}`;
     return h("form", { class: "say", submit: (/** @type {Event} */ event) => {
       event.preventDefault();

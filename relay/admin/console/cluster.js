@@ -12,7 +12,7 @@ import { Polled } from "./polled.js";
 import { table } from "./table.js";
 import { topology } from "./topology.js";
 
-const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. See docs/deployment/cluster.md.";
+const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. The command relay init --nodes 3 writes an example.";
 
 /** @type {Record<string, string>} */
 const BY = { redis: ", connected through Redis", bus: ", connected through a broker", mesh: ", in a mesh", workers: " (worker processes on this host)" };

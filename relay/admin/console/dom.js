@@ -97,6 +97,9 @@ export const pairs = (facts) => facts.map(([name, value]) => value !== null && h
 /** Render text between backticks as code. @param {string} text */
 export const marked = (text) => text.split(/`+/).map((each, number) => (number % 2 ? h("code", {}, each) : each));
 
+/** Link to the descriptions of some settings on the Configuration page. @param {string} path */
+export const settingsLink = (path) => h("a", { href: `#/settings?q=${path}` }, `See the settings for ${path}.`);
+
 /** Create a page's search field. @param {string} label @param {URLSearchParams} state @param {() => void} input */
 export const searchField = (label, state, input) => h("input", {
   type: "search", class: "search", placeholder: label, "aria-label": label, "aria-keyshortcuts": "/", dir: "auto", autocomplete: "off", spellcheck: "false", value: state.get("q"), input,

@@ -6,6 +6,7 @@ import { ask } from "./api.js";
 import { toWritten } from "./body.js";
 import { h, named } from "./dom.js";
 import { BodyEditor, nameIn } from "./editor.js";
+import { JsonText, sourceOf } from "./json.js";
 
 const INBOX = "$inbox.";
 
@@ -30,7 +31,9 @@ export function enqueueCopy(queue, job) {
     event.preventDefault();
     send.disabled = true;
     const target = targetOf(queue);
-    const kept = { priority: job.priority ?? 0, ordering_key: job.ordering_key, metadata: job.metadata };
+    /** @type {any} */
+    const metadata = job.metadata && new JsonText(sourceOf(job.metadata));
+    const kept = { priority: job.priority ?? 0, ordering_key: job.ordering_key, metadata };
     try {
       const level = "user" in target ? 1 : undefined;
       ({ offset } = await ask("push", { ...target, level, name: nameIn(name), ...kept, ...editor.content() }));

@@ -4,6 +4,7 @@
 
 import { h, named, update } from "./dom.js";
 import { count, dateAndTime, duration, since } from "./format.js";
+import { members, sourceOf } from "./json.js";
 import { line, whole } from "./value.js";
 
 const PREVIEW_CHARS = 200;
@@ -28,7 +29,7 @@ function content(job) {
     `priority ${job.priority ?? 0}`,
     job.expires_ms && `expires ${dateAndTime(job.expires_ms)}`,
     job.ordering_key && `ordering key ${job.ordering_key}`,
-    ...Object.entries(job.metadata ?? {}).map(([key, value]) => `${key}: ${value}`),
+    ...members(sourceOf(job.metadata ?? {})).map(([key, value]) => `${key}: ${value}`),
   ];
   const preview = h("span", { class: "line", dir: "auto" }, line(job).slice(0, PREVIEW_CHARS) || "No body");
   return h("details", {}, h("summary", {}, preview), whole(job), h("p", { class: "about" }, facts.filter(Boolean).join(" · ")));

@@ -6,7 +6,7 @@
  */
 
 import { withReadableBody } from "./body.js";
-import { h, save, searchField, toolbar, update } from "./dom.js";
+import { h, save, searchField, settingsLink, toolbar, update } from "./dom.js";
 import { count, several } from "./format.js";
 import { indented, stringify } from "./json.js";
 import { answered, nodesOf } from "./nodes.js";
@@ -56,6 +56,7 @@ const REST = 5;
  * @property {string} [many]
  * @property {string} order describes the default order, such as "newest first"
  * @property {string} empty the text for an empty list
+ * @property {string} [settings] the section of the configuration to which an empty list refers
  * @property {(asked: Asked, limit: number, after: string) => Promise<import("./rows.js").Found<Row>>} read
  * @property {(term: string) => Promise<readonly Row[]>} [find] finds exact matches, which are listed first
  * @property {(term: string) => string} [other] the text of a link that opens the search term's details if nothing matches
@@ -338,7 +339,7 @@ export class List {
     const { kind, state } = this;
     const term = state.get("q") ?? "";
     update(this.empty, this.filtered ? `No matching ${this.many}.` : kind.empty, term && kind.other
-      ? h("a", { href: this.address(term) }, kind.other(term)) : null);
+      ? h("a", { href: this.address(term) }, kind.other(term)) : null, !this.filtered && kind.settings && h("span", {}, " ", settingsLink(kind.settings)));
   }
 
   /** @param {number} shown @param {boolean} reading */

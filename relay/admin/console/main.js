@@ -12,7 +12,9 @@ import { Banner } from "./banner.js";
 import { bridges } from "./bridges.js";
 import { channels, retained } from "./channels.js";
 import { Cluster } from "./cluster.js";
-import { h, pairs, put, svg } from "./dom.js";
+import { h, put, svg } from "./dom.js";
+import { Features, OPTIONAL_PAGES } from "./features.js";
+import { showHelp } from "./help.js";
 import { keys } from "./keys.js";
 import { Log, Refusals } from "./log.js";
 import { Maintenance } from "./maintenance.js";
@@ -79,6 +81,8 @@ const THEME = "relay-console-theme";
 let page;
 /** @type {Banner | undefined} */
 let banner;
+/** @type {Features | undefined} */
+let features;
 let shown = "";
 
 /** Parse the URL into the page name, the selected item and the page's state. */
@@ -114,6 +118,15 @@ function go() {
     if (link.getAttribute("href") === `#/${place}`) link.setAttribute("aria-current", "page");
     else link.removeAttribute("aria-current");
   }
+  hideUnused();
+}
+
+/** Leave the pages of unused features out of the menu, except for the current one. */
+function hideUnused() {
+  for (const link of document.querySelectorAll("nav.places a")) {
+    const name = link.getAttribute("href")?.replace("#/", "") ?? "";
+    link.toggleAttribute("hidden", !link.hasAttribute("aria-current") && Boolean(features?.isUnused(name)));
+  }
 }
 
 /** Open, close or toggle the navigation menu on narrow screens. @param {boolean} [open] */
@@ -127,12 +140,15 @@ function leave() {
   page?.close();
   page = undefined;
   banner?.close();
+  features?.close();
 }
 
 /** Render the navigation, then the current page. */
 function enter() {
   banner?.close();
   banner = new Banner();
+  features?.close();
+  features = new Features(hideUnused);
   put(
     document.body,
     h("a", { class: "skip", href: "#main", click: (/** @type {Event} */ event) => {
@@ -160,11 +176,7 @@ function enter() {
 }
 
 function help() {
-  const dialog = h("dialog", { "aria-label": "Help", close: () => dialog.remove() }, h("form", { method: "dialog" }, h("h2", {}, "Help"), h("dl", { class: "facts" }, ...pairs([
-    ["/", "Search"], ["↑ ↓", "Move through a list"], ["← →", "Read a chart"], ["Esc", "Close the details"], ["Manual", h("code", {}, "docs/deployment/console.md")],
-  ])), h("div", { class: "answers" }, h("button", {}, "Close"))));
-  document.body.append(dialog);
-  dialog.showModal();
+  showHelp(OPTIONAL_PAGES.filter((name) => features?.isUnused(name)).map((name) => [name, PAGES[name][0]]));
 }
 
 /** Create the button that cycles through the system, light and dark themes. */

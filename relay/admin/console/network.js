@@ -90,7 +90,7 @@ class Section {
 const conversations = () => new Section({
   name: "conversations",
   title: "Peer-to-peer connections",
-  empty: "No clients are in a conversation. See docs/guides/peer-to-peer.md.",
+  empty: "No clients are in a conversation.",
   read: async (search, after) => {
     const page = await ask("direct.list", { search, after, limit: PAGE });
     return { rows: page.conversations, next: page.next, from: page };
@@ -141,7 +141,7 @@ const withHost = (url) => url.replace("://:", `://${location.hostname}:`);
 const tunnels = (close) => new Section({
   name: "tunnels",
   title: "Tunnels",
-  empty: "No tunnels are open. See docs/guides/tunnels.md.",
+  empty: "No tunnels are open. The command relay expose opens one.",
   // The operation returns all tunnels, so the cursor is a position in its reply.
   read: async (search, after) => {
     const reply = await ask("tunnel.list", {});

@@ -175,5 +175,6 @@ function share(paths) {
   const total = paths.reduce((sum, each) => sum + each.messages, 0);
   const [main] = paths.filter((each) => each.path !== "fast").sort((one, two) => two.messages - one.messages);
   const fast = paths.find((each) => each.path === "fast")?.messages ?? 0;
+  if (total && !fast) return h("span", {}, "not used", h("small", {}, ` · main reason: ${PATHS[main.path] ?? main.path}`));
   return total ? h("span", {}, `${percent(Math.floor((100 * fast) / total))} of messages`, main && h("small", {}, ` · main reason for the rest: ${PATHS[main.path] ?? main.path}`)) : "no messages";
 }

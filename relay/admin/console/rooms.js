@@ -21,7 +21,8 @@ const KIND = {
   title: "Rooms",
   one: "room",
   order: "by name",
-  empty: "No game rooms are running. See docs/guides/games.md.",
+  empty: "No game rooms are running.",
+  settings: "rooms",
   read: async ({ search, order }, limit, after) => {
     const page = await ask("room.list", { search, order: order === "players" ? order : "name", limit, after });
     return { rows: page.rooms, next: page.next, from: page };

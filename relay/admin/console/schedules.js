@@ -23,7 +23,8 @@ const KIND = {
   title: "Schedules",
   one: "schedule",
   order: "by name",
-  empty: "No schedules are configured. See docs/guides/queues.md to set one up.",
+  empty: "No schedules are configured.",
+  settings: "schedules",
   read: async ({ search }, limit, after) => {
     const page = await ask("schedule.list", { search, limit, after });
     return { rows: page.schedules, next: page.next, from: page };

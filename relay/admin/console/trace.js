@@ -45,10 +45,12 @@ export class Trace {
     /** The message count when the user expanded a row. New rows are held back so that the list does not move. */
     this.held = 0;
     const names = /** @type {What[]} */ (Object.keys(WHAT));
-    const chosen = names.find((each) => state.get(each)) ?? "channel";
-    this.what = h("select", { "aria-label": "What to trace", name: "what" }, ...names.map((each) => h("option", { value: each, selected: each === chosen }, WHAT[each])));
+    const chosen = names.find((each) => state.has(each)) ?? "";
+    /** The filter with which the rows were traced. */
+    this.filter = "";
+    this.what = h("select", { "aria-label": "What to trace", name: "what", change: () => this.#labelName() }, h("option", { value: "" }, "Everything"), ...names.map((each) => h("option", { value: each, selected: each === chosen }, WHAT[each])));
     this.name = h("input", { name: "name", value: state.get(chosen) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name or pattern", placeholder: "Name or pattern (optional)" });
-    this.search = h("input", { type: "search", class: "search", placeholder: "Filter the results", "aria-label": "Filter the results", dir: "auto", input: () => this.draw() });
+    this.search = h("input", { type: "search", class: "search", placeholder: "Filter the results", "aria-label": "Filter the results", dir: "auto", input: () => this.draw(true) });
     this.button = h("button", { class: "main" }, "Start");
     this.status = h("p", { class: "under", role: "status" }, "Choose what to trace. Tracing has no overhead while it is off.");
     this.failed = h("p", { class: "failed", role: "alert", hidden: true });
@@ -60,7 +62,15 @@ export class Trace {
         else void this.start();
       } }, this.what, this.name, this.button, h("div", { class: "seek" }, this.search)),
       this.failed, h("div", { class: "way-titles", "aria-hidden": "true" }, ...["Time", "Kind", "Name", "From", "Result", "Took"].map((each) => h("span", {}, each))), this.list);
-    if (names.some((each) => state.get(each))) void this.start();
+    this.#labelName();
+    if (chosen && this.name.checkValidity()) void this.start();
+  }
+
+  #labelName() {
+    const what = this.what.value;
+    this.name.hidden = !what;
+    this.name.required = what === "user" || what === "session";
+    this.name.placeholder = { user: "Name", session: "ID" }[what] ?? "Name or pattern (optional)";
   }
 
   close() {
@@ -80,8 +90,12 @@ export class Trace {
     const what = /** @type {What} */ (this.what.value);
     const name = nameIn(this.name);
     for (const each of Object.keys(WHAT)) this.state.delete(each);
-    if (name) this.state.set(what, name);
-    history.replaceState(null, "", `#/trace${name ? `?${this.state}` : ""}`);
+    if (what) this.state.set(what, name);
+    history.replaceState(null, "", `#/trace${what ? `?${this.state}` : ""}`);
+    if (this.filter !== `${this.state}`) {
+      Object.assign(this, { filter: `${this.state}`, rows: [], seen: 0, skipped: 0, held: 0 });
+      put(this.list);
+    }
     const under = (this.under = new AbortController());
     this.button.textContent = "Pause";
     this.button.classList.remove("main");
@@ -89,7 +103,7 @@ export class Trace {
     this.failed.hidden = true;
     this.#say();
     try {
-      await follow("trace", name ? { [what]: name } : {}, under.signal, (row) => this.take(row));
+      await follow("trace", what ? { [what]: name || "**" } : {}, under.signal, (row) => isAbout(what, row) && this.take(row));
       if (this.under === under) throw new Error("The node has ended the trace.");
     } catch (error) {
       if (this.under !== under) return;
@@ -101,7 +115,9 @@ export class Trace {
 
   /** @param {TraceShown} row */
   take(row) {
+    // A trace arrives when its message is finished, so one that began earlier may come later.
     this.rows.unshift(row);
+    this.rows.sort((one, two) => two.at_ms - one.at_ms);
     this.rows.length = Math.min(this.rows.length, ROWS_MAX);
     this.seen += 1;
     this.skipped += row.skipped ?? 0;
@@ -123,12 +139,13 @@ export class Trace {
     this.status.textContent = this.seen ? `${several(this.seen, "message")} traced${left}${late}${this.under ? "" : " · paused"}` : this.under ? "Waiting for messages …" : "Choose what to trace. Tracing has no overhead while it is off.";
   }
 
-  draw() {
+  /** @param {boolean} [always] whether to redraw the list although a row is expanded */
+  draw(always = false) {
     const reading = this.reading;
     if (reading && !this.held) this.held = this.seen;
     if (!reading) this.held = 0;
     this.#say();
-    if (reading && this.under) return;
+    if (reading && this.under && !always) return;
     const part = this.search.value.trim().toLowerCase();
     const rows = part ? this.rows.filter((row) => stringify(withReadableBody(row)).toLowerCase().includes(part)) : this.rows;
     const known = new Map([...this.list.children].map((each) => [/** @type {HTMLElement} */ (each).dataset.row, each]));
@@ -154,6 +171,9 @@ export class Trace {
     return element;
   }
 }
+
+/** The node's filter for procedures also passes other pushes with that name. @param {string} what @param {TraceShown} row */
+const isAbout = (what, row) => what !== "procedure" || !(row.queue || (row.kind === "push" && (row.to_user || row.to_session)));
 
 /** Name a message's kind. A queue both receives and delivers pushes. @param {TraceShown} row */
 const kind = (row) => (row.queue && row.kind === "push" ? (row.steps.some((each) => each.step === "sent") ? "deliver" : "enqueue") : row.kind);

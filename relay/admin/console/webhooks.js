@@ -15,7 +15,7 @@ const state = (each) => h("span", { class: each.state === "up" ? "dot" : "dot ba
 
 /** @type {Listed<WebhookShown>} */
 const KIND = {
-  path: "webhooks", title: "Webhooks", one: "webhook", order: "in configuration order", empty: "No webhooks are configured. See docs/guides/webhooks.md to set one up.",
+  path: "webhooks", title: "Webhooks", one: "webhook", order: "in configuration order", empty: "No webhooks are configured.", settings: "webhooks",
   read: async ({ search }) => {
     const part = search.toLowerCase();
     const page = await ask("webhook.list", {});

@@ -106,7 +106,20 @@ class NodeOperations:
             queues=len(admission.router.queues.registry.queues),
             resident_bytes=resident_bytes(),
             listeners=listeners,
+            features=self._features(),
         )
+
+    def _features(self) -> tuple[str, ...]:
+        config = self._hub.config
+        sections = {
+            "bridges": config.bridges,
+            "peers": self._hub.remote_nodes is not None or config.cluster is not None,
+            "rooms": config.rooms.classes,
+            "tunnels": config.tunnels is not None,
+            "turn": config.direct.turn is not None,
+            "webhooks": config.webhooks,
+        }
+        return tuple(name for name, is_configured in sections.items() if is_configured)
 
     def _statistics(self, request: AskFigures, caller: Caller) -> FiguresShown:
         if request.span == "minutes":

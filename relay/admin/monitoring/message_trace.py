@@ -203,7 +203,7 @@ class TraceSubscriber:
                 return False
         if request.queue:
             queue = name if kind in QUEUE_KINDS else message.get(kinds.QUEUE, "")
-            if not _matches_pattern(request.queue, queue):
+            if not queue or not _matches_pattern(request.queue, queue):
                 return False
 
         targets = (name, message.get(kinds.QUEUE), message.get(kinds.PROCEDURE))

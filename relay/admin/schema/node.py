@@ -68,6 +68,10 @@ class NodeShown(FromNodes, frozen=True, kw_only=True):
     queues: Annotated[int, field(11, "queues with messages or consumers", "sum")]
     resident_bytes: Annotated[int, field(12, "resident memory of the process", "sum")]
     listeners: Annotated[tuple[ListenerShown, ...], field(13, "listeners", "all")]
+    features: Annotated[
+        tuple[str, ...],
+        field(14, "which of bridges, peers, rooms, tunnels, turn and webhooks are configured; may repeat", "all"),
+    ] = ()
 
 
 class AskFigures(Request, frozen=True, kw_only=True):

@@ -95,7 +95,7 @@ class Cluster:
         process.wait()
 
     def _write_configuration(self) -> None:
-        """Write what ``relay init --nodes 3`` would, with a durable channel and a port for tunnels."""
+        """Write what ``relay init --nodes 3`` would, with a durable channel, a port for tunnels and a plugin."""
         first = self.nodes[0]
         sections = [
             generator.node_sections(first),
@@ -105,6 +105,10 @@ class Cluster:
         settings = yaml.safe_load("\n".join(sections))
         settings["channels"].append({"pattern": "orders", "history": {"kind": "durable", "messages_max": 10_000}})
         settings["tunnels"] = {"host": LOOPBACK, "interface": LOOPBACK, "quota": {"ports": [self.tunnel_port]}}
+        settings["handlers"] = {"plugins": ["relay.cli._demo.plugin:Billing"]}
+        # The plugin's failing job is retried for as long as the demo runs. A dead letter would need attention.
+        retries = {"deliveries_max": 1_000_000, "backoff_s_max": 30, "idempotency_s": 30 * 24 * 3600}
+        settings["queues"] = [{"pattern": "invoices", **retries}]
         (self.directory / "relay.yaml").write_text(yaml.safe_dump(settings, sort_keys=False), "utf-8")
 
     def _spawn(self, node: Node) -> None:

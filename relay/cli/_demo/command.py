@@ -14,7 +14,8 @@ def demo() -> None:
     """Run a temporary three-node cluster with some traffic, and print a link to its console.
 
     The clients are an MQTT sensor, an Autobahn component, a queue worker, a tunnel, two peers with a direct connection,
-    and the publisher and subscriber of a durable channel. Everything uses free ports on 127.0.0.1.
+    and the publisher and subscriber of a durable channel. A plugin runs a task on one of the nodes, and has a job that
+    keeps failing. Everything uses free ports on 127.0.0.1.
 
     Enter kills the leader, shows how the cluster recovers, and starts the node again. Ctrl-C stops the nodes and
     deletes their files.

@@ -141,6 +141,7 @@ def _print_things_to_try(cluster: Cluster, leader: Node) -> None:
     click.echo(
         "\nOpen the console; the link signs you in:\n"
         f"  {url}/console#{cluster.keys.operator}\n"
+        "Find out there why the job in the queue `invoices` fails, and enqueue a corrected copy.\n"
         "Fetch a page through the tunnel:\n"
         f"  curl http://{LOOPBACK}:{cluster.tunnel_port}/\n"
         "Ask the Autobahn component for the MQTT sensor's latest reading:\n"

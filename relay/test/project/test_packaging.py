@@ -241,6 +241,8 @@ class DemoTests(SynchronousTestCase):
     def assert_everything_works(self):
         self.assert_page_shows("cluster", ".topology .role", "leader", "voter", "voter")
         self.assert_page_shows("cluster", ".topology .link.up", "", "", "")
+        error = "NotFound: there is no customer 'anne'; the customers are: ann"
+        self.assert_page_shows("queues/invoices", ".jobs .reason", error)
         self.assert_page_shows("network", "[data-part=conversations] tbody :is(th, .state)", "ann and bob", "direct")
         self.assert_page_shows("network", "[data-part=tunnels] :is(.state, [data-title=Owner])", "laptop", "up")
 
@@ -258,6 +260,7 @@ class DemoTests(SynchronousTestCase):
         demo = self.demo
         self.tab.driver.get(demo.console_link())
         self.tab.wait(lambda: self.tab.texts("h1") == ["Overview"], TIMEOUT_S)
+        self.assert_page_shows("overview", ".attention h2", "Nothing needs attention")
         self.assert_everything_works()
         self.assertEqual(demo.bound_addresses(), {LOOPBACK_IN_PROC})
         self.assertNotIn(0, {process.stat().st_uid for process in demo.processes()})

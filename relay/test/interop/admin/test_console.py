@@ -51,6 +51,10 @@ class FileTests(SynchronousTestCase):
         links = {link for text in written for link in re.findall(r"https?://[^\s\"']+", text)}
         self.assertEqual(links, {"http://www.w3.org/2000/svg"})
 
+    def test_console_refers_to_no_file_of_the_manual(self):
+        """An installed copy does not have them."""
+        self.assertEqual([path.name for path in CONSOLE.iterdir() if "docs/" in path.read_text("utf-8")], [])
+
     def test_console_type_checks(self):
         require("npm")
         compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
@@ -399,6 +403,71 @@ class ConsoleTests(ConsoleCase):
             self.wait_for(".places [aria-current]", PLACES.get(place, place.title()))
             tab.wait(lambda: tab.texts(".failed:not([hidden])") == [] and "\u00a0" not in tab.texts(".under"))
         self.assertEqual(tab.complaints(), [])
+
+
+class MenuTests(ConsoleCase):
+    def make_config(self):
+        return CONFIG | {"tunnels": {"host": "127.0.0.1", "interface": "127.0.0.1"}}
+
+    def setUp(self):
+        super().setUp()
+        self.tab.resize(1360, 657)
+        sign_in(self.tab, self.node, "overview")
+
+    def test_unused_features_are_reached_through_help(self):
+        unused = ["Rooms", "Webhooks", "Cluster", "Bridges"]
+        self.tab.wait(lambda: self.tab.texts(".places a[hidden]") == unused)
+        self.tab.one("#help").click()
+        self.assertEqual(self.tab.texts("dialog .names a"), unused)
+        self.tab.one("dialog .names a").click()
+        self.wait_for(".places [aria-current]:not([hidden])", "Rooms")
+
+    def test_whole_menu_fits_a_low_window(self):
+        overflow = self.tab.driver.execute_script(
+            "const menu = document.querySelector('.places');"
+            "for (const link of menu.querySelectorAll('a')) link.hidden = false;"
+            "return menu.scrollHeight - menu.clientHeight"
+        )
+        self.assertEqual(overflow, 0)
+
+
+class TraceTests(ConsoleCase):
+    def trace(self, query):
+        """Start a trace of one kind. Publish, enqueue and register until it shows something, and return the names."""
+        client = Talker(self.node.stream, "ann")
+        self.addCleanup(client.close)
+        sign_in(self.tab, self.node, f"trace?{query}")
+
+        def send_everything():
+            client.ask(kind="publish", name="news")
+            client.ask(kind="push", name="mail", queue="mail")
+            client.ask(kind="register", name="price.of")
+            return len(self.tab.texts(".ways .what")) > 3
+
+        self.tab.wait(send_everything)
+        return set(self.tab.texts(".ways .what"))
+
+    def test_kind_without_a_name_shows_only_that_kind(self):
+        names = [self.trace(f"{kind}=") for kind in ("channel", "queue", "procedure")]
+        self.assertEqual(names, [{"news"}, {"mail"}, {"price.of"}])
+
+    def test_rows_are_in_the_order_of_their_times(self):
+        """The call began first, but its trace ends last."""
+        provider = Talker(self.node.stream, "till")
+        caller = Talker(self.node.stream, "ann")
+        self.addCleanup(provider.close)
+        self.addCleanup(caller.close)
+        provider.ask(kind="register", name="price.of")
+        sign_in(self.tab, self.node, "trace?user=ann")
+        self.tab.wait(lambda: caller.ask(kind="publish", name="before") and self.tab.texts(".ways .what"))
+
+        caller.tell(kind="pull", name="price.of", seq=1000)
+        call = provider.hear("pull")
+        time.sleep(0.01)  # Times are in milliseconds.
+        caller.ask(kind="publish", name="meanwhile")
+        provider.tell(kind="reply", seq=call["seq"])
+        self.tab.wait(lambda: "price.of" in self.tab.texts(".ways .what"))
+        self.assertEqual(self.tab.texts(".ways .what")[:2], ["meanwhile", "price.of"])
 
 
 class QueuePageTests(ConsoleCase):

@@ -86,14 +86,14 @@ class ClusterDispatchers:
             self.cluster.clock.advance(0)
         raise AssertionError("no answer")
 
-    def follow(self, at: int, /, **fields: str) -> tuple[list[TraceShown], Deferred[None]]:
+    def follow(self, at: int, /, caller: Caller = OPERATOR, **fields: str) -> tuple[list[TraceShown], Deferred[None]]:
         """Follow traces on node ``at``. Return a list that grows as they arrive, and a Deferred to cancel to stop."""
         received: list[TraceShown] = []
         operation = OPERATIONS["trace"]
 
         async def read() -> None:
             async with aclosing(
-                self.by_node[at].start_stream(operation, operation.request(**fields), OPERATOR)
+                self.by_node[at].start_stream(operation, operation.request(**fields), caller)
             ) as traces:
                 async for trace in traces:
                     received.append(trace)  # noqa: PERF401 - the caller reads the list while it grows

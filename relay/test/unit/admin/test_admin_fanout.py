@@ -347,6 +347,14 @@ class TraceTests(ClusterCase):
     def steps(self, trace: TraceShown) -> list[tuple[str, str, int]]:
         return [(step.node, step.step, step.count) for step in trace.steps]
 
+    def test_other_node_returns_a_verbatim_body(self):
+        body = b'{"a": 1.10, "a": 18446744073709551616}'
+        ann = self.guest(2, "ann")
+        traces = self.follow(1, caller=Caller(name="console", verbatim_bodies=True), channel="room")
+        ann.send(kinds.PUBLISH, "room", body, codec=kinds.JSON)
+        self.cluster.settle(0.1)
+        self.assertEqual([(trace.data, trace.codec) for trace in traces], [(body, "json")])
+
     def test_publish_trace_spans_all_nodes(self):
         ann, *_ = self.guest(1, "ann"), self.guest(2, "bob", "room"), self.guest(3, "eve", "room")
         for node in (1, 2, 3):

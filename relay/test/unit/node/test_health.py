@@ -33,6 +33,7 @@ from relay.test.support.fixtures.http import HttpConversation
 from relay.wire.internode import NodeInfo
 
 DISK = Problem("disk", "the disk is full", unready=True)
+MAJORITY = Problem("majority", "no majority", unready=True)
 CLOCK = Problem("clock", "the clock is 3 s ahead")
 
 
@@ -168,6 +169,22 @@ class HealthTests(SynchronousTestCase):
         self.report_at(17, CLOCK)
         (problem,) = self.successResultOf(self.list_problems()).problems
         self.assertEqual((problem.message, problem.ended_at_ms - problem.started_at_ms), ("still full", 7000))
+
+    def test_short_wait_for_a_majority_at_the_start_is_not_listed(self):
+        self.report_at(0, MAJORITY)
+        self.report_at(5)
+        self.assertEqual(self.node[HealthService].ended_problems(), ())
+
+    def test_long_wait_for_a_majority_at_the_start_is_listed(self):
+        self.report_at(0, MAJORITY)
+        self.report_at(100)
+        self.assertEqual(len(self.node[HealthService].ended_problems()), 1)
+
+    def test_short_loss_of_the_majority_is_listed(self):
+        self.report_at(0)
+        self.report_at(1, MAJORITY)
+        self.report_at(5)
+        self.assertEqual(len(self.node[HealthService].ended_problems()), 1)
 
     def test_unreachable_member_is_listed_once_it_is_back(self):
         peers = [NodeInfo(2, 1, ())]
