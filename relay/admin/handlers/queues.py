@@ -28,6 +28,7 @@ from relay.admin.schema.queues import (
     QueueShown,
 )
 from relay.core.authorization import allows_everything, is_allowed
+from relay.core.queues._job_changes import CANCEL_KEY_LABEL
 from relay.core.queues.overdue import overdue_ms
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import RelayError
@@ -197,6 +198,6 @@ def describe_queued(item: dict[str, Any], caller: Caller) -> QueuedShown:
         last_error=get("last_error", ""),
         state=get("state", ""),
         worker=get("worker", ""),
-        metadata=get("metadata", {}),
+        metadata={key: value for key, value in get("metadata", {}).items() if key != CANCEL_KEY_LABEL},
         **describe_body(b64decode(item["data"]), get("codec", kinds.RAW), caller.verbatim_bodies),
     )

@@ -144,7 +144,7 @@ def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
 
 
 def _senders_metadata(item: QueueItem) -> dict[str, str]:
-    """Return a job's metadata without the server's own entries, such as the digest of its cancel key."""
+    """Return a job's metadata without the keys that are reserved for the server."""
     try:
         metadata = decode_frame(item.frame).get(kinds.METADATA, {})
     except errors.RemoteProtocolError:
