@@ -89,7 +89,7 @@ class World:
         else:
             intruders = self.start_hosts([self.size + 1], size=self.size + self.dice.choice((1, 2)), within_s=0)
             expected = "cluster.size"
-        hosts = self.start_hosts(numbers)
+        hosts = self.start_hosts(numbers, within_s=self.dice.choice((0, LOOK_S / 2)))
         self.pass_time(FAULTS_S)
         for host in hosts + intruders:
             if host.service is None or expected not in host.service.founding.trouble:
