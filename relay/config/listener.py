@@ -41,6 +41,7 @@ PROTOCOLS: Final = (
     "websocket",
 )
 """The names of the built-in protocols, for the JSON Schema. A test compares them with ``relay.dialects.registry``."""
+SOCKET_BUFFER_BYTES_MAX: Final = 1 << 30
 EXTERNAL: Final = "external"
 """The address of a listener whose port is opened by the application that embeds the node."""
 Spoken = Annotated[str, Meta(extra_json_schema={"enum": list(PROTOCOLS)})]
@@ -165,6 +166,29 @@ class Proxies(Section, frozen=True, kw_only=True):
     hops_max: Annotated[Positive, Meta(description="longest chain of proxies that relay follows in the header")] = 8
 
 
+class SocketOptions(Section, frozen=True, kw_only=True):
+    """The kernel's buffers and TCP keep-alive for each connection of a listener. 0 keeps the system's value."""
+
+    receive_buffer_bytes: Annotated[
+        int, Meta(ge=0, le=SOCKET_BUFFER_BYTES_MAX, description="size of the receive buffer (SO_RCVBUF)")
+    ] = 0
+    send_buffer_bytes: Annotated[
+        int, Meta(ge=0, le=SOCKET_BUFFER_BYTES_MAX, description="size of the send buffer (SO_SNDBUF)")
+    ] = 0
+    keepalive_idle_s: Annotated[
+        int, Meta(ge=0, le=32_767, description="silence after which the kernel sends the first keep-alive probe")
+    ] = 0
+    keepalive_interval_s: Annotated[int, Meta(ge=0, le=32_767, description="time between keep-alive probes")] = 0
+    keepalive_probes: Annotated[
+        int, Meta(ge=0, le=127, description="unanswered probes after which the connection is closed")
+    ] = 0
+
+    @property
+    def has_keepalive(self) -> bool:
+        """Whether any setting turns keep-alive on."""
+        return bool(self.keepalive_idle_s or self.keepalive_interval_s or self.keepalive_probes)
+
+
 class Listener(Section, frozen=True, kw_only=True):
     """An address on which the node listens, with its transport, protocols and limits."""
 
@@ -242,6 +266,9 @@ class Listener(Section, frozen=True, kw_only=True):
         Slow | None, Meta(description="policy for slow receivers on this listener; replaces the node's `slow`")
     ] = None
     nodelay: Annotated[bool, Meta(description="send small packets at once (TCP_NODELAY)")] = True
+    socket: Annotated[
+        SocketOptions | None, Meta(description="buffer sizes and keep-alive of TCP and Unix connections")
+    ] = None
 
     @property
     def label(self) -> str:

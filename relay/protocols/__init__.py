@@ -14,6 +14,7 @@ Modules:
     detection, sniff, rejection: Protocol detection from the first bytes, and replies to rejected clients.
     disabled_protocols: Reports clients that ask for a protocol that the listener does not enable.
     stream, mqtt_stream, websocket, http, grpc, grpc_disabled, tunnel: Protocols that run over a byte stream.
+    socket_options: The buffer sizes and keep-alive of a listener's connections.
     peer, send_buffer, dialect_output: The object through which the core writes to a connection.
     in_process: An in-memory pipe for clients that run inside the node.
     datagram: The sockets, timers and base classes for transports over UDP.

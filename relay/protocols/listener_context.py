@@ -36,6 +36,7 @@ from relay.http.client_address import ClientAddressResolver, Headers, is_local_c
 from relay.interfaces import IAdmission
 from relay.protocols import sniff
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
+from relay.protocols.socket_options import set_socket_options
 from relay.util.addresses import AddressCounter
 from relay.util.header_filter import ForwardedHeaders, HeaderFilter
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
@@ -453,7 +454,7 @@ class SetupProtocol:
         self.connectionMade()
 
     def connectionMade(self) -> None:
-        """Start the handshake timeout and set TCP_NODELAY, if this is the connection's first step."""
+        """Start the handshake timeout and set the socket's options, if this is the connection's first step."""
         transport = self.transport
         pending = self.pending
         if pending.deadline is None:
@@ -462,6 +463,13 @@ class SetupProtocol:
             # relay's transports expose the current value. Querying the socket would cost as much as setting it.
             if not pending.unix and nodelay != getattr(transport, "nodelay", False):
                 transport.setTcpNoDelay(nodelay)
+            options = pending.listener_context.listener.socket
+            if options is not None:
+                try:
+                    set_socket_options(transport, options, is_tcp=not pending.unix)
+                except OSError as error:
+                    sentence = f"a `socket` setting has no effect ({error}); if this recurs, lower or remove it"
+                    pending.listener_context.warn("socket", sentence)
 
     def dataReceived(self, data: bytes) -> None:
         """Buffer the data and call ``process_buffer``.

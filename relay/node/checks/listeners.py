@@ -19,6 +19,7 @@ from relay.dialects.registry import ADMIN, GRPC, MQTT, PROXY, RELAY, conflicts, 
 from relay.errors import BadName, ConfigError
 from relay.node.checks.common import errors_from, has_duplicates
 from relay.node.endpoints import parse_endpoint
+from relay.protocols.listener import UNIX_KINDS
 from relay.protocols.tls import context_of
 from relay.util.extras import install_hint
 from relay.wire.names import check_name
@@ -95,6 +96,11 @@ def _check_address_kind(listener: Listener, path: str, kind: str) -> Iterator[st
     """Check that the type of the listener's address suits its transport and options."""
     if listener.reuse_port and kind not in ("tcp", "tcp6", "udp"):
         yield f"{path}.reuse_port: needs a tcp, tcp6 or udp address, not {listener.address}"
+
+    if listener.socket is not None and (kind == "udp" or listener.transport not in ("stream", "stun")):
+        yield f"{path}.socket: is for TCP and Unix sockets, not {listener.address}; remove it"
+    elif listener.socket is not None and listener.socket.has_keepalive and kind in UNIX_KINDS:
+        yield f"{path}.socket: keep-alive is for TCP, not {listener.address}; remove those settings"
 
     needs_udp = listener.transport != "stream"
     if listener.transport == "stun":

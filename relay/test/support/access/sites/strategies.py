@@ -251,6 +251,15 @@ listeners = section(
     allow=choice(*[None] * 12, [LOOPBACK], [LOOPBACK, REMOTE], [REMOTE]),
     deny=choice(*[None] * 12, [REMOTE], [REMOTE], [LOOPBACK]),
     proxies=section(trusted=mostly([LOOPBACK], None), header=mostly(None, "forwarded")),
+    socket=sometimes(
+        section(
+            receive_buffer_bytes=choice(None, 16_384),
+            send_buffer_bytes=choice(None, 16_384),
+            keepalive_idle_s=choice(None, 1),
+            keepalive_interval_s=choice(None, 1),
+            keepalive_probes=choice(None, 3),
+        )
+    ),
     websocket=section(
         origins=choice(None, [PARTNER], ["*"]),
         same_origin=mostly(None, False),
