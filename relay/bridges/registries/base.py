@@ -22,13 +22,16 @@ log = Logger(namespace="relay.bridges.registries.catalog")
 
 REPEAT_S: Final = 60.0
 WEIGHT_MAX: Final = 1_000_000
+METADATA_CHARS_MAX: Final = 512
+"""The length of a metadata value above which Consul refuses the whole entry."""
 _HOST: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,252}|[0-9A-Fa-f:.]{2,45}")
 
 
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     """One instance of a service, at ``HOST:PORT``.
 
-    A ``draining`` instance finishes its current calls, but should not be sent new ones.
+    A ``draining`` instance finishes its current calls, but should not be sent new ones. ``clients`` has the URLs
+    of a relay node's listeners by protocol. relay writes them for load balancers, and does not read them.
     """
 
     address: str
@@ -37,6 +40,7 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True):
     region: str = ""
     draining: bool = False
     environment: str = ""
+    clients: dict[str, tuple[str, ...]] | None = None
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -192,6 +196,8 @@ def record_of(instance: Instance) -> Record:
         "environment": instance.environment,
         "draining": "true" if instance.draining else "",
     }
+    for protocol, urls in (instance.clients or {}).items():
+        fields[f"clients_{re.sub(r'[^A-Za-z0-9_-]', '_', protocol)}"] = _join_within_limit(urls)
     metadata = {key: value for key, value in fields.items() if value}
     return Record(
         id=instance.address,
@@ -200,6 +206,14 @@ def record_of(instance: Instance) -> Record:
         value=msgspec.json.encode(instance),
         metadata=metadata,
     )
+
+
+def _join_within_limit(urls: Iterable[str]) -> str:
+    """Join as many URLs with commas as fit into a metadata value."""
+    text = ",".join(urls)
+    while len(text.encode()) > METADATA_CHARS_MAX:
+        text = text.rpartition(",")[0]
+    return text
 
 
 def to_instances(records: Iterable[Record]) -> list[Instance]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 from urllib.parse import urlsplit
 
+from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThreadPool
 from zope.interface import implementer
 
@@ -21,6 +23,18 @@ from relay.util.reactor_interface import IReactor
 
 RENEWALS: Final = 4
 """The number of renewals per ``ttl_s``. There are several, so that one failure does not end the registration."""
+CHANGES_POLL_S: Final = 0.25
+"""The interval at which the node checks whether its entry has to change."""
+
+
+class NodeState(Protocol):
+    """What a node's entry tells load balancers."""
+
+    def is_draining(self) -> bool:
+        """Return whether the node should get no new clients."""
+
+    def client_addresses(self, host: str) -> dict[str, tuple[str, ...]]:
+        """Return the URLs for clients by protocol, for a node that registers under the address ``host``."""
 
 
 @implementer(IRegistry)
@@ -30,12 +44,17 @@ class CatalogNodeDiscovery:
     The catalog's owner is responsible for deregistering this node.
     """
 
-    def __init__(self, section: Registry, catalog: ServiceCatalog, service: str, reactor: IReactor) -> None:
+    def __init__(
+        self, section: Registry, catalog: ServiceCatalog, service: str, state: NodeState, reactor: IReactor
+    ) -> None:
         self._section = section
         self._catalog = catalog
         self._service = service
         self._reactor = reactor
+        self._state = state
         self._host = section.host
+        self._entry: Instance | None = None  # as it was last sent
+        self._renew_at_s = -math.inf
         self._pollers: list[Poller] = []
 
     def start(self, port: int, found: Callable[[Iterable[str]], object]) -> None:
@@ -43,8 +62,9 @@ class CatalogNodeDiscovery:
         section = self._section
         self._pollers = [Poller("looking for nodes", partial(self._poll, found), section.look_s, self._reactor)]
         if port:
-            every_s = section.ttl_s / RENEWALS
-            self._pollers.append(Poller("registering this node", partial(self._register, port), every_s, self._reactor))
+            self._pollers.append(
+                Poller("registering this node", partial(self._register, port), CHANGES_POLL_S, self._reactor)
+            )
         for poller in self._pollers:
             poller.start()
 
@@ -58,19 +78,31 @@ class CatalogNodeDiscovery:
         on_addresses([instance.address for instance in instances[: self._section.instances_max]])
 
     async def _register(self, port: int) -> None:
+        """Wait until the entry has changed or is due for renewal, and send it."""
         section = self._section
         reactor = self._reactor
+        while reactor.seconds() < self._renew_at_s and self._entry in (None, self._describe(port)):
+            await deferLater(reactor, CHANGES_POLL_S)
+
+        # Both are set before the request, so that a failed one is not repeated before the next renewal.
+        self._renew_at_s = reactor.seconds() + section.ttl_s / RENEWALS
         if not self._host:
             server = servers_of(section, os.environ)[0]
             self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), find_local_address, server)
-        instance = Instance(
+        self._entry = self._describe(port)
+        await self._catalog.register(self._service, self._entry)
+
+    def _describe(self, port: int) -> Instance:
+        section = self._section
+        return Instance(
             format_host_port(self._host, port),
             section.weight,
             section.zone,
             section.region,
+            draining=self._state.is_draining(),
             environment=section.environment,
+            clients=self._state.client_addresses(self._host) or None,
         )
-        await self._catalog.register(self._service, instance)
 
 
 def find_local_address(server: str) -> str:

@@ -26,8 +26,11 @@ from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config.registry import ACCOUNT, OutsideService, Registry
 from relay.errors import ConfigError, Unavailable
 from relay.interfaces import IRegistry
+from relay.node.bridges.client_addresses import client_addresses
 from relay.node.bridges.remote_config import KEY_VALUE_CATALOGS, RemoteConfig
 from relay.node.core import CoreService
+from relay.node.health import HealthService
+from relay.node.listeners import ListenersService
 from relay.node.service import NodeService, NodeServices
 from relay.util.reactor_interface import IReactor
 
@@ -42,6 +45,7 @@ class RegistryService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         section = node.config.registry
         assert section is not None
+        self._node = node
         self._section = section
         self._reactor = reactor = node.reactor
         self._catalog = catalog = catalog_for(section, reactor)
@@ -67,7 +71,7 @@ class RegistryService(NodeService):
 
     def node_discovery(self, name: str) -> IRegistry:
         """Return the discovery backend for the mesh or cluster called ``name``."""
-        return CatalogNodeDiscovery(self._section, self._catalog, name, self._reactor)
+        return CatalogNodeDiscovery(self._section, self._catalog, name, _RegisteredState(self._node), self._reactor)
 
     def documents(self) -> DocumentCatalog:
         """Return the registry's keys. Only etcd and Consul have these."""
@@ -101,6 +105,29 @@ class RegistryService(NodeService):
         except Unavailable as error:
             log.warn("deregistering failed; the entry expires after registry.ttl_s: {error}", error=str(error))
         await self._catalog.close()
+
+
+class _RegisteredState:
+    """The ``NodeState`` of this node. It asks services that start later than the registry."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+
+    def is_draining(self) -> bool:
+        health = self._node[HealthService]
+        if not health.running:
+            return self._node.config.offline or self._node.is_draining
+        return health.state() in ("draining", "unready")  # A node that is only starting holds its clients briefly.
+
+    def client_addresses(self, host: str) -> dict[str, tuple[str, ...]]:
+        config = self._node.config
+        services = self._node[ListenersService].listening.values()
+        return client_addresses(
+            [(service.listener_context.listener, service.port()) for service in services],
+            host,
+            is_host_configured=config.registry is not None and bool(config.registry.host),
+            announced=config.addresses,
+        )
 
 
 def catalog_for(section: Registry, reactor: IReactor, account: str = ACCOUNT) -> ServiceCatalog:
