@@ -106,6 +106,10 @@ class BuiltinIntegration(Integration):
         """Like ``import_config``, but have the node run the application code that the file names."""
         raise ConfigError(f"--run-components: the configuration of {self.importer_name} has no components")
 
+    def import_with_raft(self, path: str) -> tuple[dict[str, Any], list[str]]:
+        """Like ``import_config``, but convert the other system's cluster to one that replicates its data."""
+        raise ConfigError(f"--raft: the configuration of {self.importer_name} has no cluster size to convert")
+
     def check_listener(self, listener: Listener, path: str) -> Iterable[str]:
         """Yield a message for each problem in any listener. ``path`` is its key, such as ``listeners[0]``."""
         return ()
@@ -117,6 +121,10 @@ class BuiltinIntegration(Integration):
     def warnings(self, config: Config) -> Iterable[str]:
         """Yield a message for each setting that is valid, but may have a surprising effect."""
         return ()
+
+    def trace_attributes(self, config: Config) -> dict[str, str]:
+        """Return further attributes that describe the node in its traces."""
+        return {}
 
     def datagram_protocols(self, listener: Listener) -> Iterable[str]:
         """Yield the protocols that the listener's datagram transport can carry in addition to its usual ones."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from threading import Thread
 from typing import Final
 
@@ -129,7 +129,12 @@ class SdkLogHandler(logging.Handler):
 
 
 class OtlpPipeline:
-    """A tracer with its export pipeline to one collector. ``node`` becomes the ``service.instance.id``."""
+    """A tracer with its export pipeline to one collector.
+
+    Args:
+        node: The ``service.instance.id``.
+        attributes: Further attributes that describe the node.
+    """
 
     def __init__(
         self,
@@ -139,6 +144,7 @@ class OtlpPipeline:
         node: str,
         release: str,
         proxy: EgressProxy | None = None,
+        attributes: Mapping[str, str] | None = None,
     ):
         self.exporter = Exporter(config, proxy)
         self._clock = clock
@@ -151,6 +157,7 @@ class OtlpPipeline:
         resource = Resource.create(
             {"service.name": config.service, "service.instance.id": node, "service.version": release}
         )
+        resource = Resource(attributes or {}).merge(resource)  # OTEL_RESOURCE_ATTRIBUTES takes precedence.
         # Sampling is decided in ``relay.bridges.otel.spans``, and ``close`` makes an exit handler unnecessary.
         provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False)
         provider.add_span_processor(self._processor)

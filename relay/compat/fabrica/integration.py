@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Final
 
 from relay.compat.base import BuiltinIntegration
@@ -10,7 +11,7 @@ from relay.dialects.spec import ANY, DialectSpec
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from relay.config import Listener
+    from relay.config import Config, Listener
     from relay.config.auth import Auth
     from relay.core.auth.sources import ConfiguredAuthenticator
     from relay.dialects.base import ListenerSettings
@@ -66,6 +67,16 @@ class FabricaIntegration(BuiltinIntegration):
     def guard_warnings(self, listener: Listener, path: str) -> Iterable[str]:
         if listener.janus.client_key and not listener.janus.encrypted:
             yield f"{path}.janus.client_key: is checked only in the key exchange; remove `encrypted: false`"
+
+    def warnings(self, config: Config) -> Iterable[str]:
+        from relay.compat.fabrica.variables import variable_warnings
+
+        return variable_warnings(config, os.environ)
+
+    def trace_attributes(self, config: Config) -> dict[str, str]:
+        from relay.compat.fabrica.variables import trace_attributes
+
+        return trace_attributes(config, os.environ)
 
     def authenticators(self, config: Auth, unix_time: Callable[[], float]) -> Iterable[ConfiguredAuthenticator]:
         if config.janus is not None:

@@ -29,9 +29,19 @@ BOOLEANS: Final = {"1": True, "t": True, "true": True, "0": False, "f": False, "
 """The values that Go's ``strconv.ParseBool`` accepts, in lower case."""
 
 
+def reads_fabrica_variables(config: Config) -> bool:
+    """Return whether the node serves Fabrica or Janus clients, and so takes the variables to be meant for it."""
+    return any(not PROTOCOLS.isdisjoint(listener.protocols) for listener in config.listeners)
+
+
+def first_address(addresses: str) -> str:
+    """Return the first address in the value of ``ADDRS``, because a registry's entry has only one."""
+    return addresses.partition(",")[0].strip()
+
+
 def with_fabrica_variables(config: Config, environ: Mapping[str, str]) -> Config:
     """Return ``config`` with Fabrica's variables applied. Raises ``ConfigError`` for an invalid value."""
-    if all(PROTOCOLS.isdisjoint(listener.protocols) for listener in config.listeners):
+    if not reads_fabrica_variables(config):
         return config
     offline = environ.get("OFFLINE") or "false"
     if offline.lower() not in BOOLEANS:
@@ -45,7 +55,7 @@ def _override_registry(registry: Registry, environ: Mapping[str, str]) -> Regist
     for variable, name in REGISTRY_SETTINGS.items():
         text = environ.get(variable, "")
         if variable == "ADDRS":
-            text = text.partition(",")[0].strip()  # an entry has one address
+            text = first_address(text)
         if text and getattr(registry, name) == fields[name].default:
             try:
                 registry = replace(registry, **{name: msgspec.convert(text, fields[name].type, strict=False)})

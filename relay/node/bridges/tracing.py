@@ -10,6 +10,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, Metric
 from prometheus_client.registry import Collector as MetricsCollector
 from twisted.internet.defer import Deferred, DeferredList
 
+from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.config.tracing import Tracing
 from relay.node.bridges.webhooks import WebhookService
@@ -89,7 +90,11 @@ class TracingService(NodeService):
             reactor = self._node.reactor
             process = core.node_id + self._node.process.instance_suffix
             proxy = self._node.config.egress_proxy
-            self._pipelines.append(OtlpPipeline(config, reactor, reactor, process, installed_version(), proxy))
+            attributes: dict[str, str] = {}
+            for integration in BUILTIN_INTEGRATIONS:
+                attributes |= integration.trace_attributes(self._node.config)
+            pipeline = OtlpPipeline(config, reactor, reactor, process, installed_version(), proxy, attributes)
+            self._pipelines.append(pipeline)
             self._recorder = SpanRecorder(config, self._pipelines[-1], core.hub, random.random)
             self._recorder.install()
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.compat.fabrica.variables import trace_attributes, variable_warnings
 from relay.config.loader.load import read, review
 from relay.errors import ConfigError
 
@@ -47,3 +48,34 @@ class FabricaVariableTests(SynchronousTestCase):
         for name, value in (("WEIGHT", "heavy"), ("WEIGHT", "-1"), ("OFFLINE", "maybe")):
             error = self.assertRaises(ConfigError, read, self.file(), {name: value})
             self.assertIn(f"{name}: ", str(error))
+
+
+class EffectTests(SynchronousTestCase):
+    def read(self, protocol="fabrica", **settings):
+        path = Path(self.mktemp() + ".json")
+        path.write_text(json.dumps({"listeners": [{"address": "tcp:7001", "protocols": [protocol]}], **settings}))
+        return read(str(path), VARIABLES)
+
+    def ignored(self, **settings):
+        return [warning.partition(":")[0] for warning in variable_warnings(self.read(**settings), VARIABLES)]
+
+    def test_variables_without_any_effect_are_reported(self):
+        for settings in ({}, {"registry": {"kind": "etcd"}}):
+            self.assertEqual(self.ignored(**settings), ["REGION", "ZONE", "DEPLOY_ENV", "ADDRS", "WEIGHT"])
+
+    def test_traces_use_all_but_the_weight(self):
+        self.assertEqual(self.ignored(tracing={"url": "http://127.0.0.1:4318"}), ["WEIGHT"])
+
+    def test_registry_entry_uses_all(self):
+        self.assertEqual(self.ignored(registry={"kind": "etcd"}, mesh={"secret": "s", "find": ["registry"]}), [])
+
+    def test_overridden_variable_is_reported(self):
+        registry = {"kind": "etcd", "zone": "mine"}
+        self.assertEqual(self.ignored(registry=registry, mesh={"secret": "s", "find": ["registry"]}), ["ZONE"])
+
+    def test_setting_overrides_the_variable_in_traces(self):
+        config = self.read(registry={"kind": "etcd", "zone": "mine"})
+        self.assertEqual(trace_attributes(config, VARIABLES)["cloud.availability_zone"], "mine")
+
+    def test_variables_mean_nothing_without_the_protocol(self):
+        self.assertEqual((self.ignored(protocol="relay"), trace_attributes(self.read("relay"), VARIABLES)), ([], {}))
