@@ -103,15 +103,22 @@ class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only sin
 @click.argument("server", type=_ServerChoice(sorted(_IMPORTERS)))
 @click.argument("file", type=click.Path())
 @click.option("--run-components", is_flag=True, help="Run the router's Autobahn components inside the node.")
-def import_(server: str, file: str, run_components: bool) -> None:
+@click.option("--raft", is_flag=True, help="Convert Cable's cluster to a Raft cluster instead of a mesh.")
+def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
 
     If an access rule cannot be converted, the command prints the result, names the rule, and fails.
     """
     from relay.config.imports.source_file import AccessNote
 
-    if run_components:
-        system = next((system for system in BUILTIN_INTEGRATIONS if system.importer_name == server), None)
+    system = next((system for system in BUILTIN_INTEGRATIONS if system.importer_name == server), None)
+    if raft and run_components:
+        raise click.UsageError("no server supports both --raft and --run-components")
+    if raft:
+        if system is None:
+            raise ConfigError(f"--raft: the configuration of {server} has no cluster size to convert")
+        converted, notes = system.import_with_raft(file)
+    elif run_components:
         if system is None:
             raise ConfigError(f"--run-components: the configuration of {server} has no components")
         converted, notes = system.import_with_components(file)

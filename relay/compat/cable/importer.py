@@ -15,6 +15,7 @@ from relay.config.imports.source_file import WEBSOCKET_ONLY, AccessNote, Foreign
 from relay.errors import ConfigError
 
 PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
+PEER_PORT: Final = 4567
 KIND_MAX: Final = 63
 NO_ANONYMOUS_ACCESS: Final = {"anonymous": {"enabled": False}}
 USER_KIND, GROUP_KIND = 1, 2
@@ -31,8 +32,12 @@ _ORIGINAL_DEFAULTS: Final = {
 LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}
 
 
-def convert_settings(old: ForeignConfig) -> Json:
-    """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable."""
+def convert_settings(old: ForeignConfig, *, raft: bool = False) -> Json:
+    """Return the equivalent relay configuration. Raises ``ConfigError`` if the file is not valid for Cable.
+
+    Args:
+        raft: Whether several nodes become a Raft cluster rather than a mesh.
+    """
     if not old.parts("listeners"):
         raise ConfigError("there are no listeners; is this the configuration of Cable?")
 
@@ -59,11 +64,16 @@ def convert_settings(old: ForeignConfig) -> Json:
         else:
             standby.append(listener)
 
-    for key, port, transport in (("httpPort", 1888, "http"), ("grpcPort", 1887, "grpc")):
-        listener_fields = {"name": f"api-{transport}", "address": f"tcp:{old.take(key, port)}"}
+    for key, port, transport, api in (("httpPort", 1888, "http", "HTTP"), ("grpcPort", 1887, "grpc", "gRPC")):
+        address = f"tcp:{old.take(key, port)}"
+        listener_fields = {"name": f"api-{transport}", "address": address}
+        old.notes.append(
+            f"{key if old.has(key) else 'listeners'}: api-{transport} serves Cable's {api} API at "
+            f"{address}, on all interfaces"
+        )
         # These listeners also accept Cable's clients, whose messages must not bypass the routes there.
         listeners.append(listener_fields | {"protocols": ["cable", transport], "cable": {"kinds": _drop_all()}})
-    old.notes.append("httpPort, grpcPort: back ends need a key now; `relay key api NAME --role admin` makes one")
+    old.notes.append("listeners: back ends need a key for these APIs now; `relay key api NAME --role admin` makes one")
 
     settings = _non_empty(
         listeners=listeners,
@@ -71,10 +81,11 @@ def convert_settings(old: ForeignConfig) -> Json:
         auth=_convert_auth(old, method, secret, permit),
         redis=_convert_redis(old, method, is_legacy, permit),
         bridges=bridges,
-        mesh=_convert_mesh(old),
+        **({"cluster": _convert_cluster(old)} if raft else {"mesh": _convert_mesh(old)}),
         log=_convert_log(old),
     )
     old.drop("trace", "spans go by OTLP over HTTP, to `tracing.url`")
+    old.drop("pprof", "an admin can profile any running node with `relay node profile`")
     old.drop("metrics", "Prometheus reads them at /metrics")
     old.notes += differing_defaults("Cable", _ORIGINAL_DEFAULTS, settings)
     return settings
@@ -204,7 +215,8 @@ def _convert_auth(old: ForeignConfig, method: str, secret: str, permit: Json) ->
         return {"jwt": [issuer]} | NO_ANONYMOUS_ACCESS
     if method == "pass" or (method == "static" and secret):
         clients = "any client" if method == "pass" else "any client that knows the password"
-        old.notes.append(f"auth.method: as before, {clients} may log in as any user")
+        key = "auth.method" if old.has("auth") else "listeners"
+        old.notes.append(f"{key}: as before, {clients} may log in as any user")
     elif method != "redis":
         remedy = {
             "jwt": "add the secret to this file and import it again",
@@ -247,15 +259,53 @@ def _convert_redis(old: ForeignConfig, method: str, is_legacy: bool, permit: Jso
     )
 
 
+def _take_size(old: ForeignConfig) -> tuple[str, int]:
+    """Return the key under which the file gives the number of nodes, and that number."""
+    sizes = {key: old.take(key, 1) for key in ("clusterSize", "initSize")}
+    return max(sizes.items(), key=lambda item: item[1])
+
+
+def _convert_cluster(old: ForeignConfig) -> Json:
+    size_key, size = _take_size(old)
+    if size <= 1:
+        raise ConfigError("--raft: the file describes a single node; set clusterSize or initSize, or leave out --raft")
+    port = old.take("peerPort", PEER_PORT)
+    old.notes.append(
+        f"{size_key}: the nodes 1 to {size} find each other at tcp:{port} on all interfaces, and found a Raft cluster, "
+        "with one secret in RELAY_CLUSTER_SECRET. Each needs a data directory that lasts"
+    )
+
+    node = old.take("nodeId", 0)
+    if not 1 <= node <= size:
+        node = 1
+        old.notes.append(
+            f"{'nodeId' if old.has('nodeId') else 'cluster.node'}: this file describes node 1; give each of the others "
+            f"its own number up to {size}, for example in RELAY_CLUSTER__NODE"
+        )
+    old.drop("discovery", "the nodes use multicast; for etcd see docs/integrations/service-discovery.md")
+    old.drop("peers", "the nodes use multicast; to list them, use `cluster.find`")
+    return {
+        "node": node,
+        "size": size,
+        "find": ["multicast"],
+        "listen": f"tcp:{port}",
+        "api": "auto",
+        "secret": {"env": "RELAY_CLUSTER_SECRET"},
+    }
+
+
 def _convert_mesh(old: ForeignConfig) -> Json:
-    size = max(old.take("clusterSize", 1), old.take("initSize", 1))
-    port = old.take("peerPort", 4567)
+    size_key, size = _take_size(old)
+    port = old.take("peerPort", PEER_PORT)
     old.drop("nodeId")
     if size <= 1:
         old.drop("discovery")
         return {}
 
-    old.notes.append("clusterSize: nodes find each other as a mesh, with one secret in RELAY_MESH_SECRET")
+    old.notes.append(
+        f"{size_key}: nodes find each other as a mesh, at tcp:{port} on all interfaces, with one secret in "
+        "RELAY_MESH_SECRET. A mesh has no Raft and no replication; for those, import again with --raft"
+    )
     old.drop("discovery", "a mesh uses multicast; for etcd see docs/integrations/service-discovery.md")
     old.drop("peers", "a mesh uses multicast; to list the nodes, use `mesh.find`")
     return {"secret": {"env": "RELAY_MESH_SECRET"}, "listen": f"tcp:{port}"}

@@ -83,5 +83,11 @@ class CableIntegration(BuiltinIntegration):
 
         return convert_file(path, convert_settings)
 
+    def import_with_raft(self, path: str) -> tuple[dict[str, Any], list[str]]:
+        from relay.compat.cable.importer import convert_settings
+        from relay.config.imports.source_file import convert_file
+
+        return convert_file(path, lambda old: convert_settings(old, raft=True))
+
 
 INTEGRATION: Final = CableIntegration()

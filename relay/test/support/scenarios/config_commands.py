@@ -17,9 +17,9 @@ class CommandCase(ConfigCase):
         unset = {name: None for name in os.environ if name.startswith("RELAY_")}
         return CliRunner(env={**unset, **environ}).invoke(config, arguments, input=input, standalone_mode=False)
 
-    def run_import(self, server: str, path: str) -> Result:
+    def run_import(self, server: str, path: str, *options: str) -> Result:
         """Run ``relay config import``. If it prints a result and then fails, keep the message in ``import_error``."""
-        result = self.run_command("import", server, path)
+        result = self.run_command("import", server, path, *options)
         is_incomplete = isinstance(result.exception, ConfigError) and bool(result.output)
         if result.exception is not None and not is_incomplete:
             raise result.exception

@@ -79,13 +79,13 @@ advanced: {enable_debug: true}
 
 
 class ImportTests(CommandCase):
-    def imported(self, server: str, name: str, text: str) -> tuple[Config, str]:
+    def imported(self, server: str, name: str, text: str, *options: str) -> tuple[Config, str]:
         """Import ``text``, and return the validated configuration and its comments."""
         directory = Path(self.mktemp())
         directory.mkdir()
         (directory / name).write_text(text, "utf-8")
 
-        result = self.run_import(server, str(directory / name))
+        result = self.run_import(server, str(directory / name), *options)
 
         (directory / "relay.yaml").write_text(result.output, "utf-8")
         config = config_load.read(str(directory / "relay.yaml"), {})
@@ -198,6 +198,38 @@ class ImportTests(CommandCase):
     def test_cable_cluster_becomes_mesh(self) -> None:
         text = CABLE.replace("clusterSize: 1", "clusterSize: 3").replace("enabled: true, db", "enabled: false, db")
         self.assertIsNotNone(self.imported("cable", "config.yaml", text)[0].mesh)
+
+    def test_cable_mesh_is_said_to_replicate_nothing(self) -> None:
+        _, notes = self.imported("cable", "config.yaml", CABLE_README)
+        self.assertRegex(notes, "# initSize: .* no replication; for those, import again with --raft")
+
+    def test_cable_notes_name_no_key_that_the_file_lacks(self) -> None:
+        _, notes = self.imported("cable", "config.yaml", CABLE_README)
+        for key in ("clusterSize", "httpPort", "grpcPort", "auth.method"):
+            self.assertNotIn(key, notes)
+
+    def test_cable_notes_name_the_ports_that_the_file_does_not(self) -> None:
+        _, notes = self.imported("cable", "config.yaml", CABLE_README)
+        for port in (1888, 1887, 4567):
+            self.assertRegex(notes, f"tcp:{port},? on all interfaces")
+
+    def test_cable_cluster_becomes_raft_cluster_on_request(self) -> None:
+        config, _ = self.imported("cable", "config.yaml", CABLE_README + "nodeId: 2", "--raft")
+        cluster = config.cluster
+        self.assertEqual((cluster.node, cluster.size, cluster.find, config.mesh), (2, 2, ("multicast",), None))
+
+    def test_cable_node_id_beyond_the_size_is_reported(self) -> None:
+        config, notes = self.imported("cable", "config.yaml", CABLE_README + "nodeId: 10001", "--raft")
+        self.assertEqual(config.cluster.node, 1)
+        self.assertIn("# nodeId: this file describes node 1", notes)
+
+    def test_raft_needs_a_cluster_to_convert(self) -> None:
+        for server, name, text, expected in (
+            ("cable", "a.yaml", CABLE, "describes a single node"),
+            ("due", "a.toml", DUE, "no cluster size"),
+            ("mosquitto", "a.conf", "", "no cluster size"),
+        ):
+            self.assertIn(expected, str(self.assertRaises(ConfigError, self.imported, server, name, text, "--raft")))
 
     def test_due_servers_become_listeners(self) -> None:
         config, notes = self.imported("due", "etc.toml", DUE)
