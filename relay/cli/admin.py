@@ -25,6 +25,7 @@ from relay.cli.client import connection
 from relay.cli.cluster import status, token
 from relay.cli.confirmation import require_confirmation
 from relay.cli.param_types import FiniteRange, json_object, yaml_or_file
+from relay.cli.profile import profile
 from relay.cli.raft import REMOVAL_WARNING, init
 from relay.config.loader.schema import description, strip_metadata
 
@@ -178,6 +179,7 @@ listener: Final = group("listener", "Start and stop listeners while a node runs.
 kv: Final = group("kv", "Browse keys, leases and locks, and edit application configuration.")
 logger: Final = group("logger", "Change log levels while a node runs.")
 node: Final = group("node", "Show a node's details, log, rejections and configuration.")
+node.add_command(profile)  # It replaces the generated command, which would print the compressed data.
 problem: Final = group("problem", "List recent problems that have ended.")
 procedure: Final = group("procedure", "List the procedures that clients provide.")
 proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")

@@ -26,6 +26,7 @@ from relay.admin.handlers.loggers import LoggerOperations
 from relay.admin.handlers.messages import MessageOperations
 from relay.admin.handlers.node import NodeOperations
 from relay.admin.handlers.procedures import ProcedureOperations
+from relay.admin.handlers.profiles import ProfileOperations
 from relay.admin.handlers.queues import QueueOperations
 from relay.admin.handlers.restart import RestartOperation
 from relay.admin.handlers.revocations import RevocationOperations
@@ -134,6 +135,7 @@ class AdminService(NodeService):
         self._levels = node.log_levels
         LoggerOperations(dispatcher, node.log_levels, node.reactor, hub.unix_time)
         DrainOperations(dispatcher, gate)
+        self._profiles = ProfileOperations(dispatcher, node.reactor, 0 if node.worker is None else node.worker.number)
 
         refusals = self.refusals = RejectionLog(hub.unix_time, config.api.refusals_max, hub.clock)
         hub.on_refused = refusals.request
@@ -194,6 +196,15 @@ class AdminService(NodeService):
         self._time_series.record()
         for sampler in self._samplers:
             sampler.tick(now_s)
+
+    def drain(self) -> None:
+        """End a running profile, so that its caller gets an answer and the node need not wait for it."""
+        self._profiles.finish()
+
+    def stopService(self) -> None:
+        """End a running profile, if the node stops without draining."""
+        super().stopService()
+        self._profiles.finish()
 
     def _install_guard(self, config: Config) -> None:
         self._core.hub.system_procedure_guards[PREFIX] = AnonymousLocalGuard(

@@ -115,7 +115,8 @@ class FanoutCoordinator:
 
         request = await self.resolve_node_name(request)
         local_node, nodes = self.select_nodes(operation, request)
-        pending = FanoutRequest(self._hub, self._config.nodes_timeout_s, operation, caller, handler, local_node)
+        timeout_s = self._config.nodes_timeout_s + request.expected_duration_s()
+        pending = FanoutRequest(self._hub, timeout_s, operation, caller, handler, local_node)
         answers = await pending.send_all(nodes, request)
 
         replies = _successful_replies(answers, local_node)
@@ -334,7 +335,7 @@ def _successful_replies(answers: Answers, local_node: int) -> list[Reply]:
 
     missing = list(map(str, _missing_nodes(answers)))
     error = next(answer for answer in ordered if isinstance(answer, errors.RelayError))
-    if len(answers) == 1 or not missing:
+    if len(answers) == 1 or not missing or all(isinstance(answer, errors.Conflict) for answer in ordered):
         raise error
     raise errors.NotFound(f"{error}; no answer from node {', '.join(missing)}")
 

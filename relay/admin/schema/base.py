@@ -113,6 +113,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
         """Return what a session must be allowed to do by itself, because a permission for ``$admin`` does not say."""
         return ()
 
+    def expected_duration_s(self) -> float:
+        """Return how long the operation is meant to take, which extends the wait for other nodes and workers."""
+        return 0.0
+
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
     """Base class of replies."""

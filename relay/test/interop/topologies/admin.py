@@ -310,6 +310,13 @@ async def log_level_of_another_node_changes(fleet):
 
 
 @behaviour("admin api", "exclusive")
+async def another_node_is_profiled(fleet):
+    taken = await fleet.a.api("node.profile", node=await fleet.number_of(fleet.b), seconds=0.1)
+    assert_equal(taken.get("missing", []), [])
+    assert taken["profiles"] and all(column(taken["profiles"], "data"))
+
+
+@behaviour("admin api", "exclusive")
 async def another_node_reloads_its_configuration(fleet):
     node = await fleet.number_of(fleet.b)
     config = fleet.b.node.config

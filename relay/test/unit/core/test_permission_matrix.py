@@ -578,7 +578,7 @@ ROLES = {
         token.issue cluster.transfer cluster.add cluster.promote cluster.remove node.reload listener.start listener.stop
         logger.set logger.reset drain.start drain.cancel proxy.set proxy.add proxy.drain proxy.remove proxy.rollback
         kv.groups kv.list kv.show kv.leases kv.elections kv.documents kv.document kv.save
-        tunnel.open node.restart
+        tunnel.open node.restart node.profile
     """,
 }
 """The operations by the least role that may run them."""

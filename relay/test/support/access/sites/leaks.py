@@ -7,6 +7,7 @@ import re
 import socket
 
 from relay.test.support.access.clients import HOST
+from relay.test.support.access.nodes import api_key
 from relay.test.support.access.sites.nodes import READ_KEYS
 from relay.test.support.access.sites.world import SECRET_MARKER
 from relay.test.support.polling import TIMEOUT_S
@@ -83,6 +84,9 @@ class Outputs:
             self._log_sizes[node] = len(log)
 
     def read_api(self, node):
+        for key in (*READ_KEYS.values(), api_key("acme")):
+            status, _ = self._nodes.request(node, key, "node.profile", {"seconds": 0.01})
+            assert status == 403, f"only an admin of the whole node may profile it, but {key} got status {status}"
         for key in READ_KEYS.values():
             for operation in READING_OPERATIONS:
                 _, response = self._nodes.request(node, key, operation, {})
