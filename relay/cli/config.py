@@ -103,7 +103,7 @@ class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only sin
 @click.argument("server", type=_ServerChoice(sorted(_IMPORTERS)))
 @click.argument("file", type=click.Path())
 @click.option("--run-components", is_flag=True, help="Run the router's Autobahn components inside the node.")
-@click.option("--raft", is_flag=True, help="Convert Cable's cluster to a Raft cluster instead of a mesh.")
+@click.option("--raft", is_flag=True, help="Convert a cluster with a size to a Raft cluster instead of a mesh.")
 def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
 
