@@ -40,6 +40,7 @@ INCLUDED = (
     "relay/util/monotonic_clock.py",
     "relay/util/node_ids.py",
     "relay/util/platforms.py",
+    "relay/util/socket_watcher.py",
     "relay/util/stdlib_tls.py",
     "relay/util/unix_records.py",
     "relay/wire/**/*.py",

@@ -26,7 +26,9 @@ from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
 from relay.client.transports.unix_packet import open_packet_connection
 from relay.errors import ConfigError, Unavailable
+from relay.util import platforms
 from relay.util.address_families import ATTEMPT_DELAY_S
+from relay.util.socket_watcher import SocketWatch
 from relay.util.stdlib_tls import create_tls_context
 
 __all__ = ["Client", "ClientOptions", "connect"]
@@ -147,7 +149,7 @@ def _flush_at_exit() -> None:
 def _describe_error(error: Exception) -> str:
     """Describe ``error`` with the operating system's message, because asyncio's message omits the cause."""
     if isinstance(error, ConnectionError | TimeoutError) and error.errno:
-        return os.strerror(error.errno)
+        return platforms.describe_socket_error(error)
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
@@ -164,7 +166,7 @@ class _StreamProtocol(asyncio.Protocol):
         self._adapter.opened(self._output)
 
     def data_received(self, data: bytes) -> None:
-        self._adapter.received(data)
+        self._adapter.received(bytes(data))  # On Windows, Python 3.11 passes a bytearray.
         self._output.flush()  # The responses to one read are complete, so waiting would gain nothing.
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -205,15 +207,6 @@ class _DatagramProtocol(asyncio.DatagramProtocol):
             self._transport.close()
 
 
-class _Reader:
-    def __init__(self, loop: asyncio.AbstractEventLoop, descriptor: int) -> None:
-        self._loop = loop
-        self._descriptor = descriptor
-
-    def cancel(self) -> None:
-        self._loop.remove_reader(self._descriptor)
-
-
 class AsyncioRuntime:
     """Implements ``relay.client.runtime.Runtime`` on an asyncio event loop."""
 
@@ -251,8 +244,7 @@ class AsyncioRuntime:
         return task
 
     def watch(self, descriptor: int, readable: Callable[[], None]) -> Task:
-        self._loop.add_reader(descriptor, readable)
-        return _Reader(self._loop, descriptor)
+        return SocketWatch(self._loop, descriptor, readable)
 
     async def resolve(self, host: str) -> list[str]:
         try:
@@ -276,6 +268,10 @@ class AsyncioRuntime:
         return opening
 
     async def _open_stream(self, address: Address, adapter: TransportAdapter) -> None:
+        if address.scheme.startswith("unix") and not platforms.IS_POSIX:
+            adapter.lost(platforms.NO_UNIX_SOCKETS)
+            return
+
         try:
             if address.scheme == "unix":
                 await self._loop.create_unix_connection(lambda: _StreamProtocol(adapter), address.path)

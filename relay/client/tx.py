@@ -40,6 +40,7 @@ from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
 from relay.config._server_address import ServerAddress, TlsParameters
 from relay.errors import ConfigError, Unavailable
+from relay.util import platforms
 from relay.util.client_tls import TlsContext
 from relay.util.dialer import dialer_for
 from relay.util.monotonic_clock import make_steady
@@ -258,6 +259,8 @@ class TwistedRuntime:
             opening = DatagramOpening()
             opening.task = self.spawn(self._open_datagrams(address, line, opening))
             return opening
+        if address.scheme.startswith("unix") and not platforms.IS_POSIX:
+            return self.spawn(self._refuse(line, platforms.NO_UNIX_SOCKETS))
 
         try:
             endpoint = self._create_endpoint(address)

@@ -1,7 +1,8 @@
 """The operations that differ between Linux, macOS and Windows.
 
-Nodes run on Linux and macOS. The clients and their commands also run on Windows. Each function tests for the feature
-that it needs, rather than for the name of the system.
+Where it can, a function tests for the feature that it needs, rather than for the name of the system.
+``process_limits`` and ``socket_watcher`` complete this layer. ``test_portability`` checks that other modules use it,
+unless they belong to a feature that Windows lacks.
 """
 
 from __future__ import annotations
@@ -9,17 +10,24 @@ from __future__ import annotations
 import array
 import asyncio
 import errno
+import io
 import os
+import re
 import select
 import signal
+import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
-from typing import Final
+from typing import Any, Final
+
+from relay.errors import ConfigError
 
 try:
     import fcntl
@@ -30,7 +38,10 @@ except ImportError:
 else:
     IS_POSIX = True
 
-NO_SERVER_ON_WINDOWS: Final = "a relay node cannot run on Windows; run it under WSL or in Docker"
+if sys.platform == "win32":
+    import msvcrt
+
+NO_UNIX_SOCKETS: Final = "Unix sockets are not available on Windows; use a TCP address"
 
 O_BINARY: Final[int] = getattr(os, "O_BINARY", 0)
 """Without this flag, Windows translates the line endings of a file."""
@@ -45,9 +56,35 @@ BALANCES_REUSED_PORTS: Final = sys.platform == "linux"
 """Whether ``SO_REUSEPORT`` spreads the clients over all the sockets of a port."""
 HAS_LINUX_PKTINFO: Final = sys.platform == "linux"
 """Whether ``IP_PKTINFO`` has the number and the layout that it has on Linux."""
+HAS_LINUX_SOCKET_OPTIONS: Final = sys.platform == "linux"
+"""Whether the options for which Python has no constants have the numbers that they have on Linux."""
 
 _STAT_BLOCK_BYTES: Final = 512
+_GET_GENERATION: Final = 0x80087601
+"""The ioctl FS_IOC_GETVERSION from <linux/fs.h>."""
+_POLL_PEER_CLOSED: Final = getattr(select, "POLLRDHUP", 0)
+_KEYBOARD_POLL_S: Final = 0.05
+_WINDOWS_SPECIAL_NAME: Final = re.compile(
+    r"""
+      .*[\\/:*?"<>|\x00-\x1f].*                                       # a directory, drive, stream or wildcard
+    | .*[.\ ]                                                         # Windows drops these endings
+    | (con|conin\$|conout\$|prn|aux|nul|(com|lpt)[0-9¹²³])\ *(\..*)?  # a device
+    | [^.]{1,6}~[0-9]+(\.[^.]{1,3})?                                  # a short name, such as ENV~1 for .env
+    """,
+    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+)
 _file_position_lock: Final = threading.Lock()
+
+
+def not_on_windows(feature: str) -> str:
+    """Return the error message for a feature that needs a POSIX system."""
+    return f"{feature} is not available on Windows; for that, run relay under WSL or in Docker"
+
+
+def require_posix(feature: str) -> None:
+    """Raise ``ConfigError`` on Windows."""
+    if not IS_POSIX:
+        raise ConfigError(not_on_windows(feature))
 
 
 # --- files ------------------------------------------------------------------------------------------------------------
@@ -75,6 +112,60 @@ def sync_file_data(descriptor: int) -> None:
         os.fdatasync(descriptor)
     else:
         sync_file(descriptor)
+
+
+def sync_directory(path: str | Path) -> None:
+    """Make a directory's entries survive a power cut. On Windows, which cannot open a directory, this does nothing."""
+    if not IS_POSIX:
+        return
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        sync_file(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def lock_file(descriptor: int) -> None:
+    """Lock a file until ``descriptor`` is closed. Raises ``BlockingIOError`` if it is already locked."""
+    if sys.platform == "win32":
+        try:
+            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+        except OSError as error:
+            if error.errno not in (errno.EACCES, 0):  # Wine sets no error number.
+                raise
+            raise BlockingIOError(errno.EAGAIN, "the file is locked") from error
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def inode_generation(descriptor: int) -> int:
+    """Return the number that distinguishes files which have used the same inode, or 0 if the system has none."""
+    generation = bytearray(8)
+    if IS_POSIX:
+        with suppress(OSError):
+            fcntl.ioctl(descriptor, _GET_GENERATION, generation)
+    return int.from_bytes(generation, sys.byteorder)
+
+
+def is_ordinary_file_name(name: str) -> bool:
+    """Return whether ``name``, which has no slash, can only mean the entry of that name in a directory.
+
+    On Windows, some names lead to another directory, to a device, or to a file with a different name.
+    """
+    return IS_POSIX or _WINDOWS_SPECIAL_NAME.fullmatch(name) is None
+
+
+@contextmanager
+def temporary_database_name(directory: str, prefix: str) -> Iterator[str]:
+    """Yield the name of a SQLite database that must be opened within the block, and vanishes when it is closed.
+
+    Windows cannot delete an open file. There, the name is empty, which makes SQLite manage a temporary file itself.
+    """
+    if not IS_POSIX:
+        yield ""
+        return
+    with tempfile.NamedTemporaryFile(dir=directory, prefix=prefix) as file:
+        yield file.name
 
 
 def reserve_space(descriptor: int, length: int) -> None:
@@ -121,7 +212,81 @@ def write_at(descriptor: int, data: bytes | memoryview, offset: int) -> int:
         return os.write(descriptor, data)
 
 
-# --- pipes ------------------------------------------------------------------------------------------------------------
+# --- sockets ----------------------------------------------------------------------------------------------------------
+
+
+def allow_rebinding(sock: socket.socket) -> None:
+    """Let ``sock`` bind a port whose old connections still linger.
+
+    Windows always allows that. There, the same option would let the socket take a port on which a program listens.
+    """
+    if IS_POSIX:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def message_receiver(sock: socket.socket) -> Callable[[Sequence[bytearray], int], tuple[int, list[Any], int, Any]]:
+    """Return ``sock.recvmsg_into``, or on Windows a substitute that fills one buffer and reports no ancillary data."""
+    if hasattr(sock, "recvmsg_into"):
+        return sock.recvmsg_into
+
+    def receive(buffers: Sequence[bytearray], ancillary_bytes: int) -> tuple[int, list[Any], int, Any]:
+        size, address = sock.recvfrom_into(buffers[0])
+        return size, [], 0, address
+
+    return receive
+
+
+def is_closed_by_peer(descriptor: int) -> bool:
+    """Return whether a socket has received a FIN or a reset. macOS reports only resets, and Windows neither."""
+    if not hasattr(select, "poll"):
+        return False
+    poll = select.poll()
+    poll.register(descriptor, _POLL_PEER_CLOSED)
+    return bool(poll.poll(0))
+
+
+def describe_socket_error(error: OSError) -> str:
+    """Return the operating system's message for the error's number, even if a library has replaced the message."""
+    if sys.platform == "win32":
+        import ctypes  # Imported lazily: the client needs it for nothing else.
+
+        if error.winerror:
+            return ctypes.FormatError(error.winerror)
+    return os.strerror(error.errno or 0)
+
+
+# --- pipes and terminals ----------------------------------------------------------------------------------------------
+
+
+def use_utf8_streams() -> None:
+    """Make the standard streams use UTF-8 on Windows, where files and pipes otherwise get a legacy code page."""
+    if IS_POSIX or "PYTHONIOENCODING" in os.environ:
+        return
+    for stream in (sys.stdin, sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and stream.encoding != "utf-8":
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+
+async def read_terminal_line() -> str:
+    """Wait for a line from the terminal, without blocking the event loop. Cancelling it leaves no reader behind."""
+    if sys.platform == "win32":
+        line = ""
+        while not line.endswith("\r"):
+            while not msvcrt.kbhit():  # noqa: ASYNC110 - no event loop can watch a Windows console
+                await asyncio.sleep(_KEYBOARD_POLL_S)
+            character = msvcrt.getwche()
+            line = line[:-1] if character == "\b" else line + character
+        msvcrt.putwch("\n")
+        return line
+
+    loop = asyncio.get_running_loop()
+    is_ready = asyncio.Event()
+    loop.add_reader(sys.stdin.fileno(), is_ready.set)
+    try:
+        await is_ready.wait()
+    finally:
+        loop.remove_reader(sys.stdin.fileno())
+    return sys.stdin.readline()
 
 
 def is_writable(descriptor: int) -> bool:

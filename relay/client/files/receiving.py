@@ -315,7 +315,8 @@ def _rename_without_overwrite(path: Path, final: Path) -> None:
         except OSError as error:
             if os.path.lexists(final):
                 raise errors.Conflict(f"another {final.name} has appeared at the receiver meanwhile") from None
-            if error.errno not in (errno.EPERM, errno.ENOTSUP):
+            # On Windows, a rename never overwrites, so it is safe after any error.
+            if platforms.IS_POSIX and error.errno not in (errno.EPERM, errno.ENOTSUP):
                 raise
             path.rename(final)  # The file system has no hard links (FAT, for example).
         path.unlink(missing_ok=True)

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from relay.errors import ConfigError
+from relay.util import platforms
 from relay.wire.tunnels.messages import TunnelRequest
 
 LOOPBACK: Final = "127.0.0.1"
@@ -39,6 +40,8 @@ def target_of(text: str | int) -> Target:
     """Parse ``PORT``, ``HOST:PORT``, ``unix:PATH`` or ``http://HOST[:PORT]``. Raises ``ConfigError``."""
     original = text = str(text).strip()
     if text.startswith(UNIX) and text != UNIX:
+        if not platforms.IS_POSIX:
+            raise ConfigError(f"{original}: {platforms.NO_UNIX_SOCKETS}")
         return Target(text.removeprefix(UNIX), 0)
 
     scheme, is_url, rest = text.partition("://")

@@ -15,6 +15,7 @@ from math import inf
 from typing import Any, Final
 
 from relay.client.options import DATAGRAM_BUFFER_BYTES
+from relay.util.socket_watcher import SocketWatch
 from relay.wire.tunnels.datagram_path import PROBE, PROBE_S, SILENCE_S, DatagramPath
 
 FLOWS_MAX: Final = 1024
@@ -44,16 +45,16 @@ class _Socket:
     def __init__(self, address: Place, on_datagram: Callable[[bytes], None]) -> None:
         self.used_at = time.monotonic()
         self._on_datagram = on_datagram
-        self._loop = asyncio.get_running_loop()
-        self._socket = socket.socket(address[0], socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._socket = socket.socket(address[0], socket.SOCK_DGRAM)
         try:
+            self._socket.setblocking(False)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, DATAGRAM_BUFFER_BYTES)
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, DATAGRAM_BUFFER_BYTES)
             self._socket.connect(address[1])
         except OSError:
             self._socket.close()
             raise
-        self._loop.add_reader(self._socket.fileno(), self._read)
+        self._watch = SocketWatch(asyncio.get_running_loop(), self._socket.fileno(), self._read)
 
     def send(self, data: bytes) -> None:
         self.used_at = time.monotonic()
@@ -61,7 +62,7 @@ class _Socket:
             self._socket.send(data)
 
     def close(self) -> None:
-        self._loop.remove_reader(self._socket.fileno())
+        self._watch.cancel()
         self._socket.close()
 
     def _read(self) -> None:
