@@ -20,6 +20,7 @@ from relay.config import Config
 from relay.config._redis_url import parse_redis_url
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports
+from relay.util import platforms
 
 SECRETS_DIRECTORY: Final = "relay-secrets"
 GIT_TIMEOUT_S: Final = 10
@@ -205,6 +206,6 @@ def _write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt") 
 
 def _create_private_file(path: Path, text: str) -> None:
     """Create a file that only its owner can read, because anyone who has the secret can create tokens."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | platforms.O_BINARY, 0o600)
     with open(descriptor, "w", encoding="utf-8") as file:
         file.write(text)

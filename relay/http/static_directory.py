@@ -17,6 +17,7 @@ from relay.http.message import Headers, HttpError, Request, Response
 from relay.http.response_writer import PIECE_BYTES_MAX
 from relay.http.site import Route
 from relay.http.static_memory import etag_matches
+from relay.util import platforms
 
 INDEX: Final = "index.html"
 TYPES: Final = {".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm"}
@@ -55,7 +56,7 @@ def _serve_file(directory: Path, request: Request) -> Response:
     try:
         root = directory.resolve(strict=True)
         file = root.joinpath(*segments)
-        if any(segment.startswith(".") for segment in segments):
+        if any(segment.startswith(".") or not platforms.is_ordinary_file_name(segment) for segment in segments):
             raise FileNotFoundError
         if (file / INDEX).is_file():
             if not request.path.endswith("/"):

@@ -71,7 +71,7 @@ class KnownKeys(MutableMapping[str, str]):
     def __init__(self, file: Path) -> None:
         self._file = file
         try:
-            self._keys: dict[str, str] = json.loads(file.read_text()) if file.exists() else {}
+            self._keys: dict[str, str] = json.loads(file.read_text("utf-8")) if file.exists() else {}
         except OSError as error:
             raise ConfigError(f"{file}: {error.strerror or error}") from None
         except ValueError:

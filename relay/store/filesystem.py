@@ -15,7 +15,6 @@ state of the disk is unknown (the kernel may drop the dirty pages and report suc
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 from typing import Protocol
 
@@ -95,14 +94,14 @@ class OsFile:
 
     def read(self, offset: int, length: int) -> bytes:
         """Read ``length`` bytes at ``offset``. The result is shorter only at the end of the file."""
-        data = os.pread(self._fd, length, offset)
+        data = platforms.read_at(self._fd, length, offset)
         if len(data) == length or not data:
             return data
 
         pieces = [data]  # pread returns at most 2 GiB, and less after a signal
         received = len(data)
         while received < length:
-            data = os.pread(self._fd, length - received, offset + received)
+            data = platforms.read_at(self._fd, length - received, offset + received)
             if not data:
                 break
             pieces.append(data)
@@ -111,9 +110,9 @@ class OsFile:
 
     def write(self, offset: int, data: bytes) -> None:
         """Write all of ``data`` at ``offset``."""
-        written = os.pwrite(self._fd, data, offset)
+        written = platforms.write_at(self._fd, data, offset)
         while written < len(data):
-            written += os.pwrite(self._fd, memoryview(data)[written:], offset + written)
+            written += platforms.write_at(self._fd, memoryview(data)[written:], offset + written)
 
     def zero_fill(self, length: int) -> None:
         """Reserve ``length`` bytes, so that a full disk is noticed early, then write zeros and sync in steps."""
@@ -166,26 +165,26 @@ class OsFileSystem:
 
     def create(self, path: str) -> File:
         """Create an empty file that only the current user can read and write."""
-        return OsFile(os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600))
+        return OsFile(os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | platforms.O_BINARY, 0o600))
 
     def open(self, path: str, *, writable: bool) -> File:
         """Open an existing file. Raises FileNotFoundError."""
         access = os.O_RDWR if writable else os.O_RDONLY
-        return OsFile(os.open(path, access | os.O_CLOEXEC))
+        return OsFile(os.open(path, access | platforms.O_BINARY))
 
     def lock(self, path: str) -> File:
-        """Take an exclusive flock. Raises BlockingIOError if another process holds it."""
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        """Take an exclusive lock. Raises BlockingIOError if another process holds it."""
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | platforms.O_BINARY, 0o600)
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            platforms.lock_file(fd)
         except OSError:
             os.close(fd)
             raise
         return OsFile(fd)
 
     def rename(self, old: str, new: str) -> None:
-        """Call rename(2)."""
-        os.rename(old, new)
+        """Call rename(2). On Windows, neither file may be open."""
+        os.replace(old, new)
 
     def unlink(self, path: str) -> None:
         """Call unlink(2)."""
@@ -193,8 +192,4 @@ class OsFileSystem:
 
     def sync_directory(self, path: str) -> None:
         """Call fsync(2) on the directory."""
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            platforms.sync_file(fd)
-        finally:
-            os.close(fd)
+        platforms.sync_directory(path)

@@ -15,15 +15,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import glob
 import os
-import sys
 from typing import Final
 
 import attrs
 
 from relay.store.filesystem import File, OsFileSystem
+from relay.util import platforms
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARKER_SUFFIX: Final = ".mark-"
@@ -33,11 +32,6 @@ _CONTENT: Final = "{:020} {:020} {:020} {:020} {:020}\n"
 
 The fields are the data's lineage and counter, ``RollbackMarker.checkpointed_counter``, and the marker's own inode
 number and inode generation.
-"""
-_GET_GENERATION: Final = 0x80087601
-"""The ioctl FS_IOC_GETVERSION from <linux/fs.h>.
-
-It returns a file's inode generation, which distinguishes files that have used the same inode number.
 """
 
 
@@ -117,7 +111,9 @@ class RollbackMarkers:
             self._inode = _inode(path + ".new")
             self.write(generation.counter, 0)
             self._file.sync()
+            self.close()  # Windows cannot rename an open file.
             files.rename(path + ".new", path)
+            self._file = files.open(path, writable=True)
             files.sync_directory(os.path.dirname(path) or ".")
         except OSError as error:
             if error.errno not in NO_SPACE_ERRNOS or not old_paths:
@@ -175,11 +171,8 @@ class RollbackMarkers:
 
 def _inode(path: str) -> tuple[int, int]:
     """Return the inode number and generation (0 if unsupported), which distinguish a file from its copies."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    descriptor = os.open(path, os.O_RDONLY | platforms.O_BINARY)
     try:
-        generation = bytearray(8)
-        with contextlib.suppress(OSError):
-            fcntl.ioctl(descriptor, _GET_GENERATION, generation)
-        return os.fstat(descriptor).st_ino, int.from_bytes(generation, sys.byteorder)
+        return os.fstat(descriptor).st_ino, platforms.inode_generation(descriptor)
     finally:
         os.close(descriptor)

@@ -198,7 +198,9 @@ class SharedFolder:
 
 def _open_regular_file(path: Path) -> BinaryIO:
     """Open a regular file for reading. Raise ``Denied`` for a directory, pipe or device."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    if not platforms.is_ordinary_file_name(path.name):
+        raise errors.Denied(f"{path.name} is not a plain file")
+    descriptor = platforms.open_without_following(path, os.O_RDONLY | platforms.O_NONBLOCK)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
         raise errors.Denied(f"{path.name} is not a plain file")

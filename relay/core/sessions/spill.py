@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import pickle
 import sqlite3
-import tempfile
 from collections import deque
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
+from relay.util import platforms
 from relay.util.proportional_size import with_holder_counts
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -56,8 +56,8 @@ class SpillFile:
 
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
-            with tempfile.NamedTemporaryFile(dir=self._directory, prefix="spill-") as file:
-                connection = sqlite3.connect(file.name, isolation_level=None)
+            with platforms.temporary_database_name(self._directory, "spill-") as name:
+                connection = sqlite3.connect(name, isolation_level=None)
                 connection.executescript(
                     "PRAGMA journal_mode = MEMORY; PRAGMA synchronous = OFF; PRAGMA locking_mode = EXCLUSIVE;"
                     " CREATE TABLE chunks (messages BLOB)"

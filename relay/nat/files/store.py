@@ -28,6 +28,7 @@ from relay.core.authorization import require
 from relay.core.identity import Identity
 from relay.nat.files.growing_file import GrowingFile
 from relay.nat.files.partial_file import PartialFile, check_free_space, open_regular_file, translate_disk_errors
+from relay.util import platforms
 from relay.util.atomic_write import TEMPORARY_SUFFIX, atomic_write
 from relay.wire.files import StoredFileInfo, check_file_name
 
@@ -396,7 +397,7 @@ class FileRepository:
             with translate_disk_errors():
                 descriptor = open_regular_file(self._directory / stored.record.id, os.O_RDONLY)
                 try:
-                    return os.pread(descriptor, size, offset)
+                    return platforms.read_at(descriptor, size, offset)
                 finally:
                     os.close(descriptor)
 

@@ -233,7 +233,7 @@ class LogFile:
 
     def _create(self, mode: int) -> None:
         try:
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | platforms.O_BINARY, mode)
         except FileExistsError:
             return  # Whoever created it, such as logrotate, has chosen its mode.
         try:

@@ -23,6 +23,7 @@ from typing import Final
 
 from relay.store.rollback_markers import NO_SPACE_ERRNOS
 from relay.store.sqlite.checksums import ChecksumMismatch
+from relay.util import platforms
 
 PROBE_SUFFIX: Final = ".room"
 PROBE_BYTES: Final = 65_536
@@ -87,9 +88,9 @@ def can_grow(path: str) -> bool:
     sizes = [os.stat(file_path).st_size for file_path in (path, f"{path}-wal") if os.path.exists(file_path)]
     probe_path = path + PROBE_SUFFIX
     try:
-        descriptor = os.open(probe_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        descriptor = os.open(probe_path, os.O_WRONLY | os.O_CREAT | platforms.O_BINARY, 0o600)
         try:
-            return os.pwrite(descriptor, bytes(PROBE_BYTES), max(sizes, default=0)) == PROBE_BYTES
+            return platforms.write_at(descriptor, bytes(PROBE_BYTES), max(sizes, default=0)) == PROBE_BYTES
         finally:
             os.close(descriptor)
     except OSError as error:
