@@ -25,6 +25,7 @@ from relay.node.process.main import Node, log
 from relay.node.process.reactor import choose_reactor
 from relay.node.process.restart import Launch, take_restart_state
 from relay.node.service import TICK_S
+from relay.util import platforms
 
 __all__ = ["GC_THRESHOLDS", "TICK_S", "TWISTD_LOG", "Node", "Options", "banner", "choose_reactor", "log", "makeService"]
 
@@ -126,8 +127,9 @@ def makeService(options: Options) -> Node:
     parent: Any = options.parent
     if "twisted.internet.reactor" not in sys.modules:
         choose_reactor(config.reactor)
+    platforms.use_utf8_streams()
 
-    daemon = parent is not None and not parent.get("nodaemon")
+    daemon = platforms.IS_POSIX and parent is not None and not parent.get("nodaemon")
     logfile = TWISTD_LOG if daemon else "-"
     if parent is not None and parent.get("logfile"):
         logfile = parent.get("logfile")

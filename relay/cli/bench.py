@@ -20,6 +20,7 @@ from relay.bench.workloads import NAMES, loads_for_workload
 from relay.cli.param_types import FiniteRange
 from relay.client.protocol.reconnect import parse
 from relay.errors import ConfigError
+from relay.util import platforms
 
 TRANSPORTS = ("tcp", "unix", "ws", "tls", "secure", "udp", "udps", "kcp", "quic")
 SCHEMES = ("tcp", "unix", "ws", "wss", "tls", "udp", "kcp", "quic")
@@ -116,6 +117,7 @@ def bench(
     The workloads history, recovery, queues, api, proxy, rooms, tunnel and files use only --reactor, --seconds and
     --json.
     """
+    platforms.require_posix("relay bench")
     if workload == RAFT:
         _run_raft(reactor, rounds, as_json, parameters)
         return

@@ -19,6 +19,7 @@ from relay.client.api import Client
 from relay.client.files.receiving import Incoming, Received, Receiver
 from relay.client.files.sending import send
 from relay.errors import RelayError
+from relay.util import platforms
 from relay.wire.files import STORE
 
 POLL_S: Final = 60.0
@@ -179,18 +180,14 @@ class _Inbox:
             self.limit_reached.set()
 
     async def _prompt(self, incoming: Incoming) -> bool:
-        loop = asyncio.get_running_loop()
-        input_ready = asyncio.Event()
         sender = (incoming.user or "a client without a user").translate(JSON_ESCAPES)
         async with self._prompting:
             self.bar.clear()
             self.bar.hidden = True
             question = f"{sender} sends {incoming.name} ({format_size(incoming.size)}). Accept? [y/N] "
             print(question, end="", file=sys.stderr, flush=True)
-            loop.add_reader(sys.stdin.fileno(), input_ready.set)
             try:
-                await input_ready.wait()
+                answer = await platforms.read_terminal_line()
             finally:
-                loop.remove_reader(sys.stdin.fileno())
                 self.bar.hidden = False
-            return sys.stdin.readline().strip().lower() in ("y", "yes")
+            return answer.strip().lower() in ("y", "yes")

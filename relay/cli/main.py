@@ -220,4 +220,8 @@ def _print_error(message: str, status: int) -> int:
 
 def main() -> None:
     """Run the ``relay`` console script."""
+    if sys.platform == "win32":
+        from relay.util import platforms  # Imported lazily: it loads asyncio, and --help should stay fast.
+
+        platforms.use_utf8_streams()
     sys.exit(run(sys.argv[1:]))

@@ -100,6 +100,9 @@ class Output:
         Raises the same errors as :func:`show_result`, possibly after a partial write.
         """
         if sys.stdout.isatty():
+            if not platforms.IS_POSIX:
+                show_result(False, {}, line)  # A Windows console would decode the bytes with a legacy code page.
+                return
             line = line.translate(TEXT_ESCAPES)
         data = memoryview(f"{line}\n".encode(self._encoding, "backslashreplace"))
         async with self._lock:

@@ -87,9 +87,9 @@ class ProgressBar:
 
         samples = self._samples.setdefault(progress.name, deque(maxlen=int(RATE_S / DRAW_S)))
         samples.append((now, progress.done))
-        if len(samples) == 1:
-            return 0.0
         oldest_at, oldest_done = samples[0]
+        if now == oldest_at:  # It is the first sample, or the clock is as coarse as that of Windows.
+            return 0.0
         return max(0.0, (progress.done - oldest_done) / (now - oldest_at))
 
     def clear(self) -> None:

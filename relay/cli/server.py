@@ -46,11 +46,9 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
     Ctrl-C or SIGTERM stops it gracefully, SIGHUP reloads the configuration, and SIGUSR2 restarts it. To run it as a
     daemon, or to switch to another user after opening the ports, use "twistd relay".
     """
-    if not platforms.IS_POSIX:
-        raise click.ClickException(platforms.NO_SERVER_ON_WINDOWS)
-
     arguments = [*(f"--port={port}" for port in ports), "--banner" if banner else "--no-banner", *context.args]
     if reload:
+        platforms.require_posix("--reload")
         _supervise(config, arguments)
         return
     defer_signals()
@@ -70,7 +68,8 @@ def run(context: click.Context, config: str | None, ports: tuple[str, ...], bann
         # lexists: a broken link must be reported, not replaced by the defaults, which require no authentication.
         config = DEFAULT_CONFIG if os.path.lexists(DEFAULT_CONFIG) else ""
     options = ServerOptions()
-    options.parseOptions(["--nodaemon", "--pidfile=", "relay", "--config", config, *arguments])
+    no_pid_file = ["--pidfile="] if "pidfile" in options else []  # On Windows, twistd lacks the option.
+    options.parseOptions(["--nodaemon", *no_pid_file, "relay", "--config", config, *arguments])
     runApp(options)
 
 

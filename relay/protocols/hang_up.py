@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import select
-from typing import Any, Final
+from typing import Any
 
 from twisted.protocols.policies import ProtocolWrapper
 
-_CLOSED: Final = getattr(select, "POLLRDHUP", 0)
-"""The poll event that reports a TCP FIN from the peer. It exists only on Linux; other systems report only resets."""
+from relay.util.platforms import is_closed_by_peer
 
 
 def has_hung_up(io: Any) -> bool:
@@ -22,8 +20,4 @@ def has_hung_up(io: Any) -> bool:
     if getattr(io, "takes_turns", False) and io.disconnected:
         return True  # The reactor is busy, and has not notified the protocol yet.
     descriptor = io.fileno() if hasattr(io, "fileno") else -1
-    if descriptor < 0:
-        return False
-    poll = select.poll()
-    poll.register(descriptor, _CLOSED)
-    return bool(poll.poll(0))
+    return descriptor >= 0 and is_closed_by_peer(descriptor)

@@ -13,7 +13,6 @@ import os
 import socket
 from typing import Any
 
-from twisted.internet import unix
 from twisted.internet.defer import Deferred, execute
 from twisted.internet.endpoints import AdoptedStreamServerEndpoint
 from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStreamServerEndpoint
@@ -44,6 +43,8 @@ class SystemdEndpoint:
 
     def _adopt_unix(self, factory: IProtocolFactory) -> IListeningPort:
         """Adopt a Unix socket in a Twisted reactor, without touching its file or shutting down the shared socket."""
+        from twisted.internet import unix  # Imported lazily: on Windows, it raises ImportError.
+
         port: Any = unix.Port._fromListeningDescriptor(self._reactor, self._descriptor, factory)
         port.backlog = socket.SOMAXCONN  # The port listens again, and the present backlog cannot be queried.
         leave_socket_intact(port)

@@ -17,6 +17,7 @@ from relay.backend import Backend
 from relay.config.loader.parsers import read_file
 from relay.testing import _process, watchdog
 from relay.testing.settings import environment, for_test
+from relay.util import platforms
 from relay.util.ports import free_port
 
 STOP_TIMEOUT_S: Final = 10.0
@@ -131,6 +132,8 @@ class RelayServer:
         Raises:
             StartupError: If the node exits or is not ready in time.
         """
+        if not platforms.IS_POSIX:
+            raise StartupError(platforms.not_on_windows("RelayServer"))
         if self.pid is not None:
             raise RuntimeError("the node is already running")
         try:

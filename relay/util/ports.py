@@ -7,7 +7,6 @@ prevents two processes from choosing the same port.
 
 from __future__ import annotations
 
-import fcntl
 import functools
 import os
 import random
@@ -16,6 +15,11 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
+
+from relay.util.platforms import IS_POSIX
+
+if IS_POSIX:  # ``relay bench`` imports this module before it can refuse to run on Windows.
+    import fcntl
 
 PORTS: Final = range(23_000, 32_000)
 """The ports that can be reserved.

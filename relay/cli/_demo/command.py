@@ -20,8 +20,7 @@ def demo() -> None:
     Enter kills the leader, shows how the cluster recovers, and starts the node again. Ctrl-C stops the nodes and
     deletes their files.
     """
-    if not platforms.IS_POSIX:
-        raise click.ClickException(platforms.NO_SERVER_ON_WINDOWS)
+    platforms.require_posix("the demo's cluster")
 
     # Imported lazily: it needs modules that Windows lacks, and --help should stay fast.
     from relay.cli._demo.tour import run_until_stopped

@@ -12,6 +12,7 @@ from relay.config.proxy import Outside, Pool, Proxy, Route, Table
 from relay.errors import BadName
 from relay.nat.proxy.child_process import find_executable
 from relay.nat.proxy.connectors import MAJULA_NODE, PROCEDURE, TUNNEL, UNIX
+from relay.util import platforms
 from relay.wire.names import check_name
 
 HOST_LETTERS_MAX: Final = 253
@@ -100,6 +101,8 @@ def address_problem(address: str) -> str:
     """Return an error message for an invalid backend address, or '' if it is valid."""
     rest = address.partition(":")[2]
     if address.startswith(UNIX):
+        if not platforms.IS_POSIX:
+            return platforms.NO_UNIX_SOCKETS
         is_valid_path = _UNIX.fullmatch(rest) and len(rest) <= UNIX_LETTERS_MAX
         return (
             ""

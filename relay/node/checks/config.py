@@ -33,6 +33,7 @@ from relay.node.checks.queues import check_queues, check_schedules
 from relay.node.checks.redis import check_redis
 from relay.node.checks.tracing import check_tracing
 from relay.node.checks.webhooks import check_webhooks
+from relay.node.checks.windows import check_windows
 
 _PLUGIN: Final = re.compile(r"[A-Za-z_][\w.]*:[A-Za-z_][\w.]*")
 
@@ -46,9 +47,10 @@ def check(config: Config) -> None:
 
 
 def problems(config: Config) -> list[str]:
-    """Return a message for each problem in ``config``, starting with the listeners. An empty list means it is valid."""
+    """Return a message for each problem in ``config``. An empty list means it is valid."""
     messages: list[str] = []
     checks = (
+        check_windows,
         check_listeners,
         check_anonymous,
         check_certificates,

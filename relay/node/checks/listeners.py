@@ -114,7 +114,7 @@ def _check_address_kind(listener: Listener, path: str, kind: str) -> Iterator[st
 def _is_dual_stack() -> bool:
     """Return whether IPv6 sockets also accept IPv4 connections, which is the default on Linux."""
     try:
-        return Path("/proc/sys/net/ipv6/bindv6only").read_text().strip() == "0"
+        return Path("/proc/sys/net/ipv6/bindv6only").read_text("ascii").strip() == "0"
     except OSError:
         return False
 

@@ -20,6 +20,7 @@ from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
 from relay.node.endpoints import parse_endpoint
 from relay.protocols.listener import describe_bind_error, endpoint_words
+from relay.util import platforms
 
 TRIES_MAX: Final = 100
 """How many ports to try when looking for a free one to suggest."""
@@ -132,7 +133,7 @@ def _try_bind(listener: Listener, port: int) -> OSError | None:
     try:
         with socket.socket(family, socket.SOCK_DGRAM if is_udp else socket.SOCK_STREAM) as probe:
             if not is_udp:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                platforms.allow_rebinding(probe)
             if listener.reuse_port:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             probe.bind((interface, port))

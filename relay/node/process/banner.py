@@ -13,6 +13,7 @@ from relay.config import Config, Listener
 from relay.core.auth.chain import allows_anonymous
 from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
 from relay.node.endpoints import parse_endpoint
+from relay.util.platforms import IS_POSIX
 
 ADDRESSES_MAX: Final = 12
 DEFAULT_URL: Final = "tcp://127.0.0.1:8000"
@@ -123,17 +124,21 @@ def _example_commands(config: Config, path: str) -> list[str]:
     if not urls:
         return []
 
-    lines = [] if DEFAULT_URL in urls else [f"export RELAY_URL={urls[0]}"]
+    # On Windows, the lines are for PowerShell.
+    assignment = "export {}={}" if IS_POSIX else '$env:{}="{}"'
+    lines = [] if DEFAULT_URL in urls else [assignment.format("RELAY_URL", urls[0])]
     if not allows_anonymous(config.auth) and any(jwt.secret is not None for jwt in config.auth.jwt):
-        lines.append(f"export RELAY_TOKEN=$({command} token create ann --config {path or 'relay.yaml'})")
-    lines += [f"{command} subscribe 'room.*' &", f"{command} publish room.1 hello"]
+        token = f"$({command} token create ann --config {path or 'relay.yaml'})"
+        lines.append(assignment.format("RELAY_TOKEN", token))
+    in_background = "&" if IS_POSIX else "  # in another terminal"
+    lines += [f"{command} subscribe 'room.*' {in_background}", f"{command} publish room.1 hello"]
     return [f"  {'' if number else 'try':<12} {line}" for number, line in enumerate(lines)]
 
 
 def _relay_command() -> str:
     """Return how to call the ``relay`` command of this installation from a shell."""
     if os.path.basename(sys.argv[0]) == "__main__.py":
-        return f"{shlex.quote(sys.executable)} -m relay"
+        return f"{'' if IS_POSIX else '& '}{shlex.quote(sys.executable)} -m relay"
     script = os.path.join(os.path.dirname(sys.argv[0]), "relay")
     on_path = shutil.which("relay")
     if on_path is not None and (not os.path.exists(script) or os.path.samefile(on_path, script)):

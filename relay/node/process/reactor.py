@@ -4,16 +4,25 @@ from __future__ import annotations
 
 from twisted.python import usage
 
+from relay.util import platforms
+
 
 def choose_reactor(name: str) -> None:
     """Install the reactor called ``name``.
 
-    ``auto`` selects relay's own reactor if uvloop is installed, and Twisted's default otherwise.
+    ``auto`` selects relay's own reactor if uvloop is installed, and Twisted's default otherwise. Windows has only one
+    reactor that keeps within the limit of ``select``.
 
     Raises:
         usage.UsageError: The reactor is unknown or cannot be imported.
     """
     from twisted.application.reactors import NoSuchReactor, installReactor
+
+    if not platforms.IS_POSIX:
+        from relay.node.process import windows_reactor
+
+        windows_reactor.install(platforms.SELECT_SOCKETS_MAX)
+        return
 
     if name == "auto":
         try:

@@ -28,6 +28,7 @@ from zope.interface import implementer
 from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
 from relay.protocols.datagram.reply_source import ReplyAddress, enable_packet_info, source_for_packet_info
+from relay.util import platforms
 
 log = Logger(namespace="relay.protocols.datagrams")
 
@@ -112,7 +113,7 @@ class DatagramSender:
     def __init__(self, sock: socket.socket) -> None:
         self.dropped = 0
         self._socket = sock
-        self._can_segment = _try_udp_option(sock, _UDP_SEGMENT, 0)
+        self._can_segment = _try_linux_option(sock, socket.IPPROTO_UDP, _UDP_SEGMENT, 0)
 
     def send(self, datagrams: Sequence[bytes], address: Address) -> None:
         """Send datagrams to one address. Consecutive datagrams of the same size share one system call."""
@@ -174,16 +175,15 @@ class DatagramSocket(DatagramSender):
         super().__init__(sock)
         self._reactor = reactor
         self._receive = receive
+        self._receive_message = platforms.message_receiver(sock)
         self._buffer = bytearray(DATAGRAM_BYTES_MAX)
         self._view = memoryview(self._buffer)
 
         for privileged_option, option in ((_SO_RCVBUFFORCE, socket.SO_RCVBUF), (_SO_SNDBUFFORCE, socket.SO_SNDBUF)):
-            try:
-                sock.setsockopt(socket.SOL_SOCKET, privileged_option, BUFFER_BYTES)
-            except OSError:
+            if not _try_linux_option(sock, socket.SOL_SOCKET, privileged_option, BUFFER_BYTES):
                 with suppress(OSError):
                     sock.setsockopt(socket.SOL_SOCKET, option, BUFFER_BYTES)
-        _try_udp_option(sock, _UDP_GRO, 1)
+        _try_linux_option(sock, socket.IPPROTO_UDP, _UDP_GRO, 1)
 
     @property
     def local_address(self) -> Address:
@@ -214,7 +214,7 @@ class DatagramSocket(DatagramSender):
     def doRead(self) -> None:
         """Read the waiting datagrams, up to ``READS_MAX`` reads and ``READ_BYTES_MAX`` bytes."""
         batch: Batch = []
-        receive = self._socket.recvmsg_into
+        receive = self._receive_message
         buffer = [self._buffer]
         view = self._view
         reads_left = READS_MAX
@@ -259,9 +259,11 @@ class DatagramSocket(DatagramSender):
         return "udp"
 
 
-def _try_udp_option(sock: socket.socket, option: int, value: int) -> bool:
+def _try_linux_option(sock: socket.socket, level: int, option: int, value: int) -> bool:
+    if not platforms.HAS_LINUX_SOCKET_OPTIONS:
+        return False  # The number may mean something else: 32 is SO_BROADCAST on macOS and Windows.
     try:
-        sock.setsockopt(socket.IPPROTO_UDP, option, value)
+        sock.setsockopt(level, option, value)
     except OSError:
         return False
     return True

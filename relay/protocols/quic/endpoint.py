@@ -23,6 +23,7 @@ from relay.protocols.datagram.endpoint import DatagramEndpoint
 from relay.protocols.datagram.port import DatagramPort
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.tls import TlsContexts, context_of
+from relay.util import platforms
 from relay.util.extras import install_hint
 from relay.util.reactor_interface import IReactor
 
@@ -130,8 +131,8 @@ def key_log(path: str) -> TextIO | None:
     if not path:
         return None
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | platforms.O_BINARY, 0o600)
     except OSError as error:
         raise ConfigError(f"quic.key_log: {path}: {error.strerror}") from None
     log.warn("the node writes the keys of all QUIC connections to {path}: it can be used to decrypt them", path=path)
-    return os.fdopen(descriptor, "a", buffering=1)
+    return os.fdopen(descriptor, "a", buffering=1, encoding="utf-8")

@@ -101,6 +101,6 @@ class WindowsTests(TestCase):
         await self.run_python(TRANSFER_FILE, self.node.url("tcp"), source, inbox)
         self.assertEqual((inbox / source.name).read_bytes(), source.read_bytes())
 
-    async def test_running_a_node_names_the_alternatives(self):
-        (line,) = (await self.run_python(RUN_COMMAND, "run", status=1)).splitlines()
+    async def test_demo_names_the_alternatives(self):
+        (line,) = (await self.run_python(RUN_COMMAND, "demo", status=2)).splitlines()
         self.assertIn("WSL or in Docker", line)
