@@ -1,5 +1,6 @@
 """Declares what ``pyproject.toml`` cannot: the plugin in Twisted's namespace, and the optional C extensions."""
 
+import sys
 from glob import glob
 
 from setuptools import Extension, find_packages, setup
@@ -13,14 +14,17 @@ def compiled(name: str, folder: str) -> Extension:
     return Extension(name, sorted(glob(f"{folder}/*.c")), depends=headers, extra_compile_args=flags, optional=True)
 
 
+EXTENSIONS = [
+    compiled("relay.wire._plain", "relay/wire"),
+    compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
+    compiled("relay.reactor._sending", "relay/reactor"),
+]
+
 setup(
     # With package_dir set, an editable install adds this directory to sys.path instead of using an import hook.
     # ``twisted.plugin`` needs that to find ``twisted/plugins/relay_plugin.py`` in a checkout.
     package_dir={"": "."},
-    ext_modules=[
-        compiled("relay.wire._plain", "relay/wire"),
-        compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
-        compiled("relay.reactor._sending", "relay/reactor"),
-    ],
+    # The extensions are written for GCC or Clang, and for POSIX sockets.
+    ext_modules=[] if sys.platform == "win32" else EXTENSIONS,
     packages=[*find_packages(include=["relay", "relay.*"]), "twisted.plugins"],
 )
