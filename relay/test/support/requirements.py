@@ -163,6 +163,10 @@ REQUIREMENTS = {
     "node": Requirement("Node.js 20.10 or later", lambda: _version_at_least((20, 10), "node", "--version"), "nodejs"),
     "npm": _program("npm", "npm", after=("node",)),
     "uvloop": Requirement("uvloop", lambda: importlib.util.find_spec("uvloop"), hint="pip install uvloop"),
+    "wine": _program("wine", "wine wine64", "wineserver", label="Wine"),
+    "mingw-ld": Requirement(
+        "a linker for Windows DLLs", lambda: "i386pep" in (_output("ld", "-V") or "") and _which("ld"), "binutils"
+    ),
     # Browsers.
     "chromium": _program("chromium", "chromium chromium-driver fonts-dejavu-core", "chromedriver", label="Chromium"),
     "chromedriver": _program("chromedriver", "chromium-driver", after=("chromium",)),

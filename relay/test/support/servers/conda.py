@@ -11,19 +11,21 @@ from relay.test.support.paths import BENCH
 from relay.test.support.requirements import require
 
 
-def conda_prefix(package: str) -> Path:
+def conda_prefix(package: str, platform: str = "") -> Path:
     """Return the directory that ``package`` (``name=version``) is installed in, downloading it on first use.
 
-    Other processes wait for the download.
+    ``platform`` names another system than this one, such as ``win-64``. Other processes wait for the download.
     """
     micromamba = require("micromamba")
-    prefix = BENCH / ".build" / "conda" / package.replace("=", "-")
+    prefix = BENCH / ".build" / "conda" / f"{package}={platform}".strip("=").replace("=", "-")
     prefix.parent.mkdir(parents=True, exist_ok=True)
     with prefix.with_name(f"{prefix.name}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (prefix / "done").exists():
             shutil.rmtree(prefix, ignore_errors=True)
             create = [micromamba, "create", "--quiet", "--yes", "--prefix", str(prefix), "--channel", "conda-forge"]
+            if platform:
+                create += ["--platform", platform]
             result = subprocess.run([*create, package], capture_output=True, text=True, check=False)
             if result.returncode:
                 raise RuntimeError(f"micromamba did not install {package}:\n{result.stderr[-4000:]}")
