@@ -215,7 +215,9 @@ class HttpBridgeEndpoint:
             fields[kinds.AUDIENCE] = audience
 
         session = InternalSession(self._hub, self._identity)
-        flags = kinds.NO_ECHO | (kinds.RETAINED if options.retain else 0)
+        flags = kinds.RETAINED if options.retain else 0
+        if self._is_exact:
+            flags |= kinds.NO_ECHO  # Otherwise an authorizer would be told ``exclude_me: false``.
         message = Message(kinds.PUBLISH, name, body, codec, flags, SEQ, fields)
         await self._authorize(session, AccessRequest("publish", "channel", name), message)
         reply = await _request(session, self._router.channels.publish, message)

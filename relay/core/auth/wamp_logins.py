@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 ANONYMOUS: Final = "anonymous"
 APPROVED_GUEST: Final = "anonymous-approved"
 """The kind of source for the anonymous clients that an authenticator procedure has approved."""
-CLAIMED_BYTES_MAX: Final = 16_384
-"""The largest ``authextra`` that a session keeps. Its client need not have logged in."""
+CLAIMED_BYTES_MAX: Final = 4096
+"""The largest ``authextra`` that a session keeps. A guest can send it, and a login cookie outlives the session."""
 
 
 def record_wamp_login(identity: Identity, hello: Hello, peer: IPeer) -> Identity:
