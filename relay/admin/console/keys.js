@@ -130,7 +130,7 @@ class LockDetail extends Detail {
       ["Candidate", lock.holder.value ? named(lock.holder.candidate) : null],
       ["Fencing token", lock.token],
       ["Lease", leaseLink(state, lock.holder.lease)],
-      ["Ends unless renewed in", duration(lock.holder.ttl_ms)],
+      ["Lifetime per renewal", duration(lock.holder.ttl_ms)],
     ]);
     const names = lock.waiting.map((candidate) => named(nameOf(candidate)));
     this.part(this.waiting, [
@@ -173,7 +173,7 @@ class LeaseDetail extends Detail {
     if (this.closed) return;
     const [lease] = page.leases;
     if (!lease) throw new Error("This lease has ended.");
-    this.show([["Ends unless renewed in", duration(lease.ttl_ms)]]);
+    this.show([["Lifetime per renewal", duration(lease.ttl_ms)]]);
     const links = lease.keys.map((key) => keyLink(state, key));
     this.part(this.keys, [
       h("h3", {}, "Ends with it"),
