@@ -7,7 +7,7 @@ from typing import Final
 
 from relay.config import Listener
 from relay.config.addresses import format_host_port
-from relay.dialects.registry import ADMIN, RELAY
+from relay.dialects.registry import ADMIN, RELAY, on_streams, on_websocket
 from relay.node.endpoints import parse_endpoint
 from relay.util.addresses import is_loopback
 
@@ -50,6 +50,9 @@ def _url_for(listener: Listener, protocol: str, address: str) -> str:
         return f"{listener.transport}://{address}"
     if protocol in ("http", "grpc", "proxy"):
         return f"{'https' if has_tls else 'http'}://{address}"
-    if "websocket" in listener.protocols and (protocol == "websocket" or listener.websocket.required):
-        return f"{'wss' if has_tls else 'ws'}://{address}{listener.websocket.path}"
-    return f"{'tls' if has_tls else 'tcp'}://{address}"
+    is_direct = on_streams([protocol]) and not listener.websocket.required
+    if is_direct or "websocket" not in listener.protocols:
+        return f"{'tls' if has_tls else 'tcp'}://{address}"
+
+    own_paths = (spec.path for spec in on_websocket([protocol]) if spec.protocol == protocol and spec.path)
+    return f"{'wss' if has_tls else 'ws'}://{address}{next(own_paths, listener.websocket.path)}"

@@ -26,7 +26,11 @@ class AddressTests(SynchronousTestCase):
 
     def test_protocol_that_needs_websocket_has_its_url(self):
         urls = urls_of("tcp:80", "mqtt", "websocket", websocket=WebSocket(required=True))
-        self.assertEqual(urls["mqtt"], ("ws://192.0.2.1:80/ws",))
+        self.assertEqual(urls["mqtt"], ("ws://192.0.2.1:80/mqtt",))
+
+    def test_protocol_with_its_own_websocket_path_has_that(self):
+        urls = urls_of("tcp:80", "centrifuge", "websocket")
+        self.assertEqual(urls["centrifuge"], ("ws://192.0.2.1:80/connection/websocket",))
 
     def test_datagram_transport_is_the_scheme(self):
         self.assertEqual(urls_of("udp:0.0.0.0:7", transport="kcp", host="::2"), {"relay": ("kcp://[::2]:7",)})
