@@ -100,9 +100,6 @@ class SiteNodes(Nodes):
 
     def configure(self, site):
         site = json.loads(json.dumps(site).replace(APPLICATION_URL, self.application.url))
-        if self._python != sys.executable:  # Version 0.5 has no such setting.
-            for listener in site["listeners"].values():
-                listener.pop("socket", None)
         for node in self._nodes:
             self._set(node, settings_with_addresses(site, node.ports))
         self._apply()
