@@ -10,6 +10,7 @@ from relay.admin.monitoring.chart_archive import Event, Source
 from relay.admin.monitoring.chart_file import ChartFile
 from relay.admin.monitoring.chart_recorder import ChartRecorder, Peers, new_token
 from relay.admin.monitoring.timeseries import read_sample
+from relay.errors import Cancelled
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.health import HealthService
@@ -65,7 +66,10 @@ class ChartService(NodeService):
     def tick(self, now_s: float) -> None:
         """Record a sample, and save it."""
         self._watch_leader()
-        self.recorder.tick(read_sample(self._admission))
+        sample = read_sample(self._admission)
+        # A call that its own caller cancels is not a rejection. A node that waits for a lock does that all the time.
+        cancelled = self._admission.hub.metrics.errors.get(Cancelled.label, 0)
+        self.recorder.tick(sample._replace(errors=sample.errors - cancelled))
         if self._file is not None:
             self._file.tick(self.recorder.archive)
 

@@ -71,7 +71,7 @@ export class Cluster extends Polled {
     const successors = (group) => found.nodes.filter((each) => each.up && each.node !== group.leader && group.voters.includes(each.node));
     return table("groups", found.groups, [
       ["Raft group", "", (each) => h("span", { class: "cell" }, each.group)],
-      ["Data", "wide", (each) => (each.slots ? several(each.slots, "slot") : "keys")],
+      ["Data", "wide", (each) => (each.slots ? several(each.slots, "slot") : each.key_group ? `keys: ${each.key_group}` : "keys")],
       ["Leader", "", (each) => nodeName(each.leader) || h("span", { class: "bad" }, "none")],
       ["Voters", "wide", (each) => each.voters.join(", ")],
       ["Committed", "number wide", (each) => count(committed(each, views))],

@@ -7,7 +7,7 @@
  * Browsers do not send the fragment (after #) to any server.
  */
 
-import { authEvents, Problem, restoreLogin, signIn, signOut, SITE_LOGIN, who } from "./api.js";
+import { authEvents, may, Problem, restoreLogin, signIn, signOut, SITE_LOGIN, who } from "./api.js";
 import { Banner } from "./banner.js";
 import { bridges } from "./bridges.js";
 import { channels, retained } from "./channels.js";
@@ -121,11 +121,12 @@ function go() {
   hideUnused();
 }
 
-/** Leave the pages of unused features out of the menu, except for the current one. */
+/** Leave the pages that are unused, or closed to this login, out of the menu, except for the current one. */
 function hideUnused() {
   for (const link of document.querySelectorAll("nav.places a")) {
     const name = link.getAttribute("href")?.replace("#/", "") ?? "";
-    link.toggleAttribute("hidden", !link.hasAttribute("aria-current") && Boolean(features?.isUnused(name)));
+    const isUseless = features?.isUnused(name) || (name === "keys" && !may("admin"));
+    link.toggleAttribute("hidden", isUseless && !link.hasAttribute("aria-current"));
   }
 }
 

@@ -22,7 +22,7 @@ class AskCharts(Request, frozen=True, kw_only=True):
 class Series(Reply, frozen=True, kw_only=True):
     """The values of one figure."""
 
-    figure: Annotated[str, field(1, "the name of a series in `node.figures`, such as `sessions`")]
+    figure: Annotated[str, field(1, "the name of a series in `node.figures`; here, `errors` excludes cancelled calls")]
     values: Annotated[tuple[float, ...], field(2, "oldest first; the sum over the nodes, or for `lag_ms` the greatest")]
 
 

@@ -16,7 +16,13 @@ from relay.admin.monitoring.chart_file import FILE_NAME, SAVE_EVERY_TICKS, Chart
 from relay.admin.monitoring.chart_recorder import ChartRecorder, Peers, new_token
 from relay.admin.monitoring.timeseries import Sample
 from relay.admin.schema.charts import CHARTS, AskCharts
+from relay.config import Config
 from relay.errors import NotFound
+from relay.node.assembly import service_classes
+from relay.node.charts import ChartService
+from relay.node.core import CoreService
+from relay.node.service import NodeServices
+from relay.test.support.fixtures.core import Core
 
 START_S = 1_800_000_000
 IDLE = Sample._make([0] * len(Sample._fields))
@@ -206,6 +212,19 @@ class SingleProcessTests(ChartCase):
         self.process.recorder.archive.advance(self.now_s + 2 * 86_400)
         archive = self.process.recorder.archive
         self.assertEqual([(each.runs, each.totals) for each in (archive.seconds, archive.minutes)], [({}, {})] * 2)
+
+
+class ServiceTests(SynchronousTestCase):
+    def test_cancelled_call_is_not_a_rejection(self):
+        config = Config(data=self.mktemp())
+        node = NodeServices(config, Core().clock, service_classes(config))
+        hub = node[CoreService].hub
+        charts = node[ChartService]
+        samples = []
+        self.patch(charts.recorder, "tick", samples.append)
+        hub.metrics.errors.update({"cancelled": 5, "denied": 2})
+        charts.tick(0)
+        self.assertEqual([sample.errors for sample in samples], [2])
 
 
 class FileTests(ChartCase):
