@@ -39,6 +39,9 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.core.gate")
 
 STOPPING: Final = "the node is stopping"
+PAUSE_REASON: Final = "stopping"
+WRITES_S_MAX: Final = 1.0
+"""How long a connection without calls stays for the acknowledgements of its writes to a store."""
 
 
 @attrs.define(eq=False)
@@ -48,6 +51,7 @@ class _HeldConnection:
     Attributes:
         close: Sends the goodbye frame, and closes the connection.
         calls: The calls that it had at its turn, or None while earlier frames are waiting for a hook or a store.
+        paused_s: Since when it has not been read, so that its writes can finish.
     """
 
     connection: Connection
@@ -55,6 +59,7 @@ class _HeldConnection:
     close: Callable[[], None]
     migrates: bool
     calls: list[PendingCall] | None = None
+    paused_s: float | None = None
 
 
 class CallDrain:
@@ -174,7 +179,7 @@ class CallDrain:
         if not held.connection.is_closed:
             # A migration needs time of its own, in which the session's calls can still finish.
             deadline_s = self.deadline_s - (self._hub.config.timing.handover_s if held.migrates else 0.0)
-            if self._hub.clock.seconds() < deadline_s and self._must_stay(held):
+            if self._hub.clock.seconds() < deadline_s and (self._must_stay(held) or self._finishes_writes(held)):
                 return False
             if not held.migrates and self._running(session.outgoing_calls.values()):
                 log.warn("{session!r} is closed with unanswered calls (timing.handover_max_s)", session=session)
@@ -200,7 +205,20 @@ class CallDrain:
         if not is_needed_provider and not self._calls_of(session):
             return False
 
+        if held.paused_s is not None:  # It has become needed again, so its replies must be read.
+            held.paused_s = None
+            held.connection.peer.resume(PAUSE_REASON)
         self._refuse_new_calls(session)
         if not may_be_called:
             self._router.procedures.withdraw(session)
         return True
+
+    def _finishes_writes(self, held: _HeldConnection) -> bool:
+        """Return whether the session's writes to a store are about to be acknowledged. If so, read no more of them."""
+        if held.migrates or held.session not in self._router.sequencer.backlogs:
+            return False
+        now_s = self._hub.clock.seconds()
+        if held.paused_s is None:
+            held.paused_s = now_s
+            held.connection.peer.pause(PAUSE_REASON)
+        return now_s < held.paused_s + WRITES_S_MAX

@@ -99,6 +99,8 @@ class WorkerProcess:
         CollectionScheduler(self._reactor).start()
 
     def _serve(self, _: None) -> None:
+        if self._draining:
+            return  # It would only turn away the connections that wait for its successor.
         self._ready = True
         self._configure()
         self._channel.send(ControlMessage("up"))

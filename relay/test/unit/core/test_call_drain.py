@@ -4,8 +4,8 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.config import Config, Timing
-from relay.core.sessions.call_drain import CallDrain
+from relay.config import ChannelHistory, ChannelRule, Config, Timing
+from relay.core.sessions.call_drain import WRITES_S_MAX, CallDrain
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.procedures import error_code_of, receive_call
 from relay.wire import kinds
@@ -194,3 +194,23 @@ class HookTests(CallDrainCase):
         self.handler.calls[0].reply(b"done", kinds.RAW)
         self.assert_closes(self.caller)
         self.assertEqual(self.caller.reply_to(seq).body, b"done")
+
+
+class WriteTests(SynchronousTestCase):
+    def setUp(self):
+        rule = ChannelRule(pattern="kept", history=ChannelHistory(kind="durable"))
+        self.core = Core(Config(channels=(rule,)))
+        self.publisher = self.core.connect("ann")
+        self.seq = self.publisher.send(kinds.PUBLISH, "kept", b"1")
+        self.core.gate.drain()
+
+    def test_publication_that_is_being_stored_is_acknowledged(self):
+        self.core.pass_time(0.5)
+        self.core.store()
+        self.core.pass_time(0.1)
+        self.assertEqual(self.publisher.reply_to(self.seq).kind, kinds.REPLY)
+        self.assertIsNotNone(self.publisher.peer.closed)
+
+    def test_stalled_store_delays_the_goodbye_only_briefly(self):
+        self.core.pass_time(WRITES_S_MAX + 0.1)
+        self.assertIsNotNone(self.publisher.peer.closed)
