@@ -4,6 +4,7 @@ import base64
 import contextlib
 import json
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -16,6 +17,7 @@ from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.testing._process import responds_ok
 from relay.util.ports import free_port
 
 CROSSBAR = "crossbar==26.10.1"
@@ -167,6 +169,8 @@ def _create_nodes(topology, cleanup):
 
 
 def _start_together(nodes):
-    """Start the nodes at once, because those of a cluster are ready only when they have found each other."""
+    """Start the nodes, and wait until they report no problem, such as a cluster that is still being founded."""
     with ThreadPoolExecutor() as pool:
         list(pool.map(NodeProcess.start, nodes))
+    for node in nodes:
+        node.wait_until(partial(responds_ok, node.web, "/readyz"))
