@@ -150,7 +150,8 @@ class ListenersService(NodeService, MultiService):
         kept = []
         for described in self.describe_sockets():
             service = self.listening[described.label]
-            sockets = self._node.process.keep_sockets(service.listener_context.listener) or [service.keep_socket()]
+            workers_sockets = self._node.process.keep_sockets(service.listener_context.listener)
+            sockets: list[socket | None] = [*workers_sockets] if workers_sockets else [service.keep_socket()]
             descriptors = tuple(sock.detach() for sock in sockets if sock is not None)
             if descriptors:
                 kept.append(msgspec.structs.replace(described, descriptors=descriptors))

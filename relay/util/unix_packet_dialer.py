@@ -25,7 +25,7 @@ class _Client(unix.Client):
 
 
 class _Connector(unix.Connector):
-    def _makeTransport(self) -> _Client:
+    def _makeTransport(self) -> Any:
         return _Client(self.address, self, self.reactor)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
 
@@ -37,10 +37,10 @@ class _PacketSockets:
 
     def connectUNIX(self, address: str, factory: Any, timeout: float, checkPID: bool) -> _Connector:
         connector = _Connector(address, factory, timeout, self._reactor, checkPID)  # type: ignore[no-untyped-call]  # as above
-        connector.connect()  # type: ignore[no-untyped-call]  # as above
+        connector.connect()
         return connector
 
 
 def packet_endpoint(reactor: Any, path: str, timeout_s: float) -> UNIXClientEndpoint:
     """Return an endpoint that connects to the socket at ``path``."""
-    return UNIXClientEndpoint(_PacketSockets(reactor), path, timeout_s)  # type: ignore[no-untyped-call]  # as above
+    return UNIXClientEndpoint(_PacketSockets(reactor), path, timeout_s)
