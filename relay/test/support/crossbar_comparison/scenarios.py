@@ -18,7 +18,7 @@ from relay.test.support.crossbar_comparison.clients import (
 )
 from relay.test.support.crossbar_comparison.routers import BODY_BYTES_MAX, PARTNER, PASSWORD, PUBLIC_KEY, SALTING
 from relay.test.support.crossbar_comparison.transcript import Transcript, describe_error, describe_message
-from relay.test.support.polling import TIMEOUT_S
+from relay.test.support.polling import TIMEOUT_S, wait_until
 from relay.test.support.samples import wamp_codes as codes
 
 UNKNOWN_ID = 7
@@ -86,6 +86,7 @@ class Scenarios:
         self.transcript = Transcript()
         self._ports = ports
         self._cleanup = cleanup
+        self.await_storage()
         self.backend = self.join("backend", near=True)
         self.provide(self.backend, "auth.authenticate", authenticate)
         self.provide(self.backend, "auth.authorize", authorize)
@@ -99,6 +100,14 @@ class Scenarios:
         client = Client(RawSocketTransport(port) if transport == "rawsocket" else WebSocketTransport(port, headers))
         self._cleanup.callback(client.transport.close)
         return client
+
+    def await_storage(self):
+        """Wait until an event can be retained. A new cluster may count as ready before that."""
+        client = self.connect()
+        client.log_in(["ticket"], "backend")
+        options = {"acknowledge": True, "retain": True}
+        wait_until(lambda: client.ask(codes.PUBLISH, options, "app.kept", [1])[0] == codes.PUBLISHED)
+        client.leave()
 
     def join(self, user, name="", near=False):
         client = self.connect(near=near)
