@@ -246,7 +246,8 @@ class Scene:
         new.start()
         await self.ask_leader(others, "member_add", new.node)
         await self.ask_leader(others, "member_promote", new.node)
-        await self.ask_leader(others, "member_remove", node.node)
+        # The new voter leads no group yet, so the others may hand this one to it.
+        await self.ask_leader([*others, new.node], "member_remove", node.node)
         cluster.voters = {*others, new.node}
         await cluster.leader()
         until = time.monotonic() + WAIT_S
