@@ -40,6 +40,7 @@ from relay.errors import ConfigError, Refused, RelayError
 from relay.interfaces import INode, IPeer
 from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.error_log import ErrorKind, ErrorLog
 from relay.util.plugin_runner import EAGER, PluginRunner, asyncio_advice, runner_for
 from relay.util.start_gate import NO_GATES, StartGate, StartGates
 from relay.wire import kinds
@@ -76,7 +77,7 @@ Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 class PluginHook:
     """Wraps one hook of one plugin to time it, count its errors and convert them to ``RelayError``."""
 
-    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "label", "sees_in_process", "start_gate")
+    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "error_log", "label", "sees_in_process", "start_gate")
 
     def __init__(
         self,
@@ -88,6 +89,8 @@ class PluginHook:
     ) -> None:
         self._start = runner.start
         self.label = label
+        self.error_log: ErrorLog | None = None
+        """Where the hook's errors are kept for operators. It is None for a built-in plugin."""
         self.sees_in_process = False
         """Whether the hook also runs for in-process sessions."""
         self.start_gate: StartGate | None = None
@@ -157,6 +160,10 @@ class PluginHook:
 
     def _error_for_client(self, error: BaseException) -> RelayError:
         """Return the error to send to the client. Must be called while ``error`` is being handled."""
+        # A ``RelayError`` from an awaited hook is its answer to the client, not a fault.
+        if self.error_log is not None and not (self._is_awaited and isinstance(error, RelayError)):
+            plugin, _, hook = self.label.partition(".")
+            self.error_log.record(plugin, ErrorKind.HOOK, hook, error)
         if isinstance(error, RelayError):
             self._timer.errors[self.label] += 1
             return error
@@ -228,13 +235,16 @@ class Hooks:
         slow_operation_ms: int = 100,
         plugins: Iterable[Any] = (),
         start_gates: StartGates = NO_GATES,
+        error_log: ErrorLog | None = None,
     ) -> None:
         # Plugins are typed as Any because all their hooks are optional (see IRelayPlugin).
         self._clock = clock
         self._start_gates = start_gates
+        self._error_log = error_log
         self._timer = CallTimer(clock, slow_operation_ms)
         self._tick_loops: list[LoopingCall] = []
         self._built_in_ids: set[int] = set()
+        self._started_ids: set[int] = set()
         self._background: set[Deferred[Any]] = set()
         self._ticking: set[PluginHook] = set()
         self.seconds = self._timer.seconds
@@ -299,9 +309,12 @@ class Hooks:
                 await self._call_if_defined(plugin, "start", node)
             except APPLICATION_EXCEPTIONS as error:
                 log.failure("the plugin {name} failed to start", name=plugin.name)
+                if self._error_log is not None and not isinstance(error, CancelledError):
+                    self._error_log.record(plugin.name, ErrorKind.START, "start", error)
                 await self._stop_plugins(self._plugins[:number])
                 advice = asyncio_advice(error)
                 raise ConfigError(f"the plugin {plugin.name} failed to start: {error}{advice}") from error
+            self._started_ids.add(id(plugin))
             if id(plugin) in self._start_gates:
                 self._start_gates[id(plugin)].open()
 
@@ -313,6 +326,10 @@ class Hooks:
                 tick_loop.clock = self._clock
                 tick_loop.start(plugin.tick_s, now=False)
                 self._tick_loops.append(tick_loop)
+
+    def has_started(self, plugin: Any) -> bool:
+        """Return whether the ``start`` of ``plugin`` has succeeded."""
+        return id(plugin) in self._started_ids
 
     async def stop(self) -> None:
         """Cancel running hooks, then stop all plugins in reverse order."""
@@ -360,6 +377,7 @@ class Hooks:
             else:
                 steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns, runner))
             steps[-1].sees_in_process = id(plugin) in self._built_in_ids
+            steps[-1].error_log = None if id(plugin) in self._built_in_ids else self._error_log
             steps[-1].start_gate = self._start_gates.get(id(plugin))
         return steps
 

@@ -46,6 +46,7 @@ from relay.errors import Cancelled, ConfigError, InternalError, NoProvider, Rela
 from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder
 from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.error_log import ErrorKind, ErrorLog
 from relay.util.plugin_runner import EAGER, PluginRunner, runner_for
 from relay.util.plugin_runner import use_asyncio as use_asyncio
 from relay.util.start_gate import NO_GATES, StartGate, StartGates
@@ -158,7 +159,7 @@ catch ``GeneratorExit`` too.
 class Method:
     """A handler method together with the decoder for its arguments."""
 
-    __slots__ = ("arguments", "function", "label", "start", "start_gate", "stream", "takes_context", "where")
+    __slots__ = ("arguments", "function", "label", "plugin", "start", "start_gate", "stream", "takes_context", "where")
 
     def __init__(
         self,
@@ -166,7 +167,9 @@ class Method:
         built_in: bool = False,
         runner: PluginRunner = EAGER,
         start_gate: StartGate | None = None,
+        plugin: str = "",
     ) -> None:
+        self.plugin = plugin
         self.start = runner.start
         self.start_gate = start_gate
         self.label = found.names[0] or "**"
@@ -253,9 +256,13 @@ class Application:
         seconds: Time spent, by route.
         errors: Number of unexpected exceptions, by route.
         plugin_by_procedure: The name of the plugin that answers calls to each name.
+        plugin_by_handler: The name of the plugin that each handler object belongs to, by the object's ``id``.
     """
 
-    def __init__(self, node: INode, config: Handlers, clock: IReactorTime, metrics: Metrics) -> None:
+    def __init__(
+        self, node: INode, config: Handlers, clock: IReactorTime, metrics: Metrics, error_log: ErrorLog | None = None
+    ) -> None:
+        self._error_log = error_log
         self.node = node
         self.clock = clock
         self._running_max = config.running_max
@@ -267,6 +274,7 @@ class Application:
         self._stopping = False
         self._keeps_built_in = False
         self.plugin_by_procedure: dict[str, str] = {}
+        self.plugin_by_handler: dict[int, str] = {}
         self.calls = metrics.handler_calls
         self.seconds = metrics.handler_seconds
         self.errors = self._timer.errors
@@ -284,7 +292,8 @@ class Application:
                 plugin_name = getattr(plugin, "name", type(plugin).__name__)
                 for instance in plugin.routes():
                     for spec in routes_of(instance, getattr(instance, "prefix", "")):
-                        self._add_route(spec, runner=runner, start_gate=start_gates.get(id(plugin)))
+                        self._add_route(spec, runner=runner, start_gate=start_gates.get(id(plugin)), plugin=plugin_name)
+                        self.plugin_by_handler[id(instance)] = plugin_name
                         if spec.pull and not spec.unknown:
                             self.plugin_by_procedure |= dict.fromkeys(spec.names, plugin_name)
 
@@ -312,9 +321,14 @@ class Application:
         self._add_route(spec, built_in=True)
 
     def _add_route(
-        self, spec: RouteSpec, built_in: bool = False, runner: PluginRunner = EAGER, start_gate: StartGate | None = None
+        self,
+        spec: RouteSpec,
+        built_in: bool = False,
+        runner: PluginRunner = EAGER,
+        start_gate: StartGate | None = None,
+        plugin: str = "",
     ) -> None:
-        method = Method(spec, built_in, runner, start_gate)
+        method = Method(spec, built_in, runner, start_gate, plugin)
         table = self._unknown_routes if spec.unknown else self._routes
         for name in spec.names:
             if name not in table:
@@ -332,6 +346,15 @@ class Application:
     def providers(self) -> dict[str, ILocalProvider]:
         """Return all routes by name."""
         return dict(self._routes)
+
+    def names_of(self, plugin: str) -> set[str]:
+        """Return the names for which a plugin handles calls or pushes. An ``@unknown`` handler has a pattern."""
+        patterns = {f"{prefix}.**".lstrip("."): route for prefix, route in self._unknown_routes.items()}
+        return {
+            name
+            for name, route in (self._routes | patterns).items()
+            if any(method is not None and method.plugin == plugin for method in (route.puller, route.pusher))
+        }
 
     def unknown(self) -> ILocalProvider | None:
         """Return the provider for unknown names, or None if there are no ``@unknown`` handlers."""
@@ -526,6 +549,8 @@ class Application:
         caller_error = self._error_for_caller(method, failure.value, answer, failure)
         if answer is not None:
             answer.fail(caller_error)
+        elif failure.check(RelayError) and not self._stopping:
+            self._remember_error(method, failure)  # The push has been accepted, so nobody else learns of it.
 
     def _error_for_caller(
         self,
@@ -541,6 +566,7 @@ class Application:
         if isinstance(error, RelayError):
             if has_invalid_data(error):
                 self._timer.record_failure(method.label, "encoding the error's data from the handler", failure)
+                self._remember_error(method, failure or error)
             return for_caller(error, method.label)
         if isinstance(error, CancelledError):
             if self._stopping:
@@ -548,7 +574,12 @@ class Application:
             if answer is not None and answer.done:
                 return Cancelled()  # never delivered, because the call is already complete
         self._timer.record_failure(method.label, "the handler", failure)
+        self._remember_error(method, failure or error)
         return InternalError("the handler failed")
+
+    def _remember_error(self, method: Method, error: BaseException | Failure | None) -> None:
+        if self._error_log is not None and method.plugin and error is not None:
+            self._error_log.record(method.plugin, ErrorKind.HANDLER, method.label, error)
 
 
 def _reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:

@@ -163,6 +163,7 @@ def admin_group(*nouns: click.Group) -> click.Group:
 
 
 trace: Final = _build_command(FOLLOW, "")
+application: Final = group("application", "List the plugins and components, and their errors.")
 bridge: Final = group("bridge", "Show the state and backlog of the broker bridges.")
 channel: Final = group("channel", "List and inspect channels, and manage their subscribers.")
 cluster: Final = group("cluster", "Set up a cluster, and show its nodes and leaders.")
@@ -192,6 +193,7 @@ turn: Final = group("turn", "List TURN allocations.")
 user: Final = group("user", "List online users, or look one up.")
 webhook: Final = group("webhook", "List webhooks and retry their pending deliveries.")
 admin: Final = admin_group(
+    application,
     bridge,
     channel,
     cluster,

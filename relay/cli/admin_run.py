@@ -46,6 +46,7 @@ EMPTY_LIST_TEXT: Final = {
     "lines": "no log lines",
     "live": "nothing changes at once",
     "names": "no logger has been used yet",
+    "parts": "no plugins or components",
     "restart": "nothing needs a restart",
 }
 """The text to print for an empty list, by field name. For these fields, the default "no NAME" would be unclear."""
@@ -153,6 +154,8 @@ def _streaming_command(operation: Operation[Any, Any], request: Row) -> Command:
 def _format_streamed_row(row: Row, as_json: bool) -> str:
     if as_json:
         return json.dumps(row, ensure_ascii=False)
+    if row.get("subscribed"):
+        return f"subscribed to {_format_value('channel', row['channel'])}"
     return format_trace(row) if "steps" in row else summary(row)
 
 
@@ -227,6 +230,10 @@ def _quote_for_shell(text: str) -> str:
 def _print_list(name: str, items: list[Any]) -> None:
     if not items:
         print(EMPTY_LIST_TEXT.get(name, f"no {name}"))
+    elif name == "parts":
+        print("\n\n".join(map(_describe_part, items)))
+    elif name == "errors" and "traceback" in items[0]:
+        print("\n\n".join(map(_describe_error, items)))
     elif isinstance(items[0], dict):
         if name == "sessions" and sys.stdout.isatty():
             items = narrow_sessions(items, shutil.get_terminal_size().columns)
@@ -243,6 +250,32 @@ def _print_list(name: str, items: list[Any]) -> None:
         print("\n".join(format_table(items)))
     else:
         print(f"{_heading(name)}  {', '.join(_format_value(name, item) for item in items)}")
+
+
+def _describe_part(part: Row) -> str:
+    """Format a plugin or component as a block of lines, because its lists would not fit into a table."""
+    lines = [
+        ("procedures", part["procedures"]),
+        ("hooks", part["hooks"]),
+        *(("instance", f"{instance['state']}{_describe_place(instance)}") for instance in part["instances"]),
+        *(("task", f"{task['task']}: {task['state']}{_describe_place(task)}") for task in part["tasks"]),
+        ("errors", part["errors"]),
+    ]
+    title = _format_value("name", f"{part['name']}  {part['kind']}  {part['code']}".rstrip())
+    return "\n".join([title, *(f"  {name:<10}  {_format_value(name, value)}" for name, value in lines if value)])
+
+
+def _describe_error(error: Row) -> str:
+    repeats = f", {error['count']} times" if error["count"] > 1 else ""
+    title = f"{error['name']}  {error['kind']} {error['source']}{_describe_place(error)}{repeats}"
+    lines = (error["traceback"] or error["message"]).splitlines()
+    heading = f"{_format_value('at_ms', error['at_ms'])}  {_format_value('name', title)}"
+    return "\n".join([heading, *(f"  {_format_value('line', line)}" for line in lines)])
+
+
+def _describe_place(row: Row) -> str:
+    place = ", ".join(f"{name} {row[name]}" for name in ("node", "worker") if row.get(name))
+    return f" on {place}" if place else ""
 
 
 def _rename_waiting(queue: Row) -> Row:

@@ -75,6 +75,7 @@ SECTIONS: Final = {
         "user": ("relay.cli.admin:user", "List online users, or look one up."),
         "channel": ("relay.cli.admin:channel", "List and inspect channels, and manage their subscribers."),
         "procedure": ("relay.cli.admin:procedure", "List the procedures that clients provide."),
+        "application": ("relay.cli.admin:application", "List the plugins and components, and their errors."),
         "room": ("relay.cli.admin:room", "Create and list game rooms, and test their migration."),
         "trace": ("relay.cli.admin:trace", "Follow messages and time each step."),
         "listener": ("relay.cli.admin:listener", "Start and stop listeners while a node runs."),

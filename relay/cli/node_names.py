@@ -44,6 +44,7 @@ def _find_rows_with_nodes(reply: dict[str, Any]) -> list[dict[str, Any]]:
         candidates = value if isinstance(value, list) else [value]
         rows.extend(candidate for candidate in candidates if isinstance(candidate, dict))
     rows.extend(outage for bridge in reply.get("bridges", ()) for outage in bridge["outages"])
+    rows.extend(place for part in reply.get("parts", ()) for place in (*part["instances"], *part["tasks"]))
     rows.extend(side for conversation in reply.get("conversations", ()) for side in conversation["sides"])
     return [row for row in rows if row.get("node") or row.get("nodes")]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from relay.client.events import Event
 from relay.client.log_throttle import ErrorLogThrottle
@@ -20,6 +20,16 @@ RAISED: Final = (Exception, CancelledError)
 A callback raises ``CancelledError`` if it calls ``result()`` on a cancelled task. If that exception were not caught,
 asyncio would close the connection. ``SystemExit`` and similar exceptions propagate.
 """
+
+
+class ErrorObserver(Protocol):
+    """Is told about every error of the application's code. The node uses one for the clients that run inside it."""
+
+    def callback_failed(self, what: str, error: BaseException) -> None:
+        """Note the error of a provider or a callback."""
+
+    def job_failed(self, queue: str, error: BaseException) -> str:
+        """Note the error of a consumer, and return the reason to store with the job."""
 
 
 class Callbacks:
@@ -39,6 +49,7 @@ class Callbacks:
         self.on_unclaimed = on_unclaimed
         self.on_recovered = on_recovered
         self._on_notice = on_notice
+        self.observer: ErrorObserver | None = None
         self._runtime = runtime
         self._log_throttle = ErrorLogThrottle(runtime.now)
 
@@ -89,6 +100,16 @@ class Callbacks:
         return for_caller(raised, procedure)
 
     def report(self, what: str, error: BaseException) -> None:
+        """Pass an error to the observer, and log it."""
+        if self.observer is not None:
+            self.observer.callback_failed(what, error)
+        self.log_error(what, error)
+
+    def note_failed_job(self, queue: str, error: BaseException) -> str:
+        """Pass a consumer's error to the observer, and return the reason to store with the job."""
+        return f"{type(error).__name__}: {error}" if self.observer is None else self.observer.job_failed(queue, error)
+
+    def log_error(self, what: str, error: BaseException) -> None:
         """Log an error, subject to a rate limit."""
         suppressed_note = self._log_throttle.due(f"{what} {type(error).__name__}")
         if suppressed_note is not None:

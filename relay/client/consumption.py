@@ -153,7 +153,7 @@ class Delivery(Event):
         if error is None:
             await self.ack()
         else:
-            await self.nack(reason=f"{type(error).__name__}: {error}", wait=False)
+            await self.nack(reason=self._consumption._note_failure(error), wait=False)
 
 
 class Consumption(MessageIterator[Delivery], Confirmable):
@@ -227,6 +227,10 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         if not delivery.settled:
             delivery.settled = True
             self._send_settlement(delivery, Message(kinds.ACK, self.queue, fields={kinds.OFFSET: delivery.offset}))
+
+    def _note_failure(self, error: BaseException) -> str:
+        """Note that handling a message has failed, and return the reason to store with it."""
+        return self._driver.callbacks.note_failed_job(self.queue, error)
 
     def give_back(self, delivery: Delivery, reason: str) -> None:
         """Put a message back in the queue because its handler failed. This does not wait for the response."""

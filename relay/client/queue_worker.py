@@ -117,9 +117,10 @@ class QueueWorker:
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
         failed = f"the handler of {self._consumption!r} failed"
+        reason = self._driver.callbacks.note_failed_job(self._consumption.queue, error)
         if self._has_explicit_acks:
-            self._driver.callbacks.report(failed, error)
+            self._driver.callbacks.log_error(failed, error)
             delivery.stage = UNATTENDED
         else:
-            self._driver.callbacks.report(f"{failed}, so the job goes back to its queue", error)
-            self._consumption.give_back(delivery, f"{type(error).__name__}: {error}")
+            self._driver.callbacks.log_error(f"{failed}, so the job goes back to its queue", error)
+            self._consumption.give_back(delivery, reason)

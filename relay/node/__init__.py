@@ -12,6 +12,7 @@ Modules:
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
     plugin_settings: Gives the plugins their settings.
+    application_view, application_secrets, start_errors: What operators see of plugins, components and their errors.
     hook_formats, reloading: The formats of HTTP hooks, and the parts of a reload that depend on the running node.
 
 Packages:

@@ -16,6 +16,7 @@ from relay.admin.handlers._jobs import JobOperations
 from relay.admin.handlers._problems import ProblemOperations
 from relay.admin.handlers._retained import RetainedOperations
 from relay.admin.handlers._schedules import ScheduleOperations
+from relay.admin.handlers.application import ApplicationOperations
 from relay.admin.handlers.channels import ChannelOperations
 from relay.admin.handlers.cluster import ClusterOperations
 from relay.admin.handlers.config import ConfigOperations
@@ -49,12 +50,15 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.queues.overdue import OverdueScanner
 from relay.core.rpc.local_access import AnonymousLocalGuard
 from relay.node.admission import AdmissionService
+from relay.node.application_view import ApplicationView
 from relay.node.auth import AuthService
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.charts import ChartService
 from relay.node.config_view import list_settings
 from relay.node.core import CoreService
 from relay.node.health import HealthService
+from relay.node.in_process.following import ChannelFollower
+from relay.node.in_process.service import InProcessService
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 
@@ -121,6 +125,9 @@ class AdminService(NodeService):
         RevocationOperations(dispatcher, hub, core.sessions, auth.revocation_sync, auth.token_lifetime_s, problems)
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
         ProcedureOperations(dispatcher, hub, core.application.plugin_by_procedure)
+        view = ApplicationView(node)
+        ApplicationOperations(dispatcher, hub.clock, view.describe_parts, core.errors, core.prefix, view.worker)
+        ChannelFollower(dispatcher, hub, node[InProcessService])
         RoomOperations(dispatcher, hub, _room_manager(node))
         WebhookOperations(dispatcher, node[WebhookService])
         BridgeOperations(dispatcher, hub.clock, _bridge_describer(node))
@@ -131,7 +138,7 @@ class AdminService(NodeService):
         ConfigOperations(dispatcher, lambda: list_settings(node.config), node.config_file, lambda: node.config.auth.jwt)
         RestartOperation(dispatcher, node.restart)
 
-        self.log_buffer = LogBuffer(config.api.log_lines_max, self._passes_level_filter)
+        self.log_buffer = LogBuffer(config.api.log_lines_max, self._passes_level_filter, core.secrets.mask)
         self._levels = node.log_levels
         LoggerOperations(dispatcher, node.log_levels, node.reactor, hub.unix_time)
         DrainOperations(dispatcher, gate)
@@ -151,6 +158,8 @@ class AdminService(NodeService):
             refusals,
             self.log_buffer,
             node[ChartService].recorder.departed_runs,
+            plugin_procedures=core.application.plugin_by_procedure,
+            has_application=bool(core.plugins or config.components),
         )
         self._time_series = operations.time_series
 

@@ -220,6 +220,7 @@ class AuthService(NodeService):
             hook_format=hook_format,
             login_time=self.revocations.login_time,
             start_gates=core.start_gates,
+            error_log=core.errors,
         )
 
 

@@ -33,12 +33,14 @@ from relay.core.wamp import meta_api
 from relay.errors import ConfigError
 from relay.hooks import Hooks
 from relay.interfaces.problems import Problem
+from relay.node.application_secrets import SecretMasker
 from relay.node.plugin_settings import SettingsDistributor
 from relay.node.plugins import load_plugins
 from relay.node.process.malloc_trim import HeapTrimmer, load_trim_function
 from relay.node.service import TICK_S, NodeService, NodeServices
 from relay.protocols.listener_context import ListenerContext
 from relay.util.atomic_write import atomic_write, sync_parents
+from relay.util.error_log import ErrorLog
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.memory_limit import memory_limit_bytes
 from relay.util.platforms import runnable_seconds
@@ -65,6 +67,8 @@ class CoreService(NodeService):
     Attributes:
         prefix: The prefix of this process's session IDs.
         listener_contexts: The contexts of the open listeners, by label.
+        errors: The recent errors of the plugins and components.
+        secrets: Masks the secrets in their settings.
     """
 
     name = "routing"
@@ -82,9 +86,11 @@ class CoreService(NodeService):
 
         self.node_id = node_id(Path(config.data))
         self.plugins = load_plugins(config.handlers, node.host_plugins)
-        self.plugin_settings = SettingsDistributor(self.plugins, config, reactor)
+        self.secrets = SecretMasker()
+        self.errors = ErrorLog(reactor.seconds, self.secrets.mask)
+        self.plugin_settings = SettingsDistributor(self.plugins, config, reactor, self.secrets, self.errors)
         self.start_gates = create_start_gates(self.plugins, reactor)
-        self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins, self.start_gates)
+        self.hooks = Hooks(reactor, config.handlers.slow_operation_ms, self.plugins, self.start_gates, self.errors)
         self._flush_scheduler = Scheduler(reactor)  # Sending does not share its time with the hub's bulk work.
         self.flusher = Flusher(
             iteration_end_scheduler(reactor),
@@ -109,7 +115,7 @@ class CoreService(NodeService):
 
         connect = partial(_connect_in_process, node)
         self.node_api = NodeApi(hub, self.router, self.sessions, self.dispatcher.execute_by_name, connect)
-        self.application = Application(self.node_api, config.handlers, reactor, hub.metrics)
+        self.application = Application(self.node_api, config.handlers, reactor, hub.metrics, self.errors)
         self.application.use(self.plugins, self.start_gates)
         hub.add_local_providers(self.application.providers(), self.application.unknown())
         self._wamp_meta = meta_api.add_procedures(hub, self.router)

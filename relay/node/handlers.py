@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -11,6 +12,7 @@ from twisted.python.failure import Failure
 from relay.config import Config
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
+from relay.node.start_errors import StartErrorFile
 
 log = Logger(namespace="relay.parts")
 
@@ -22,10 +24,12 @@ class HandlerService(NodeService):
         self._core = node[CoreService]
         self._stop_node = node.plugin_failed
         self._plugins_started: Deferred[None] = Deferred()
+        self._start_errors = StartErrorFile(Path(node.config.data), node.process.number, self._core.errors)
 
     def startService(self) -> None:
         """Start the plugins."""
         super().startService()
+        self._start_errors.load()
         core = self._core
         started = Deferred.fromCoroutine(core.hooks.start(core.node_api))
         started.addCallbacks(self._plugin_start_succeeded, self._plugin_start_failed)
@@ -54,10 +58,12 @@ class HandlerService(NodeService):
         return Deferred.fromCoroutine(self._core.hooks.stop())
 
     def _plugin_start_succeeded(self, _: None) -> None:
+        self._start_errors.delete()
         self._core.plugin_settings.start()
         self._plugins_started.callback(None)
 
     def _plugin_start_failed(self, failure: Failure) -> None:
         """Stop the node. A plugin that fails to start is a configuration error."""
         log.critical("{error}", error=failure.getErrorMessage())
+        self._start_errors.save()
         self._stop_node()

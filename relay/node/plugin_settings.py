@@ -11,8 +11,10 @@ from twisted.logger import Logger
 
 from relay.app.settings import PluginSettings, change_listeners
 from relay.config import Config
+from relay.node.application_secrets import SecretMasker
 from relay.node.checks.plugin_settings import convert_settings, declaration_of
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.error_log import ErrorKind, ErrorLog
 from relay.util.plugin_runner import PluginRunner, asyncio_advice, runner_for
 
 log = Logger()
@@ -25,16 +27,25 @@ class SettingsDistributor:
         ConfigError: The settings in ``config`` are invalid.
     """
 
-    def __init__(self, plugins: Sequence[Any], config: Config, reactor: object) -> None:
+    def __init__(
+        self,
+        plugins: Sequence[Any],
+        config: Config,
+        reactor: object,
+        secrets: SecretMasker | None = None,
+        errors: ErrorLog | None = None,
+    ) -> None:
+        self._secrets = secrets or SecretMasker()
         self._plugins = plugins
         self._entries = config.plugin_settings
         self._holders: dict[str, _SettingsHolder] = {}
         settings = convert_settings(config, plugins)
+        self._secrets.learn(config, settings.values())
         for plugin in plugins:
             declared = declaration_of(plugin)
             if declared is not None:
                 runner = runner_for(plugin, reactor)
-                self._holders[plugin.name] = _SettingsHolder(plugin, *declared, settings[plugin.name], runner)
+                self._holders[plugin.name] = _SettingsHolder(plugin, *declared, settings[plugin.name], runner, errors)
 
     def check(self, config: Config) -> None:
         """Raise ``ConfigError`` if the settings in ``config`` are invalid."""
@@ -43,6 +54,7 @@ class SettingsDistributor:
     def apply(self, config: Config) -> None:
         """Replace the settings that have changed in ``config``, which has passed ``check``."""
         settings = convert_settings(config, self._plugins)
+        self._secrets.learn(config, settings.values())
         previous_entries = self._entries
         self._entries = config.plugin_settings
         for name, holder in self._holders.items():
@@ -70,7 +82,9 @@ class _SettingsHolder:
         declaration: PluginSettings[Any],
         settings: msgspec.Struct,
         runner: PluginRunner,
+        errors: ErrorLog | None,
     ) -> None:
+        self._errors = errors
         self._plugin = plugin
         self._attribute = attribute
         self._runner = runner
@@ -115,5 +129,7 @@ class _SettingsHolder:
             await self._runner.call(listener, previous)
         except APPLICATION_EXCEPTIONS as error:
             if not (self._is_stopped and isinstance(error, CancelledError)):
+                if self._errors is not None:
+                    self._errors.record(self._plugin.name, ErrorKind.HOOK, f"{self._attribute}.changed", error)
                 text = "the plugin {name} failed to apply its new settings{advice}"
                 log.failure(text, name=self._plugin.name, advice=asyncio_advice(error))

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import structs
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
 
 from relay import errors
 from relay.admin.fanout.merge import merge_replies, set_origin
@@ -311,7 +312,16 @@ class FanoutRequest:
             return call_legacy_node(self._hub, peer.bit, operation, request, caller.realm)
 
         message = encode_request(operation, request, caller, only_rows)
-        return send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.is_read_only)
+        sent = send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.is_read_only)
+        older_request = request.for_older_nodes()
+        if older_request is None:
+            return sent
+
+        def send_older_request(failure: Failure) -> Deferred[Any]:
+            failure.trap(errors.BadBody)
+            return self._send(peer, older_request, only_rows)
+
+        return sent.addErrback(send_older_request)
 
     async def _decode_reply(self, node: NodeId, deferred: Deferred[Any]) -> Reply | errors.RelayError:
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
@@ -43,6 +43,7 @@ class NodeOperations:
     Args:
         draining: Returns whether the node is shutting down.
         departed_runs: Returns the past of the processes that have stopped, for a step in seconds.
+        has_application: Whether the node has plugins or components.
     """
 
     def __init__(
@@ -55,6 +56,8 @@ class NodeOperations:
         refusals: RejectionLog,
         lines: LogBuffer,
         departed_runs: Callable[[int], list[Run]] = lambda step_s: [],
+        plugin_procedures: Collection[str] = (),
+        has_application: bool = False,
     ) -> None:
         self._admission = admission
         self._hub = admission.hub
@@ -64,6 +67,8 @@ class NodeOperations:
         self._started_at = admission.hub.unix_time()
         self.time_series = TimeSeries(self._sample)
         self._path_totals: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
+        self._plugin_procedures = plugin_procedures
+        self._has_application = has_application
         self._rejection_log = refusals
         self._log_buffer = lines
         self._departed_runs = departed_runs
@@ -103,15 +108,17 @@ class NodeOperations:
             users=sum(len(realm.users) for realm in realms),
             channels=sum(len(realm.channels) for realm in realms),
             procedures=sum(len(realm.procedures) for realm in realms),
+            plugin_procedures=len(self._plugin_procedures),
             queues=len(admission.router.queues.registry.queues),
             resident_bytes=resident_bytes(),
             listeners=listeners,
-            features=self._features(),
+            features=self._features(caller),
         )
 
-    def _features(self) -> tuple[str, ...]:
+    def _features(self, caller: Caller) -> tuple[str, ...]:
         config = self._hub.config
         sections = {
+            "application": self._has_application and caller.is_node_wide,
             "bridges": config.bridges,
             "peers": self._hub.remote_nodes is not None or config.cluster is not None,
             "rooms": config.rooms.classes,

@@ -29,6 +29,9 @@ if TYPE_CHECKING:
 SHOWN_MAX: Final = 100
 """The maximum number of providers listed for one procedure. The same limit applies to its pending calls."""
 
+UNNAMED_PLUGIN: Final = "*"
+"""Stands for a plugin's name. A tenant may call the procedures, but learns nothing about the code behind them."""
+
 
 class ProcedureOperations:
     """Handles the ``procedure.*`` operations.
@@ -52,6 +55,8 @@ class ProcedureOperations:
     async def _list(self, request: ListProcedures, caller: Caller) -> ProcedurePage:
         procedures = self._realm_procedures(caller)
         plugins = self._plugin_by_procedure if request.plugins else {}
+        if not caller.is_node_wide:
+            plugins = dict.fromkeys(plugins, UNNAMED_PLUGIN)
         known_names = procedures.keys() | plugins.keys() if plugins else procedures
         matches = name_filter(request.pattern, request.search)
 

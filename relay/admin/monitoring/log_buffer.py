@@ -21,9 +21,13 @@ LEVELS: Final = ("debug", "info", "warn", "error", "critical")
 
 @implementer(ILogObserver)
 class LogBuffer:
-    """A log observer that keeps the last ``count_max`` events for which ``admits`` returns True."""
+    """A log observer that keeps the last ``count_max`` events for which ``admits`` returns True.
 
-    def __init__(self, count_max: int, admits: Callable[[LogEvent], bool]) -> None:
+    ``mask`` removes the application's secrets from a line.
+    """
+
+    def __init__(self, count_max: int, admits: Callable[[LogEvent], bool], mask: Callable[[str], str] = str) -> None:
+        self._mask = mask
         self._predicate = admits
         self._lines: deque[LineShown] = deque(maxlen=count_max)
         self.count = 0
@@ -44,6 +48,7 @@ class LogBuffer:
         text = format_log_message(event)
         if isinstance(failure, Failure):
             text = f"{text}\n{redact(failure.getTraceback())}"
+        text = self._mask(text)
         if len(text) > LINE_CHARS_MAX:
             # Cut out the middle, because the end of a traceback names the error.
             text = f"{text[: LINE_CHARS_MAX // 2]}\n…\n{text[-LINE_CHARS_MAX // 2 :]}"

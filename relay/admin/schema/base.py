@@ -109,6 +109,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
         """Return the permission that this request needs in addition to the operation's permission, or None."""
         return None
 
+    def for_older_nodes(self) -> Request | None:
+        """Return a request without the newer fields, for a node that has rejected them, or None if there is none."""
+        return None
+
     def session_needs(self) -> tuple[SessionNeed, ...]:
         """Return what a session must be allowed to do by itself, because a permission for ``$admin`` does not say."""
         return ()

@@ -135,6 +135,29 @@ class MessageShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     tags: Annotated[dict[Label, str], field(10, "tags that subscribers can filter on")] = {}
 
 
+class FollowChannel(Request, frozen=True, kw_only=True):
+    """Request for the publications on a channel, as they arrive."""
+
+    channel: Annotated[str, pattern(1, "the channel, or a pattern such as room.*", required=True)]
+
+
+class EventShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
+    """A publication, whose content is in one of `body`, `text` and `data`. The first reply only has `subscribed`."""
+
+    channel: Annotated[str, field(1, "the channel")]
+    subscribed: Annotated[bool, field(2, "true: this is no publication, but confirms the subscription")] = False
+    at_ms: Annotated[int, field(3, "when it was accepted if that is recorded, or else passed on; Unix time in ms")] = 0
+    offset: Annotated[int, field(4, "offset in the history; absent: the channel has none")] = 0
+    user: Annotated[str, field(5, "user who published it; absent: the node, or a program without a session")] = ""
+    body: Annotated[Any, field(6, "a JSON value")] = UNSET
+    text: Annotated[str | UnsetType, field(7, "text")] = UNSET
+    data: Annotated[bytes | UnsetType, bytes_field(8, "bytes; base64 in JSON")] = UNSET
+    codec: Annotated[str, field(9, "codec of `data`")] = "raw"
+    metadata: Annotated[dict[Label, str], field(10, "metadata")] = {}
+    tags: Annotated[dict[Label, str], field(11, "tags that subscribers can filter on")] = {}
+    skipped: Annotated[int, field(12, "publications dropped before this one, because the caller read too slowly")] = 0
+
+
 class HistoryPage(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """A page of publications, and the range of offsets in the history."""
 
@@ -254,4 +277,13 @@ REMOVE: Final = Operation(
     permission="operate",
     is_idempotent=True,
     nodes="all",
+)
+FOLLOW_CHANNEL: Final = Operation(
+    name="channel.follow",
+    about="Subscribe to a channel, and show its publications as they arrive.",
+    request=FollowChannel,
+    reply=EventShown,
+    permission="read",
+    is_idempotent=True,
+    is_streaming=True,
 )

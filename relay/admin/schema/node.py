@@ -70,8 +70,10 @@ class NodeShown(FromNodes, frozen=True, kw_only=True):
     listeners: Annotated[tuple[ListenerShown, ...], field(13, "listeners", "all")]
     features: Annotated[
         tuple[str, ...],
-        field(14, "which of bridges, peers, rooms, tunnels, turn and webhooks are configured; may repeat", "all"),
+        field(14, "which of application, bridges, peers, rooms, tunnels, turn and webhooks it has; may repeat", "all"),
     ] = ()
+
+    plugin_procedures: Annotated[int, field(15, "procedures that plugins provide, in every realm", "most")] = 0
 
 
 class AskFigures(Request, frozen=True, kw_only=True):

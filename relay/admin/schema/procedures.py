@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
+from msgspec import structs
+
 from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
@@ -33,6 +35,10 @@ class ListProcedures(Request, frozen=True, kw_only=True):
     plugins: Annotated[bool, field(6, "also list the procedures of plugins")] = False
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
+    def for_older_nodes(self) -> Request | None:
+        """Leave out ``plugins``, so that such a node still lists the procedures of its clients."""
+        return structs.replace(self, plugins=False) if self.plugins else None
+
 
 class ProcedureShown(Reply, frozen=True, kw_only=True):
     """A registered procedure or pattern."""
@@ -42,7 +48,7 @@ class ProcedureShown(Reply, frozen=True, kw_only=True):
     providers: Annotated[tuple[str, ...], field(3, "the sessions that provide it, up to 100 per node", "all")]
     pending: Annotated[int, field(4, "number of pending calls", "sum")]
     provided: Annotated[int, field(5, "number of sessions that provide it", "sum")]
-    plugin: Annotated[str, field(6, "the plugin that handles it; set only if the request has `plugins`")] = ""
+    plugin: Annotated[str, field(6, "its plugin, if the request has `plugins`; a tenant's key sees `*`")] = ""
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 

@@ -16,7 +16,6 @@ anonymous clients can use this to choose a different realm.
 from __future__ import annotations
 
 import difflib
-import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import product
@@ -56,6 +55,7 @@ from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.error_log import ErrorKind, ErrorLog
 from relay.util.log_throttle import LogThrottle
 from relay.util.plugin_runner import asyncio_advice, runner_for, uses_asyncio
 from relay.util.reactor_interface import IReactor
@@ -191,7 +191,9 @@ class AuthenticatorChain:
         hook_format: Callable[[str], HookFormat] | None = None,
         login_time: Callable[[], float] | None = None,
         start_gates: StartGates = NO_GATES,
+        error_log: ErrorLog | None = None,
     ) -> None:
+        self._error_log = error_log
         self._pending_max = config.pending_max
         self._login_time = login_time or unix_time
         self._check_not_revoked = check
@@ -331,7 +333,7 @@ class AuthenticatorChain:
             except RelayError:
                 raise
             except APPLICATION_EXCEPTIONS as error:
-                raise self._record_failure(index) from error
+                raise self._record_failure(index, error, attempt.hello) from error
 
             if isinstance(result, Identity):
                 return self._finalize(index, result, attempt, peer)
@@ -374,7 +376,7 @@ class AuthenticatorChain:
         except (RelayError, CancelledError):
             raise
         except APPLICATION_EXCEPTIONS as error:
-            raise self._record_failure(index) from error
+            raise self._record_failure(index, error, attempt.hello) from error
         finally:
             self.pending -= 1
 
@@ -406,14 +408,16 @@ class AuthenticatorChain:
         self._check_not_revoked(completed)
         return completed
 
-    def _record_failure(self, index: int) -> AuthUnavailable:
+    def _record_failure(self, index: int, error: BaseException, hello: Hello) -> AuthUnavailable:
         """Log an authenticator's unexpected exception. Must be called while that exception is being handled."""
         self.failures += 1
         name = self._chain[index].name
+        if self._error_log is not None and index < self._plugin_count:
+            self._error_log.record(name, ErrorKind.HOOK, "authenticate", error, hello.token, hello.password)
         suppressed = self._log_throttle.check(name)
         if suppressed is not None:
             text = "the authenticator {name} failed ({others} more suppressed){advice}"
-            log.failure(text, name=name, others=suppressed, advice=asyncio_advice(sys.exception()))
+            log.failure(text, name=name, others=suppressed, advice=asyncio_advice(error))
         return AuthUnavailable()
 
 

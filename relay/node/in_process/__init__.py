@@ -2,6 +2,7 @@
 
 service             opens the clients of ``node.connect()``, and winds them down with the node
 runtime             the event loop adapter of those clients
+following           subscribes for an operator, who has only the admin API
 components          runs Autobahn components
 component_session   imports a component, and connects one instance of it
 """

@@ -6,7 +6,8 @@ an instance in each worker would change what they do.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import attrs
@@ -24,6 +25,7 @@ from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.in_process.component_session import ComponentConnection, import_component
 from relay.node.service import NodeService, NodeServices, wait_while
+from relay.util.error_log import ErrorKind
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IDelayedCall
@@ -48,14 +50,26 @@ def identity_of_component(config: Config, component: Component) -> Identity:
     return in_process_identity(component.realm, permit=ALL_PERMISSIONS if component.role == TRUSTED_ROLE else Permit())
 
 
-class ComponentRunner:
-    """Keeps one component running. If the node ends its session, a new instance takes its place."""
+def _name_of(components: Sequence[Component], index: int) -> str:
+    """Return a component's class name, with its position in the configuration if the class appears more than once."""
+    classname = components[index].classname
+    is_unique = sum(component.classname == classname for component in components) == 1
+    return classname if is_unique else f"{classname} [{index}]"
 
-    def __init__(self, node: NodeServices, component: Component, session_class: type) -> None:
+
+class ComponentRunner:
+    """Keeps one component running. If the node ends its session, a new instance takes its place.
+
+    Attributes:
+        name: The name under which operators see it.
+    """
+
+    def __init__(self, node: NodeServices, name: str, component: Component, session_class: type) -> None:
+        self.name = name
         self.component = component
         self.connection: ComponentConnection | None = None
         self._node = node
-        self._session_class = session_class
+        self.session_class = session_class
         self._identity = identity_of_component(node.config, component)
         self._restart_timer: IDelayedCall | None = None
         self._is_stopping = False
@@ -65,15 +79,24 @@ class ComponentRunner:
         """The component's session, or None if it has none at the moment."""
         return None if self.connection is None else self.connection.node_side.session
 
+    @property
+    def state(self) -> str:
+        """``running`` if the component has a session, ``stopped`` if it has left, and otherwise ``starting``."""
+        if self._is_stopping or (self.connection is not None and self.connection.has_left):
+            return "stopped"
+        is_restarting = self._restart_timer is not None and self._restart_timer.active()
+        return "starting" if is_restarting or self.session is None else "running"
+
     def start(self) -> None:
         """Create an instance and connect it. Raises ``ConfigError`` if its constructor fails."""
         self.connection = ComponentConnection(
-            self._session_class,
+            self.session_class,
             self.component,
             self._identity,
             self._node[AdmissionService].admission,
             shares_procedures=has_other_nodes(self._node.config),
             on_lost=self._connection_lost,
+            on_error=partial(self._node[CoreService].errors.record, self.name, ErrorKind.COMPONENT),
         )
 
     def apply_role(self, config: Config) -> None:
@@ -115,15 +138,20 @@ class ComponentService(NodeService):
         self._node = node
         is_first_worker = node.worker is None or node.worker.number == 0
         components = node.config.components if is_first_worker else ()
-        self._runners = [
-            ComponentRunner(node, component, import_component(component, f"components[{index}].classname"))
+        self.runners = [
+            ComponentRunner(
+                node,
+                _name_of(components, index),
+                component,
+                import_component(component, f"components[{index}].classname"),
+            )
             for index, component in enumerate(components)
         ]
 
     def startService(self) -> None:
         """Create and connect the components, in order."""
         super().startService()
-        for runner in self._runners:
+        for runner in self.runners:
             runner.start()
 
     def reconfigure(self, config: Config) -> None:
@@ -131,7 +159,7 @@ class ComponentService(NodeService):
         self._node.reactor.callLater(0, self._apply_roles)
 
     def _apply_roles(self) -> None:
-        for runner in self._runners:
+        for runner in self.runners:
             runner.apply_role(self._node.config)
 
     def drain(self) -> Deferred[None]:
@@ -149,15 +177,15 @@ class ComponentService(NodeService):
         return Deferred.fromCoroutine(self._stop())
 
     async def _stop(self) -> None:
-        for runner in self._runners:
+        for runner in self.runners:
             runner.stop()
-        connections = [runner.connection for runner in self._runners if runner.connection is not None]
+        connections = [runner.connection for runner in self.runners if runner.connection is not None]
         await self._wait_while(lambda: not all(connection.is_finished for connection in connections))
         for connection in connections:
             connection.abort()
 
     def _sessions(self) -> Iterator[Session]:
-        return (runner.session for runner in self._runners if runner.session is not None)
+        return (runner.session for runner in self.runners if runner.session is not None)
 
     def _has_running_calls(self) -> bool:
         return any(session.incoming_calls for session in self._sessions())

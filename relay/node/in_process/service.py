@@ -7,7 +7,10 @@ the plugins have stopped     they are closed
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import sys
+import traceback
+from collections.abc import Coroutine, Mapping
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -27,12 +30,15 @@ from relay.util.plugin_runner import current_runner
 if TYPE_CHECKING:
     from relay.client.api import Client
     from relay.client.options import ClientOptions
+    from relay.core.identity import Identity
     from relay.node.in_process.runtime import InProcessRuntime
 
 log = Logger(namespace="relay.parts")
 
 CLIENTS_MAX: Final = 10_000
 CALLBACKS: Final = ("on_state", "on_gap", "on_notice", "on_unclaimed", "on_recovered")
+NO_PLUGIN: Final = "node.connect()"
+"""The owner of the clients that no plugin has opened. A plugin's name cannot contain a dot."""
 POLL_S: Final = 0.02
 CLOSE_S: Final = 1.0
 """How long a client has for its last requests once the plugins have stopped. Its handlers have had their time."""
@@ -60,7 +66,48 @@ class InProcessService(NodeService):
             expected = ", ".join(("realm", "user", "permissions", "options", *CALLBACKS))
             raise TypeError(f"connect() has no argument {name!r}; an in-process client takes {expected}")
 
-        connecting = Deferred.fromCoroutine(self._connect(realm, user, permissions, options, callbacks))
+        owner = self._find_calling_plugin()
+
+        async def connect() -> Client:
+            identity = in_process_identity(realm, user, _permit_of(permissions))
+            return await self._connect(identity, options, callbacks, owner)
+
+        return self._track(connect())
+
+    def connect_as(self, identity: Identity) -> Deferred[Client]:
+        """Open a client for the node's own use, which is no part of the application."""
+        return self._track(self._connect(identity, None, {}, None))
+
+    def procedures_by_owner(self) -> dict[str, set[str]]:
+        """Return the procedures that the application's clients provide, by the name of their plugin."""
+        sessions = self._node[CoreService].hub.sessions
+        procedures: dict[str, set[str]] = {}
+        for client, runtime in self._clients.items():
+            session = sessions.get(client.welcome.session)
+            if runtime.observer is not None and session is not None and session.registrations:
+                names = (registration.procedure.name for registration in session.registrations.values())
+                procedures.setdefault(runtime.observer.owner, set()).update(names)
+        return procedures
+
+    def _find_calling_plugin(self) -> str:
+        """Return the name of the plugin whose method, or whose handler's method, is opening a client.
+
+        All plugins share one node API, so only the stack tells them apart. A plain function counts for the plugin that
+        its module defines.
+        """
+        core = self._node[CoreService]
+        by_object = {id(plugin): plugin.name for plugin in core.plugins} | core.application.plugin_by_handler
+        by_module = {type(plugin).__module__: plugin.name for plugin in core.plugins}
+        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+        methods = (frame for frame in frames if "self" in (*frame.f_code.co_varnames, *frame.f_code.co_freevars))
+        owners = chain(
+            (by_object.get(id(frame.f_locals.get("self"))) for frame in methods),
+            (by_module.get(frame.f_globals.get("__name__", "")) for frame in frames),
+        )
+        return next(filter(None, owners), NO_PLUGIN)
+
+    def _track(self, connect: Coroutine[Any, Any, Client]) -> Deferred[Client]:
+        connecting = Deferred.fromCoroutine(connect)
 
         def untrack(result: Any) -> Any:
             self._connecting.discard(connecting)
@@ -70,15 +117,10 @@ class InProcessService(NodeService):
         return connecting.addBoth(untrack)
 
     async def _connect(
-        self,
-        realm: str,
-        user: str,
-        permissions: Permit | Mapping[str, Any] | None,
-        options: ClientOptions | None,
-        callbacks: dict[str, Any],
+        self, identity: Identity, options: ClientOptions | None, callbacks: dict[str, Any], owner: str | None
     ) -> Client:
         # Imported lazily: the client adds to start-up time, and many nodes have no use for it.
-        from relay.node.in_process.runtime import InProcessRuntime
+        from relay.node.in_process.runtime import ClientErrors, InProcessRuntime
 
         if not self.running:
             raise Unavailable("the node is not running; connect in a plugin's start, or later", outcome="not_done")
@@ -87,10 +129,10 @@ class InProcessService(NodeService):
                 f"this process has {CLIENTS_MAX} in-process clients; close those that you are done with"
             )
 
-        identity = in_process_identity(realm, user, _permit_of(permissions))
+        observer = None if owner is None else ClientErrors(self._node[CoreService].errors, owner)
         admission = self._node[AdmissionService].admission
         # Nothing has been awaited yet, so the current runner is still that of the caller.
-        runtime = InProcessRuntime(self._node.reactor, admission, identity, options, current_runner())
+        runtime = InProcessRuntime(self._node.reactor, admission, identity, options, current_runner(), observer)
         client = await runtime.connect(**callbacks)
 
         self._clients[client] = runtime
@@ -98,7 +140,7 @@ class InProcessService(NodeService):
         client._suspend_consumers(self._is_draining())
 
         peers = admission.hub.remote_nodes
-        if user and peers is not None and peers.startup.is_finished:
+        if identity.user and peers is not None and peers.startup.is_finished:
             # As after a login, the other processes can reach the user by the time that the client is returned.
             announced: Deferred[None] = Deferred()
             peers.when_findable(lambda: announced.callback(None))

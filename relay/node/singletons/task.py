@@ -26,6 +26,7 @@ from relay.client.tx import TwistedRuntime
 from relay.errors import RelayError
 from relay.node.singletons.elections import Elections
 from relay.util.backoff import Backoff
+from relay.util.error_log import ErrorKind, ErrorLog, describe_exception
 from relay.util.plugin_runner import CLEANUP_S_MAX, asyncio_advice, runner_for
 from relay.util.reactor_interface import IReactor
 from relay.wire.names import to_segment
@@ -71,8 +72,15 @@ class SingletonTask:
     """Campaigns for one method, and runs it while this process leads."""
 
     def __init__(
-        self, name: str, plugin: object, method: SingletonMethod, elections: Elections, reactor: IReactor
+        self,
+        name: str,
+        plugin: object,
+        method: SingletonMethod,
+        elections: Elections,
+        reactor: IReactor,
+        errors: ErrorLog | None = None,
     ) -> None:
+        self._errors = errors
         self._name = name
         self._election = "singleton." + ".".join(to_segment(part.replace("/", "_")) for part in name.split("."))
         self._plugin = plugin
@@ -131,7 +139,7 @@ class SingletonTask:
                 except LeaseLost as error:
                     log.warn("the task {name} was cancelled: {error}", name=self._name, error=str(error))
                 except RelayError as error:
-                    self._record_failure(error)
+                    self._record_failure(Failure(error))
                     log.error("the task {name} cannot join its election: {error}", name=self._name, error=str(error))
                     if not self._is_stopping:
                         await deferLater(self._reactor, backoff.next_s())
@@ -180,13 +188,17 @@ class SingletonTask:
 
         for failure in failures:
             if not (was_cancelled and failure.check(CancelledError)):
-                self._record_failure(failure.value)
+                self._record_failure(failure)
                 advice = asyncio_advice(failure.value)
                 log.failure("the task {name} failed{advice}", failure, name=self._name, advice=advice)
         if was_cancelled:
             raise CancelledError
         return not failures
 
-    def _record_failure(self, error: BaseException | None) -> None:
+    def _record_failure(self, failure: Failure) -> None:
+        assert failure.value is not None
         self._failures += 1
-        self._last_error = f"{type(error).__name__}: {error}"
+        self._last_error = describe_exception(failure.value)
+        if self._errors is not None:
+            plugin, _, method = self._name.partition(".")
+            self._errors.record(plugin, ErrorKind.TASK, method, failure)

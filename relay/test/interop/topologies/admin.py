@@ -5,7 +5,13 @@ import time
 from functools import partial
 
 from relay.client.aio import connect
-from relay.test.interop.topologies.behaviour import SETTLE_S, assert_becomes, assert_equal, assert_receives, behaviour
+from relay.test.interop.topologies.behaviour import (
+    SETTLE_S,
+    assert_becomes,
+    assert_equal,
+    assert_receives,
+    behaviour,
+)
 from relay.test.interop.topologies.endpoints import HOST, http_request, new_user, token_for
 from relay.test.interop.topologies.fleet import FOUNDERS
 from relay.test.support.polling import until, until_response
@@ -202,6 +208,36 @@ async def bridges_and_ended_problems_cover_all_nodes(fleet):
     node_count = len((await fleet.a.api("cluster.show"))["nodes"]) or 1
     for reply in (await fleet.a.api("bridge.list"), await fleet.b.api("problem.list")):
         assert_equal((reply["answered"], reply["missing"]), (node_count, []))
+
+
+@behaviour("admin api")
+async def plugins_and_their_errors_are_listed_anywhere(fleet):
+    for endpoint in (fleet.b, fleet.c):
+        await endpoint.client(f"unlucky-{new_user()}")
+
+    (shop,) = (await fleet.a.api("application.list", search="shop"))["parts"]
+    assert_equal((shop["procedures"].count("shop.enrol"), shop["hooks"]), (1, ["before_publish", "session_started"]))
+    assert_equal(set(column(shop["instances"], "state")), {"running"})
+
+    page = await fleet.a.api("application.errors", name="shop", tracebacks=True, limit=1)
+    errors = page["errors"]
+    if page["next"]:
+        errors += (await fleet.b.api("application.errors", name="shop", tracebacks=True, after=page["next"]))["errors"]
+    assert_equal((sum(column(errors, "count")), shop["errors"]), (2, 2))
+    places = {(instance["node"], instance["worker"]) for instance in shop["instances"]}
+    for error in errors:
+        assert "in session_started" in error["traceback"]
+        assert (error["node"], error["worker"]) in places
+
+
+@behaviour("admin api")
+async def operator_follows_a_channel_from_anywhere(fleet):
+    async with fleet.a.stream("channel.follow", channel="followed.*") as events:
+        assert (await anext(events))["subscribed"]
+        await asyncio.sleep(SETTLE_S)
+        await fleet.b.api("publish", channel="followed.1", text="hello")
+        event = await anext(events)
+    assert_equal((event["channel"], event["text"]), ("followed.1", "hello"))
 
 
 @behaviour("queues and inboxes")

@@ -3,7 +3,7 @@
 from zope.interface import implementer
 
 from relay.app import Context
-from relay.errors import Denied
+from relay.errors import Denied, Unavailable
 from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
 from relay.wire import kinds
@@ -61,6 +61,11 @@ class ShopPlugin:
 
     def start(self, node):
         self.node = node
+
+    def session_started(self, session):
+        # No other kind of error would do, because the nodes must log no traceback.
+        if session.user.startswith("unlucky"):
+            raise Unavailable("the till is closed")
 
     def before_publish(self, session, message):
         if message.name == "plain.moderated" and message.body == b"spam":

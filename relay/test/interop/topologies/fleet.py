@@ -90,7 +90,7 @@ class WebhookReceiver:
         self._events_by_id = {}
 
     def events_of(self, user):
-        return sorted(event["event"] for event in self._events_by_id.values() if event["user"] == user)
+        return sorted(event["event"] for event in self._events_by_id.values() if event.get("user") == user)
 
     async def serve(self, reader, writer):
         with contextlib.closing(writer), contextlib.suppress(EOFError, ConnectionError):  # Nodes get killed.
@@ -99,7 +99,7 @@ class WebhookReceiver:
             events = json.loads(await reader.readexactly(int(length[1])))["events"] if length else []
 
             status = 500
-            if not any(event["user"] in self.rejected_users for event in events):
+            if not any(event.get("user") in self.rejected_users for event in events):
                 status = 200
                 self._events_by_id.update((event["id"], event) for event in events)
             writer.write(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\nConnection: close\r\n\r\n" % status)

@@ -19,6 +19,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.fanout.coordinator import FanoutCoordinator
 from relay.admin.fanout.merge import merge_replies
 from relay.admin.fanout.merge_pages import Answers, merge_node_pages
+from relay.admin.fanout.remote_requests import RemoteRequest, RemoteRequestHandler
 from relay.admin.pagination import keys_to_scan, select_page
 from relay.admin.schema.base import FromNodes
 from relay.admin.schema.catalog import OPERATIONS
@@ -308,6 +309,24 @@ class MissingTests(ClusterCase):
         _, missing = self.missing(1, "session.list")
         self.assertEqual(list(missing), ["2"])
         self.assertEqual(len(self.flushLoggedErrors()), 1)
+
+
+class NewerFieldTests(ClusterCase):
+    def test_node_that_does_not_know_plugins_still_lists_the_procedures_of_its_clients(self):
+        older = msgspec.defstruct("Older", [("limit", int, 100)], forbid_unknown_fields=True)
+        pull = RemoteRequestHandler.pull
+
+        def pull_as_older_node(handler, message, reply):
+            try:
+                msgspec.msgpack.decode(msgspec.msgpack.decode(message.body, type=RemoteRequest).request, type=older)
+            except msgspec.ValidationError as error:
+                raise errors.BadBody(str(error)) from None
+            return pull(handler, message, reply)
+
+        self.patch(RemoteRequestHandler, "pull", pull_as_older_node)
+        self.guest(3, "ann").send(kinds.REGISTER, "price")
+        page = self.desks.ask(1, "procedure.list", plugins=True)
+        self.assertEqual(([row.procedure for row in page.procedures], page.missing), (["price"], ()))
 
 
 class OlderTests(ClusterCase):

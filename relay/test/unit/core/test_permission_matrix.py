@@ -568,6 +568,7 @@ ROLES = {
         node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
         drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list direct.list turn.list
         queue.jobs queue.job queue.workers schedule.list retained.list bridge.list problem.list node.charts
+        application.list application.errors channel.follow
     """,
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
@@ -615,6 +616,8 @@ NAMED = {
 """The operations that name a target, each with a request and the permission that an API key needs for it."""
 FILTERS_ITS_OUTPUT = {"trace"}
 """These accept any name, and leave out what the key may not see."""
+NEEDS_A_WHOLE_NODE = {"channel.follow"}
+"""``test_channel_follow`` checks the names of these."""
 
 
 class RoleTests(SynchronousTestCase):
@@ -704,4 +707,4 @@ class CoverageTests(SynchronousTestCase):
     def test_every_operation_that_names_a_target(self):
         fields = {"channel", "channels", "queue", "procedure"}
         named = {name for name, operation in OPERATIONS.items() if fields & set(operation.request.__struct_fields__)}
-        self.assertEqual(named - set(NAMED), FILTERS_ITS_OUTPUT)
+        self.assertEqual(named - set(NAMED), FILTERS_ITS_OUTPUT | NEEDS_A_WHOLE_NODE)

@@ -16,6 +16,7 @@ READING_OPERATIONS = (
     "session.list",
     "user.list",
     "procedure.list",
+    "application.errors",
     "listener.list",
     "node.charts",
     "node.config",

@@ -1,0 +1,92 @@
+"""Admin operations that show the plugins and components, and their recent errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from msgspec import structs
+from twisted.internet.interfaces import IReactorTime
+
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.pagination import name_filter, select_page
+from relay.admin.schema import application as schema
+from relay.admin.schema.application import (
+    PROCEDURES_MAX,
+    ApplicationPage,
+    ErrorPage,
+    ErrorShown,
+    ListApplication,
+    ListErrors,
+    PartShown,
+)
+from relay.core.authorization import is_allowed
+from relay.util.error_log import ErrorEntry, ErrorLog
+
+
+class ApplicationOperations:
+    """Handles the ``application.*`` operations. The application serves all realms, so a tenant may use neither.
+
+    Args:
+        describe_parts: Returns this process's plugins and components, without their errors.
+        process_id: Makes the IDs of errors unique among all processes.
+        worker: The number of this worker, or "" if the node has none.
+    """
+
+    def __init__(
+        self,
+        dispatcher: AdminDispatcher,
+        clock: IReactorTime,
+        describe_parts: Callable[[], Iterable[PartShown]],
+        errors: ErrorLog,
+        process_id: str,
+        worker: str,
+    ) -> None:
+        self._clock = clock
+        self._describe_parts = describe_parts
+        self._errors = errors
+        self._process_id = process_id
+        self._worker = worker
+        dispatcher.register(schema.LIST_APPLICATION, self._list_parts)
+        dispatcher.register(schema.LIST_ERRORS, self._list_errors)
+
+    async def _list_parts(self, request: ListApplication, caller: Caller) -> ApplicationPage:
+        caller.require_node_wide()
+        parts = {part.name: self._complete(part, caller) for part in self._describe_parts()}
+        matches = name_filter("", request.search)
+
+        def is_listed(name: str) -> bool:
+            return matches(name) or any(map(matches, parts[name].procedures))
+
+        names, next_cursor = await select_page(self._clock, parts, is_listed, request.after, request.limit)
+        return ApplicationPage(parts=tuple(parts[name] for name in names), next=next_cursor)
+
+    def _complete(self, part: PartShown, caller: Caller) -> PartShown:
+        """Add a part's errors, and leave out the procedures that are not among the caller's names."""
+        names = sorted(part.procedures)[:PROCEDURES_MAX]
+        procedures = tuple(name for name in names if is_allowed(caller.name_permissions, "call", "procedure", name))
+        last_at = max((entry.last_at for entry in self._errors if entry.owner == part.name), default=0)
+        errors = self._errors.total(part.name)
+        return structs.replace(part, procedures=procedures, errors=errors, error_at_ms=int(last_at * 1000))
+
+    async def _list_errors(self, request: ListErrors, caller: Caller) -> ErrorPage:
+        caller.require_node_wide()
+        entries = (entry for entry in self._errors if request.name in ("", entry.owner))
+        rows = {row.id: row for row in (self._describe_error(entry, request.tracebacks) for entry in entries)}
+        ids, next_cursor = await select_page(
+            self._clock, rows, lambda _: True, request.after, request.limit, lambda id_: rows[id_].at_ms
+        )
+        return ErrorPage(errors=tuple(rows[id_] for id_ in ids), next=next_cursor)
+
+    def _describe_error(self, entry: ErrorEntry, with_traceback: bool) -> ErrorShown:
+        return ErrorShown(
+            id=f"{self._process_id}-{entry.number}",
+            name=entry.owner,
+            kind=entry.kind.value,
+            source=entry.source,
+            message=entry.message,
+            count=entry.count,
+            first_at_ms=int(entry.first_at * 1000),
+            at_ms=int(entry.last_at * 1000),
+            traceback=entry.traceback if with_traceback else "",
+            worker=self._worker,
+        )
