@@ -5,7 +5,7 @@ import { Reader } from "./reader.js";
 
 const EACH_MS = 15_000;
 /** The URL names of the pages that are listed only if their feature is in use. */
-export const OPTIONAL_PAGES = ["rooms", "webhooks", "cluster", "network", "bridges"];
+export const OPTIONAL_PAGES = ["rooms", "webhooks", "cluster", "network", "bridges", "application"];
 /** The pages of those features in `node.show` that have none of their own. @type {Record<string, string>} */
 const PAGE_OF = { tunnels: "network", turn: "network", peers: "cluster" };
 

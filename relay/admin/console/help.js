@@ -7,6 +7,7 @@ const QUESTIONS = [
   ["What is wrong, and when did it start?", "overview", "Overview"],
   ["Why does a job fail?", "queues", "Queues"],
   ["Who holds a lock?", "keys", "Keys"],
+  ["Which plugin raised an error?", "application", "Application"],
   ["Where did a message go?", "trace", "Trace"],
   ["Why was a client turned away?", "refusals", "Rejections"],
   ["What does a setting do?", "settings", "Configuration"],

@@ -8,6 +8,7 @@
  */
 
 import { authEvents, may, Problem, restoreLogin, signIn, signOut, SITE_LOGIN, who } from "./api.js";
+import { Application } from "./application.js";
 import { Banner } from "./banner.js";
 import { bridges } from "./bridges.js";
 import { channels, retained } from "./channels.js";
@@ -52,6 +53,7 @@ const GROUPS = [
     procedures: ["Procedures", procedures], queues: ["Queues", queues], keys: ["Keys", keys], rooms: ["Rooms", rooms], webhooks: ["Webhooks", webhooks], cluster: ["Cluster", () => new Cluster()],
     network: ["Network", (_, state) => new Network(state)],
     bridges: ["Bridges", bridges],
+    application: ["Application", (_, state) => new Application(state)],
   }],
   ["Develop", {
     trace: ["Trace", (_, state) => new Trace(state)], try: ["Try", (_, state) => new Try(state)], tokens: ["Tokens", () => new Tokens()], api: ["API", (_, state) => new Reference(state)],
@@ -70,6 +72,7 @@ const ICONS = {
   keys: "M2 3h3v3H2zm6 1.5h6M2 10h3v3H2zm6 1.5h6",
   rooms: "M2 2h12v12H2zM5 5h1m1.5 3h1m1.5 3h1",
   network: "M8 2a6 6 0 1 0 .1 0M2 8h12M8 2c-3.5 3-3.5 9 0 12c3.5-3 3.5-9 0-12",
+  application: "M5 1v4m6-4v4M3 5h10v3a5 4 0 0 1-10 0zM8 12v3",
   bridges: "M1 12h14M3 12V4m10 8V4M3 5c2 5 8 5 10 0M8 9v3",
   trace: "M2 3h6M5 8h6m-2 5h5", try: "M4 2v12l9-6z", tokens: "M5 8a3 3 0 1 0 .1 0M7 9l7-7m-2 2 2 2", api: "M5 4 1 8l4 4m6-8 4 4-4 4",
   refusals: "M8 2a6 6 0 1 0 .1 0M4 4l8 8", log: "M3 1h10v14H3zm3 4h4M6 8h4m-4 3h2", maintenance: "M2 14l6-6a4 4 0 0 1 3-6v3h3A4 4 0 0 1 8 8", settings: "M2 5h12M2 11h12M6 3v4m4 2v4",

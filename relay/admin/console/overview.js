@@ -154,7 +154,7 @@ export class Overview extends Polled {
     const [disk] = views.map((each) => each.health).filter((each) => each.disk_total_bytes).sort((one, two) => one.disk_free_bytes - two.disk_free_bytes);
     update(this.facts, ...pairs([
       ["Users", count(node.users)], ["Connections", count(node.connections)], ["Disconnected", count(node.detached)],
-      ["Subscribed channels", count(node.channels)], ["Procedures", count(node.procedures)], ["Queues", count(node.queues)],
+      ["Subscribed channels", count(node.channels)], ["Procedures", count(node.procedures + node.plugin_procedures)], ["Queues", count(node.queues)],
       [views.length > 1 ? "Disk of the fullest node" : "Disk", disk ? `${bytes(disk.disk_free_bytes)} free of ${bytes(disk.disk_total_bytes)}` : null], ["Fast path, last minute", share(this.routing.paths)],
     ]));
   }

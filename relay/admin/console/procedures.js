@@ -18,21 +18,27 @@ const POLICIES = {
   sticky: "sticky by key", first: "oldest provider", last: "newest provider",
 };
 
+/** A tenant's key gets * instead of the name. @param {string} plugin */
+const pluginName = (plugin) => named(plugin === "*" ? "a plugin" : `plugin ${plugin}`);
+
 /** @type {Listed<ProcedureShown>} */
 const KIND = {
-  path: "procedures", title: "Procedures", one: "procedure", order: "by name", empty: "No client provides a procedure.",
+  path: "procedures", title: "Procedures", one: "procedure", order: "by name", empty: "No client or plugin provides a procedure.",
   read: async ({ search, order }, limit, after) => {
-    const page = await ask("procedure.list", { search, order: order === "pending" || order === "providers" ? order : "name", limit, after });
+    const page = await ask("procedure.list", { search, order: order === "pending" || order === "providers" ? order : "name", plugins: true, limit, after });
     return { rows: page.procedures, next: page.next, from: page };
   },
-  find: async (term) => (await ask("procedure.list", { pattern: term, limit: 1000 }).catch(() => ({ procedures: [] }))).procedures,
-  size: async () => total(await ask("node.show", { node: "all" }), "procedures"),
+  find: async (term) => (await ask("procedure.list", { pattern: term, plugins: true, limit: 1000 }).catch(() => ({ procedures: [] }))).procedures,
+  size: async () => {
+    const node = await ask("node.show", { node: "all" });
+    return total({ ...node, procedures: node.procedures + node.plugin_procedures }, "procedures");
+  },
   id: (each) => each.procedure,
   columns: [
     { name: "procedure", title: "Procedure", order: (each) => each.procedure, cell: (each) => named(each.procedure) },
-    { name: "policy", title: "Policy", kind: "wide", order: (each) => each.policy, cell: (each) => POLICIES[each.policy] ?? each.policy },
+    { name: "policy", title: "Policy", kind: "wide", order: (each) => each.policy, cell: (each) => (each.plugin ? "in the node" : POLICIES[each.policy] ?? each.policy) },
     nodeColumn(),
-    { name: "providers", title: "Providers", kind: "number", largest: "providers", order: (each) => each.provided, cell: (each) => count(each.provided) },
+    { name: "providers", title: "Providers", kind: "number", largest: "providers", order: (each) => each.provided, cell: (each) => (each.plugin ? pluginName(each.plugin) : count(each.provided)) },
     { name: "pending", title: "Pending", kind: "number", largest: "pending", order: (each) => each.pending, cell: (each) => h("span", { class: each.pending ? "" : "none" }, count(each.pending)) },
   ],
   filters: [],
@@ -54,7 +60,10 @@ class ProcedureDetail extends Detail {
 
   async load() {
     const seen = await ask("procedure.show", { procedure: this.id });
+    const listed = seen.policy ? [] : (await ask("procedure.list", { pattern: this.id, plugins: true })).procedures;
+    const plugin = listed.find((each) => each.procedure === this.id)?.plugin;
     if (this.closed) return;
+    if (plugin) return this.show([["Provider", plugin === "*" ? pluginName(plugin) : h("a", { href: `#/application?name=${encodeURIComponent(plugin)}` }, pluginName(plugin))]]);
     this.show([["Policy", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "no provider"], ["Providers", count(seen.providers.length)], ["Pending calls", count(seen.calls.length)]]);
     this.part(this.providers, (seen.providers.length ? [h("h3", {}, "Providers"), h("ul", { class: "others" }, ...seen.providers.map((each) =>
       h("li", { "data-id": each.session }, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}` }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${nodeName(each.node)}`)),

@@ -1,4 +1,4 @@
-/** The Try page: publishes, pushes and calls, and shows the equivalent curl, Python and JavaScript. */
+/** The Try page: publishes, subscribes, pushes and calls, and shows the equivalent curl, Python and JavaScript. */
 
 /** @import {Page} from "./main.js" */
 
@@ -7,10 +7,12 @@ import { sampleRequest } from "./body.js";
 import { h, put, notify } from "./dom.js";
 import { BodyEditor, nameIn } from "./editor.js";
 import { micros } from "./format.js";
+import { Subscription } from "./subscription.js";
 import { whole } from "./value.js";
 
 const KINDS = {
   publish: { title: "Publish", name: "Channel", about: "Send to all subscribers of a channel" },
+  subscribe: { title: "Subscribe", name: "Channel or pattern", about: "Show a channel's events as they arrive" },
   push: { title: "Push", name: "Message name", about: "Send to a user or a session, or enqueue in a queue" },
   call: { title: "Call", name: "Procedure", about: "Call a procedure and wait for the result" },
 };
@@ -21,9 +23,11 @@ const TARGETS = { user: "User", session: "Session", queue: "Queue" };
 /** Quote text for a POSIX shell. @param {string} text */
 const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
-/** @type {Record<string, (url: string, kind: Kind, body: string) => string>} */
+const FOLLOW = "channel.follow";
+
+/** @type {Record<string, (url: string, kind: string, body: string) => string>} */
 const LANGUAGES = {
-  curl: (url, kind, body) => `curl -H "Authorization: Bearer $RELAY_API_KEY" \\\n     -H "Content-Type: application/json" \\\n     -d ${shell(body)} \\\n     ${url}${kind}`,
+  curl: (url, kind, body) => `curl ${kind === FOLLOW ? "-N " : ""}-H "Authorization: Bearer $RELAY_API_KEY" \\\n     -H "Content-Type: application/json" \\\n     -d ${shell(body)} \\\n     ${url}${kind}`,
   Python: (url, kind, body) => `import os
 from urllib.request import Request, urlopen
 
@@ -33,13 +37,13 @@ request = Request(
     headers={"Authorization": f"Bearer {os.environ['RELAY_API_KEY']}", "Content-Type": "application/json"},
 )
 with urlopen(request) as answer:
-    print(answer.read().decode())`,
+    ${kind === FOLLOW ? 'for line in answer:\n        print(line.decode(), end="")' : "print(answer.read().decode())"}`,
   JavaScript: (url, kind, body) => `const answer = await fetch(${JSON.stringify(url + kind)}, {
   method: "POST",
   headers: { Authorization: \`Bearer \${process.env.RELAY_API_KEY}\`, "Content-Type": "application/json" },
   body: ${JSON.stringify(body)},
 });
-console.log(answer.status, await answer.text());`,
+${kind === FOLLOW ? "for await (const chunk of answer.body) process.stdout.write(chunk);" : "console.log(answer.status, await answer.text());"}`,
 };
 
 /** @implements {Page} */
@@ -62,23 +66,29 @@ export class Try {
     this.targets = h("div", { class: "pair" }, this.target, this.to);
     const written = { format: state.get("format") ?? "auto", value: state.get("value") ?? '{"text": "hi"}', codec: state.get("codec") ?? undefined };
     this.editor = new BodyEditor("try-value", written, changed);
-    this.send = h("button", { class: "main", disabled: !may("publish") }, "Send");
+    this.send = h("button", { class: "main" });
+    this.message = h("label", { for: "try-value" }, "Message");
+    this.readOnly = h("p", { class: "about" }, "Your key is read-only. Sending requires a key with the role publish or operate.");
+    this.subscription = new Subscription();
     this.answer = h("div", { class: "answer", role: "status" });
     this.code = h("pre", { class: "value code", tabindex: 0 });
-    this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Try"), h("p", { class: "under" }, "Send a message through the HTTP API."))),
+    this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, "Try"), h("p", { class: "under" }, "Send or receive messages through the HTTP API."))),
       h("div", { class: "cards low" },
         h("form", { class: "card form", submit: (/** @type {Event} */ event) => {
           event.preventDefault();
           void this.go();
-        } }, this.#kinds(), this.nameLabel, this.name, this.targets, h("label", { for: "try-value" }, "Message"), this.editor.element,
-        h("div", { class: "actions" }, this.send), may("publish") ? null : h("p", { class: "about" }, "Your key is read-only. Sending requires a key with the role publish or operate."), this.answer),
+        } }, this.#kinds(), this.nameLabel, this.name, this.targets, this.message, this.editor.element,
+        h("div", { class: "actions" }, this.send), this.readOnly, this.answer),
         h("section", { class: "card form" }, h("h2", {}, "The same request in code"), this.#languages(), this.code,
           h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy"),
-            h("small", { class: "about" }, "Set RELAY_API_KEY to a key from ", h("code", {}, "relay key api NAME"))))));
+            h("small", { class: "about" }, "Set RELAY_API_KEY to a key from ", h("code", {}, "relay key api NAME"))))),
+      this.subscription.element);
     this.#written();
   }
 
-  close() {}
+  close() {
+    this.subscription.stop();
+  }
 
   #kinds() {
     return h("fieldset", { class: "choice" }, h("legend", { class: "unseen" }, "Operation"), ...Object.entries(KINDS).map(([kind, { title, about }]) =>
@@ -99,6 +109,7 @@ export class Try {
   /** Build the request from the form. @returns {Record<string, unknown>} */
   #request() {
     const name = nameIn(this.name);
+    if (this.kind === "subscribe") return { channel: name };
     const to = nameIn(this.to);
     const value = this.editor.content();
     if (this.kind === "publish") return { channel: name, ...value };
@@ -109,15 +120,21 @@ export class Try {
   #written() {
     this.nameLabel.textContent = KINDS[this.kind].name;
     this.targets.hidden = this.kind !== "push";
+    const subscribes = this.kind === "subscribe";
+    for (const element of [this.message, this.editor.element, this.answer]) element.hidden = subscribes;
+    this.readOnly.hidden = subscribes || may("publish");
+    this.send.disabled = !this.readOnly.hidden;
+    this.send.textContent = subscribes ? "Subscribe" : "Send";
     const url = new URL("./api/v1/", location.href.replace(/#.*/, "")).href;
     try {
-      this.code.textContent = LANGUAGES[this.language](url, this.kind, sampleRequest(this.#request()));
+      this.code.textContent = LANGUAGES[this.language](url, subscribes ? FOLLOW : this.kind, sampleRequest(this.#request()));
     } catch (error) {
       this.code.textContent = /** @type {Error} */ (error).message;
     }
   }
 
   async go() {
+    if (this.kind === "subscribe") return this.subscription.start(nameIn(this.name));
     const began = performance.now();
     this.send.disabled = true;
     try {

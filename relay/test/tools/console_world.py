@@ -52,6 +52,7 @@ PAGES: Final = (
     "rooms",
     "webhooks",
     "bridges",
+    "application",
     "cluster",
     "network",
     "trace?channel=orders.*",

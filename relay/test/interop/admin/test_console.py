@@ -415,7 +415,7 @@ class MenuTests(ConsoleCase):
         sign_in(self.tab, self.node, "overview")
 
     def test_unused_features_are_reached_through_help(self):
-        unused = ["Rooms", "Webhooks", "Cluster", "Bridges"]
+        unused = ["Rooms", "Webhooks", "Cluster", "Bridges", "Application"]
         self.tab.wait(lambda: self.tab.texts(".places a[hidden]") == unused)
         self.tab.one("#help").click()
         self.assertEqual(self.tab.texts("dialog .names a"), unused)

@@ -1,0 +1,134 @@
+"""The Application page, a plugin on the Procedures page, and subscribing on the Try page, in Chromium."""
+
+import base64
+import copy
+import signal
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.admin.auth import hash_of
+from relay.app import singleton
+from relay.test.support.accessibility import violations
+from relay.test.support.requirements import require
+from relay.test.support.servers.browsers import DESKTOP, PHONE, Tab
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.tools.console_world import CONFIG, VIEWER, Talker, operate, sign_in
+
+TENANT = "relay_of-somebody-in-another-realm"
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+class Orders:
+    def place(self, item: str) -> None:
+        raise ValueError(f"{item} is sold out")
+
+
+class Shop:
+    name = "shop"
+
+    def routes(self):
+        return [Orders()]
+
+    def session_ended(self, session, reason):
+        pass
+
+    @singleton
+    async def restock(self):
+        await Deferred()
+
+
+class ConsoleCase(SynchronousTestCase):
+    def start(self, page, *key, **settings):
+        require("chromium", "npm")
+        config = copy.deepcopy(CONFIG) | {"handlers": {"plugins": [f"{__name__}:Shop"]}} | settings
+        config["api"]["keys"].append({"name": "tenant", "role": "admin", "hash": hash_of(TENANT), "realm": "acme"})
+        self.node = NodeProcess(config)
+        self.addCleanup(self.node.close)
+        self.node.start()
+        self.tab = Tab()
+        self.addCleanup(self.tab.close)
+        sign_in(self.tab, self.node, page, *key)
+
+    def wait_for(self, css, text):
+        self.tab.wait(lambda: text in "".join(self.tab.texts(css)))
+
+    def assert_accessible(self):
+        for size in (DESKTOP, PHONE):
+            self.tab.resize(*size)
+            self.assertEqual(violations(self.tab), [])
+            self.assertFalse(self.tab.scrolls_sideways())
+
+
+class ApplicationPageTests(ConsoleCase):
+    def cause_error(self):
+        client = Talker(self.node.stream)
+        self.addCleanup(client.close)
+        client.ask(kind="pull", name="orders.place", body=MARKUP)
+        self.wait_for(".errors .reason", f"ValueError: {MARKUP} is sold out")
+
+    def test_admin_sees_where_a_plugin_runs_and_its_traceback(self):
+        self.start("application", workers=2)
+        self.wait_for(".parts", "running on this node, workers 0, 1")
+        self.wait_for(".parts", "restock running on this node, worker 0")
+        self.cause_error()
+        self.tab.one(".errors summary").click()
+        self.assertIn("in place", self.tab.one(".errors pre").text)
+        self.assertEqual(self.tab.texts("main img"), [])
+        self.assert_accessible()
+
+    def test_other_keys_see_less(self):
+        self.start("application", VIEWER)
+        self.cause_error()
+        self.assertEqual(self.tab.texts(".errors pre"), [])
+        sign_in(self.tab, self.node, "application", TENANT)
+        self.wait_for(".failed", "a key for one realm cannot see it")
+
+    def test_procedures_of_a_plugin_are_listed_and_counted(self):
+        self.start("procedures/orders.place")
+        self.wait_for(".list tbody", "plugin shop")
+        self.wait_for(".list .under", "1 procedure")
+        self.wait_for(".detail a[href*=application]", "plugin shop")
+
+
+class SubscribeTests(ConsoleCase):
+    def subscribe(self, *key, **settings):
+        self.start("try?what=subscribe&name=news.*", *key, **settings)
+        self.tab.one("form button.main").click()
+        self.wait_for(".subscription [role=status]", "Subscribed to news.*")
+        self.assertEqual(operate(self.node, "channel.show", {"channel": "news.*"})["members"], 1)
+
+    def test_events_are_shown_exactly_and_as_text(self):
+        self.subscribe(VIEWER)
+        exact = '{"order":1724442618569203714,"2":1.10,"2":-0}'
+        operate(
+            self.node,
+            "publish",
+            {"channel": "news.1", "data": base64.b64encode(exact.encode()).decode(), "codec": "json"},
+        )
+        operate(self.node, "publish", {"channel": "news.2", "text": MARKUP, "metadata": {"from": MARKUP}})
+        operate(self.node, "publish", {"channel": "news.3", "data": "AP8="})
+        self.tab.wait(lambda: self.tab.texts(".subscription .line") == ["2 B of binary data", MARKUP, exact])
+        self.tab.driver.execute_script(
+            "for (const each of document.querySelectorAll('.subscription details')) each.open = true"
+        )
+        self.tab.wait(lambda: self.tab.texts(".subscription .value")[:2] == ["00 ff", MARKUP])
+        self.assertEqual(self.tab.texts("main img"), [])
+        self.assert_accessible()
+
+    def test_list_is_bounded_and_leaving_unsubscribes(self):
+        self.subscribe()
+        steps = [{"publish": {"channel": "news.1", "body": number}} for number in range(250)]
+        operate(self.node, "batch", {"steps": steps})
+        self.wait_for(".subscription", "250 events, of which the last 200 are shown")
+        self.assertEqual(self.tab.texts(".subscription .line"), [str(number) for number in range(249, 49, -1)])
+        self.tab.driver.execute_script("location.hash = '#/users'")
+        self.tab.wait(lambda: operate(self.node, "channel.show", {"channel": "news.*"})["members"] == 0)
+
+    def test_subscription_ends_when_the_key_loses_the_channel(self):
+        self.subscribe(VIEWER)
+        self.node.config["api"]["keys"][1]["names"] = ["weather.**"]
+        self.node.write_config()
+        self.node.signal(signal.SIGHUP)
+        self.wait_for(".subscription [role=status]", "Not subscribed: the API key was changed or removed")
+        self.tab.wait(lambda: operate(self.node, "channel.show", {"channel": "news.*"})["members"] == 0)
