@@ -58,5 +58,5 @@ def leave_socket_intact(port: Any) -> None:
     from twisted.internet import unix  # Imported lazily: on Windows, it raises ImportError.
 
     port._shouldShutdown = False
-    if isinstance(port, unix.Port):
+    if hasattr(port, "_bindPath"):
         port._bindPath = b"\0" + port._bindPath  # A name in the abstract namespace has no file.
