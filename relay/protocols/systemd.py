@@ -55,8 +55,6 @@ class SystemdEndpoint:
 
 def leave_socket_intact(port: Any) -> None:
     """Keep a Twisted port from shutting down a socket that outlives it, and from changing or removing its file."""
-    from twisted.internet import unix  # Imported lazily: on Windows, it raises ImportError.
-
     port._shouldShutdown = False
     if hasattr(port, "_bindPath"):
         port._bindPath = b"\0" + port._bindPath  # A name in the abstract namespace has no file.
