@@ -18,8 +18,9 @@ from relay.admin.schema.channels import FOLLOW_CHANNEL, EventShown, FollowChanne
 from relay.core.authorization import require
 from relay.core.identity import Identity
 from relay.core.sessions.internal_session import METHOD
-from relay.errors import LimitExceeded, RelayError, Unavailable
+from relay.errors import Denied, LimitExceeded, RelayError, Unavailable
 from relay.wire import kinds
+from relay.wire.names import GROUP_PREFIX
 
 if TYPE_CHECKING:
     from relay.client.events import Event
@@ -42,6 +43,8 @@ class ChannelFollower:
         dispatcher.register_stream(FOLLOW_CHANNEL, self._follow)
 
     def _follow(self, request: FollowChannel, caller: Caller) -> AsyncGenerator[EventShown, None]:
+        if request.channel.startswith(GROUP_PREFIX):
+            raise Denied("following a shared subscription would take messages from its members; follow its channel")
         require(caller.name_permissions, "subscribe", "channel", request.channel)
         return self._stream(request.channel, caller)
 

@@ -45,6 +45,9 @@ class FollowTests(InProcessCase):
         for channel in ("salaries", "**", "news.**", "$SYS.**"):
             self.assertRaises(errors.Denied, self.follow, channel, LIMITED)
 
+    def test_shared_subscription_is_refused_because_it_would_take_messages_from_its_members(self):
+        self.assertRaises(errors.Denied, self.follow, "$group.workers.news.*")
+
     def test_tenant_gets_only_the_events_of_its_realm(self):
         stream = self.follow("**", Caller(name="tenant", realm="acme"))
         self.publish("news", "of another realm")
