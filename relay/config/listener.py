@@ -176,9 +176,9 @@ class SocketOptions(Section, frozen=True, kw_only=True):
         int, Meta(ge=0, le=SOCKET_BUFFER_BYTES_MAX, description="size of the send buffer (SO_SNDBUF)")
     ] = 0
     keepalive_idle_s: Annotated[
-        int, Meta(ge=0, le=32_767, description="silence after which the kernel sends the first keep-alive probe")
-    ] = 0
-    keepalive_interval_s: Annotated[int, Meta(ge=0, le=32_767, description="time between keep-alive probes")] = 0
+        float, Meta(ge=0, le=32_767, description="silence after which the kernel sends the first keep-alive probe")
+    ] = 0.0
+    keepalive_interval_s: Annotated[float, Meta(ge=0, le=32_767, description="time between keep-alive probes")] = 0.0
     keepalive_probes: Annotated[
         int, Meta(ge=0, le=127, description="unanswered probes after which the connection is closed")
     ] = 0

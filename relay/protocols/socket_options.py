@@ -6,6 +6,7 @@ first worker or an embedding application has opened, and a reload need not reope
 
 from __future__ import annotations
 
+import math
 import socket
 from typing import Any, Final
 
@@ -31,9 +32,10 @@ def set_socket_options(transport: Any, options: SocketOptions, *, is_tcp: bool) 
         return
 
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    # The kernel counts whole seconds.
     for name, value in (
-        (_KEEPALIVE_IDLE, options.keepalive_idle_s),
-        ("TCP_KEEPINTVL", options.keepalive_interval_s),
+        (_KEEPALIVE_IDLE, math.ceil(options.keepalive_idle_s)),
+        ("TCP_KEEPINTVL", math.ceil(options.keepalive_interval_s)),
         ("TCP_KEEPCNT", options.keepalive_probes),
     ):
         if value:

@@ -240,6 +240,6 @@ class PageTests(unittest.TestCase):
         page = DOCS / "guides/clients.md"
         require("checkout")
         programs = re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL)
-        self.assertEqual(len(programs), 3)
+        self.assertEqual(len(programs), 4)
         for program in programs:
             compile(program, "docs/guides/clients.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
