@@ -130,8 +130,12 @@ class AdmissionService(NodeService):
     async def _follow_other_workers(self, deadline_s: float) -> None:
         """Keep ``_others_stage`` up to date until all the other workers have finished."""
         while self._node.reactor.seconds() < deadline_s:
-            stages = await self._node.process.ask_others(self._node, STAGE_QUESTION)
-            self._others_stage = StopStage(min(stages, default=StopStage.FINISHED))
+            # A worker may exit without answering. The next question then finds it unreachable.
+            self._node.process.ask_others(self._node, STAGE_QUESTION).addCallback(self._record_stages)
             if self._others_stage == StopStage.FINISHED:
                 return
             await deferLater(self._node.reactor, POLL_S)
+
+    def _record_stages(self, stages: list[int]) -> None:
+        if self._others_stage != StopStage.FINISHED:  # The answers to an earlier question may arrive late.
+            self._others_stage = StopStage(min(stages, default=StopStage.FINISHED))

@@ -182,7 +182,9 @@ async def campaign(node, restarts):
 
 
 def starts_of(node):
-    return node.log.count(f"is running (pid {node.pid})")
+    """Count the complete starts. The clients of a worker that had not started would wait through the next restart."""
+    has_workers = node.config["workers"] > 1
+    return node.log.count("workers serve the clients" if has_workers else f"is running (pid {node.pid})")
 
 
 def main():
