@@ -292,6 +292,8 @@ class ListenerService(Service):
             return port.duplicate_socket()
         self._socket_file = ""
         leave_socket_intact(port)
+        # Python assumes that an adopted socket blocks, and ``dup`` would make it so while the port still accepts.
+        port.socket.setblocking(False)
         duplicate: socket.socket = port.socket.dup()
         return duplicate
 

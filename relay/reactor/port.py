@@ -74,6 +74,9 @@ class NativePort:
 
         turn: LoopIteration = self.reactor.turn
         self.reactor.opened(self)
+        # ``dup`` applies Python's idea of the mode to every descriptor of the socket. It assumes that an adopted socket
+        # blocks, which would make ``_accept_more`` freeze the reactor.
+        self.socket.setblocking(False)
         sock = self.socket.dup()
         backlog = self.backlog if self.backlog is not None else backlog_of(sock)
         coroutine = turn.loop.create_server(self._build_stream, sock=sock, backlog=backlog)

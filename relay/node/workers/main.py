@@ -148,7 +148,10 @@ class WorkerProcess:
 
 def unpack_config(message: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
     """Unpack a ``configure`` message: pass its sockets to ``sockets`` and return this worker's configuration."""
-    sockets.replace({key: socket.socket(fileno=file) for key, file in zip(message.listeners, files[1:], strict=True)})
+    inherited = {key: socket.socket(fileno=file) for key, file in zip(message.listeners, files[1:], strict=True)}
+    for sock in inherited.values():
+        sock.setblocking(False)  # Otherwise ``dup`` would make the socket block, in every process that shares it.
+    sockets.replace(inherited)
     config = config_from_fd(files[0])
     sockets.listeners = config.listeners
     # Suppress the informational messages that worker 0 has already logged.

@@ -144,7 +144,9 @@ def _systemd_socket(listener: Listener) -> socket.socket:
     """Return the socket that systemd passed for the listener."""
     endpoint = serverFromString(cast(Any, None), listener.address)  # no reactor is needed to read it
     assert isinstance(endpoint, AdoptedStreamServerEndpoint)
-    return socket.fromfd(endpoint.fileno, endpoint.addressFamily, socket.SOCK_STREAM)
+    sock = socket.fromfd(endpoint.fileno, endpoint.addressFamily, socket.SOCK_STREAM)
+    sock.setblocking(False)  # Otherwise ``dup`` would make the socket block, in every process that shares it.
+    return sock
 
 
 def can_share(listener: Listener) -> bool:

@@ -82,6 +82,18 @@ def udp_inodes(port):
     return {row[9] for row in rows if row[1] == f"0100007F:{port:04X}"}
 
 
+def listening_modes(pid, port):
+    """Return the ``O_NONBLOCK`` bit of each descriptor with which the process listens on a TCP port."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    links = {f"socket:[{row[9]}]" for row in rows if row[1] == f"0100007F:{port:04X}" and row[3] == "0A"}
+    modes = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        if os.readlink(descriptor) in links:
+            words = Path(f"/proc/{pid}/fdinfo/{descriptor.name}").read_text().split()
+            modes.add(int(words[words.index("flags:") + 1], 8) & os.O_NONBLOCK)
+    return modes
+
+
 class RestartCase(SynchronousTestCase):
     def create(self, settings=None, reactor="auto"):
         node = self.node = NodeProcess(SETTINGS | (settings or {}), reactor)
@@ -156,6 +168,24 @@ class SocketTests(RestartCase):
 
     def test_sockets_stay_open_with_workers(self):
         self.check_sockets_stay_open({"workers": 2})
+
+    def check_adopted_socket_stays_non_blocking(self, reactor):
+        """Accepting on a blocking socket would freeze the node, and its running calls, until more clients came."""
+        node = self.create(reactor=reactor)
+        node.start()
+        self.restart_until_gate()
+        self.open_gate()
+        self.assertEqual(call(node.tcp, "home.version"), "first")
+
+        self.restart_until_gate()
+
+        self.assertEqual(listening_modes(node.pid, node.stream), {os.O_NONBLOCK})
+
+    def test_adopted_socket_stays_non_blocking(self):
+        self.check_adopted_socket_stays_non_blocking("auto")
+
+    def test_adopted_socket_stays_non_blocking_on_epoll(self):
+        self.check_adopted_socket_stays_non_blocking("epoll")
 
     def test_listeners_follow_the_new_configuration(self):
         node = self.create()

@@ -162,6 +162,15 @@ class AdoptTests(ReactorTestCase):
 
         self.drive(body)
 
+    def test_duplicating_an_adopted_socket_does_not_make_it_block(self) -> None:
+        async def body() -> None:
+            with socket.create_server(("127.0.0.1", 0)) as sock:
+                port = self.reactor.adoptStreamPort(sock.fileno(), socket.AF_INET, Recorders())
+                port.socket.dup().close()
+                self.assertFalse(os.get_blocking(sock.fileno()))
+
+        self.drive(body)
+
     def test_adopted_connection_is_served_immediately(self) -> None:
         """Writes and a close that happen before uvloop has taken over the socket are not lost."""
 
