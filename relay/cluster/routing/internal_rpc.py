@@ -100,6 +100,11 @@ class InternalRpc:
         """Register ``handler(process, content, answer)`` for requests named ``method``."""
         self._handlers[method] = _decoder(content_type), handler
 
+    def is_linked(self, process: int) -> bool:
+        """Return whether a request to another process would be sent now, instead of being buffered or failing."""
+        peer = self._peers.by_node.get(self.node_of(process))
+        return peer is not None and bool(peer.interest.bit & self._peers.usable_mask)
+
     def request(self, process: int, method: str, content: object, result_type: Any, done: Done) -> int:
         """Send a request, possibly to this process, and return its number. ``done`` gets the result or an error."""
         number = self._pending.next_number()

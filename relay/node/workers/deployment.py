@@ -78,12 +78,15 @@ class _Worker(SingleProcess):
         node[WorkerLinkService].rpc.register(question, None, handle)
 
     def ask_others(self, node: NodeServices, question: str) -> Deferred[list[int]]:
+        rpc = node[WorkerLinkService].rpc
+
         def ask(worker: int) -> Deferred[int | None]:
             answered: Deferred[int | None] = Deferred()
-            node[WorkerLinkService].rpc.request(worker, question, None, int, lambda value, _: answered.callback(value))
+            rpc.request(worker, question, None, int, lambda value, _: answered.callback(value))
             return answered
 
-        answers = [ask(worker) for worker in range(self.count) if worker != self.number]
+        # A request to a worker that has exited would be buffered for its successor, and a stopping node starts none.
+        answers = [ask(worker) for worker in range(self.count) if worker != self.number and rpc.is_linked(worker)]
         gathered = gatherResults(answers, consumeErrors=True)
         return gathered.addCallback(lambda values: [value for value in values if value is not None])
 

@@ -30,6 +30,7 @@ from relay.errors import Full, NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.workers import control_channel, supervisor
 from relay.node.workers.control_channel import ControlMessage
+from relay.node.workers.deployment import PrimaryWorker
 from relay.node.workers.http_handoff import (
     DRAIN_TIMEOUT_S,
     LENGTH,
@@ -38,6 +39,7 @@ from relay.node.workers.http_handoff import (
     HandoffReceiver,
     HttpHandoff,
 )
+from relay.node.workers.links import WorkerLinkService
 from relay.node.workers.shared_tables import WorkerTables
 from relay.node.workers.sockets import SharedSockets
 from relay.node.workers.supervisor import Worker
@@ -97,6 +99,28 @@ class WorkTests(SynchronousTestCase):
         self.request(1)
         self.other.process_lost(0)
         self.assertEqual(self.outcomes, [(Unavailable, "unknown")])
+
+
+class QuestionTests(SynchronousTestCase):
+    """Worker 0 asks worker 1, as it does while the node stops."""
+
+    def setUp(self) -> None:
+        self.cluster = MessageCluster(2)
+        first, other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
+        other.register("stage", None, lambda worker, content, answer: answer(7, None))
+        self.node = {WorkerLinkService: SimpleNamespace(rpc=first)}
+        self.process = PrimaryWorker(SimpleNamespace(number=0, count=2))
+        self.cluster.settle()
+
+    def test_running_worker_answers(self) -> None:
+        answers = self.process.ask_others(self.node, "stage")
+        self.cluster.settle()
+        self.assertEqual(self.successResultOf(answers), [7])
+
+    def test_worker_that_has_exited_is_not_waited_for(self) -> None:
+        self.cluster.partition(2)
+        self.cluster.settle()
+        self.assertEqual(self.successResultOf(self.process.ask_others(self.node, "stage")), [])
 
 
 class TellingTests(SynchronousTestCase):
