@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.samples import Sample
-from twisted.internet.defer import Deferred, DeferredList, TimeoutError
+from twisted.internet.defer import Deferred, TimeoutError
 from twisted.python.failure import Failure
 
 from relay.core.hub import Hub
@@ -57,7 +57,9 @@ class MetricsAggregator:
     async def collect_all(self) -> Iterable[Metric]:
         """Return the combined metrics of all workers."""
         pending = [self._request_from(worker) for worker in range(1, self._count)]
-        replies = [rows for _, rows in await DeferredList(pending) if rows is not None]
+        # A scraper that disconnects cancels this coroutine. A DeferredList would turn that into a result.
+        answers = [await answer for answer in pending]
+        replies = [rows for rows in answers if rows is not None]
 
         families = {family.name: family for family in self._families()}
         self._record_counters(0, _to_rows(families.values()))
@@ -148,5 +150,5 @@ def _merge_samples(family: Metric, samples: list[tuple[str, dict[str, str], floa
 
 
 def _ignore_timeout(failure: Failure) -> None:
-    """Skip a worker that timed out. Any other error is a bug and propagates."""
+    """Skip a worker that timed out. Any other error, such as a cancellation, propagates."""
     failure.trap(TimeoutError)
