@@ -30,6 +30,7 @@ from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
 from relay.wire.message import Fields, Message
 from relay.wire.size_limits import describe_excess
+from relay.wire.websocket import MESSAGE_TOO_BIG
 
 WAITING: Final = 0
 CHALLENGED: Final = 1
@@ -252,6 +253,9 @@ class WampProtocol(DialectProtocol):
         """
         if goodbye.reconnect or self._abort_uri == NO_GOODBYE or self.state == CLOSED:
             return
+        if self._closes_without_abort(goodbye.reason):
+            self.state = CLOSED
+            return
 
         text = goodbye.text
         uri = self._abort_uri or CLOSE_URIS.get(goodbye.reason, "")
@@ -265,6 +269,14 @@ class WampProtocol(DialectProtocol):
             if isinstance(self.refused, Unauthenticated):
                 uri = self.refused.reason if isinstance(self.refused, errors.LoginRefused) else errors.NOT_AUTHORIZED
         self.write_message(codes.ABORT if aborted else codes.GOODBYE, details, uri)
+
+    def _closes_without_abort(self, reason: int) -> bool:
+        """Return whether only the transport reports ``reason``, as Crossbar.io does for an oversized message.
+
+        autobahn-python takes an ABORT in a session for a protocol error, and drops the connection before it has read
+        the close frame that names the limit.
+        """
+        return reason == kinds.TOO_LARGE and self.setting.listener.wamp.is_crossbar_exact
 
     def _send_response(self, encoded: EncodedMessage) -> None:
         """Send the core's response to one of the client's requests."""
@@ -336,10 +348,12 @@ class WampProtocol(DialectProtocol):
         return self.session_procedures.will_messages()
 
     def close_code(self, reason: int) -> int:
-        """Return the WebSocket close code: 1001 if the client should reconnect, and otherwise 1000.
+        """Return the WebSocket close code: 1001 if the client should reconnect, and usually 1000 otherwise.
 
         Clients reconnect automatically after code 1001.
         """
+        if self._closes_without_abort(reason):
+            return MESSAGE_TOO_BIG
         _, should_reconnect = kinds.CLOSE_REASONS[reason]
         return GOING_AWAY if should_reconnect else NORMAL_CLOSURE
 

@@ -9,12 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.config import Limits, WebSocket
+from relay.config.listener import Wamp
 from relay.dialects.wamp.transports import BATCH_MAX
 from relay.protocols.websocket import frames_of
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.listener import MASK, request_head
-from relay.test.support.fixtures.wamp import ROLES, WampNode
-from relay.test.support.samples.wamp_codes import CALL, ERROR, HELLO, PUBLISH, SUBSCRIBED, WELCOME, YIELD
+from relay.test.support.fixtures.wamp import ROLES, WampClient, WampNode
+from relay.test.support.samples.wamp_codes import ABORT, CALL, ERROR, HELLO, PUBLISH, SUBSCRIBED, WELCOME, YIELD
 from relay.test.support.strategies import runs
 from relay.wire.websocket import BINARY, TEXT, client_frame
 
@@ -149,3 +151,25 @@ class BatchTests(SynchronousTestCase):
             ((_, payload), *_) = frames_of(transport.take())
             self.assertEqual(int.from_bytes(payload[:4]), len(payload) - 4)
             self.assertIn(b"protocol_violation", payload)
+
+
+class OversizedMessageTests(SynchronousTestCase):
+    def send_oversized(self, conventions: str, **options: object) -> WampClient:
+        client = WampNode(wamp=Wamp(conventions=conventions), **options).client()
+        client.send(PUBLISH, 1, {}, "a.b", ["x" * 3000])
+        return client
+
+    def test_standard_listener_sends_abort(self) -> None:
+        client = self.send_oversized("standard", websocket=WebSocket(message_bytes_max=2000))
+        self.assertEqual([message[0] for message in client.receive()], [ABORT])
+        self.assertEqual(client.closed, 1000)
+
+    def test_crossbar_exact_only_closes_at_the_limit_of_the_listener(self) -> None:
+        client = self.send_oversized("crossbar-exact", websocket=WebSocket(message_bytes_max=2000))
+        self.assertEqual(client.receive(), [])
+        self.assertEqual(client.closed, 1009)
+
+    def test_crossbar_exact_only_closes_at_the_limit_of_the_node(self) -> None:
+        client = self.send_oversized("crossbar-exact", limits=Limits(frame_bytes_max=2000))
+        self.assertEqual(client.receive(), [])
+        self.assertEqual(client.closed, 1009)
