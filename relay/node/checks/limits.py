@@ -28,20 +28,29 @@ def check_limits(config: Config) -> Iterator[str]:
 
 
 def message_size_notes(config: Config) -> Iterator[tuple[str, bool]]:
-    """Yield ``(text, is_warning)`` for each listener that refuses messages which the node's own limit allows.
+    """Yield ``(text, is_warning)`` for each listener whose limit on a message's size differs from the node's.
 
-    A limit that the user has chosen for the listener gets only a hint.
+    A limit that the user has chosen for the listener gets only a hint. A higher one can be meant for batches.
     """
     frame_bytes_max = config.limits.frame_bytes_max
+    default_bytes_max = WebSocket().message_bytes_max
     for listener in config.listeners:
+        if "websocket" not in listener.protocols:
+            continue
         message_bytes_max = listener.websocket.message_bytes_max
-        if "websocket" in listener.protocols and message_bytes_max < frame_bytes_max:
+        if message_bytes_max < frame_bytes_max:
             text = (
                 f"listener {listener.label}: its websocket.message_bytes_max of {message_bytes_max} is lower than "
                 f"limits.frame_bytes_max, which is {frame_bytes_max}; raise it too if WebSocket clients send messages "
                 "of that size"
             )
-            yield text, message_bytes_max == WebSocket().message_bytes_max
+            yield text, message_bytes_max == default_bytes_max
+        elif message_bytes_max > max(frame_bytes_max, default_bytes_max):
+            text = (
+                f"listener {listener.label}: its websocket.message_bytes_max is {message_bytes_max}, but "
+                f"limits.frame_bytes_max still limits each message to {frame_bytes_max}; raise that too"
+            )
+            yield text, False
 
 
 def memory_budget_warnings(config: Config) -> Iterator[str]:

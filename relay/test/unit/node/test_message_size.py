@@ -88,6 +88,14 @@ class CheckTests(SynchronousTestCase):
         ((_, is_warning),) = self.size_notes(config_with(MIB, message_bytes_max=65_536))
         self.assertFalse(is_warning)
 
+    def test_forgotten_limit_of_the_node_gets_a_hint(self):
+        ((text, is_warning),) = self.size_notes(config_with(MIB, message_bytes_max=4 * MIB))
+        self.assertIn("limits.frame_bytes_max still limits", text)
+        self.assertFalse(is_warning)
+
+    def test_lowered_limit_of_the_node_gets_no_note(self):
+        self.assertEqual(self.size_notes(config_with(65_536)), [])
+
     def test_equal_limits_get_no_note(self):
         self.assertEqual(self.size_notes(config_with(16 * MIB, message_bytes_max=16 * MIB)), [])
 
