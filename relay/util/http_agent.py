@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Final, NoReturn, cast
 
 from twisted.internet.defer import CancelledError, Deferred, fail
@@ -96,9 +97,19 @@ class _BodyRefuser(Protocol):
         cast(IPushProducer, self.transport).stopProducing()
 
 
+def _is_tinyproxy_refusal(response: IResponse) -> bool:
+    """Return whether ``response`` is the 401 with which Tinyproxy itself answers a wrong password.
+
+    A 401 that it forwards keeps the ``Server`` header of the server, and normally gains a ``Via`` header.
+    """
+    server = response.headers.getRawHeaders(b"server", [b""])[0]
+    is_from_proxy = server.startswith(b"tinyproxy") and not response.headers.hasHeader(b"via")
+    return response.code == HTTPStatus.UNAUTHORIZED and is_from_proxy
+
+
 def _raise_if_login_refused(response: IResponse) -> IResponse:
     """Keep the proxy's demand for a login from being taken for the server's answer."""
-    if response.code == LOGIN_REQUIRED:
+    if response.code == LOGIN_REQUIRED or _is_tinyproxy_refusal(response):
         response.deliverBody(_BodyRefuser())
         raise refusal(response.code)
     return response

@@ -55,7 +55,7 @@ class ShopHandler(BaseHTTPRequestHandler):
     def do_POST(self):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.requests[self.path] = self.headers
-        self.send_response_only(200)
+        self.send_response_only(401 if self.path == "/private" else 200)
         self.send_header("Content-Length", "2")
         self.end_headers()
         self.wfile.write(b"{}")
@@ -122,6 +122,14 @@ class AgentTests(ProxyCase):
     async def test_wrong_password_is_not_taken_for_the_answer_of_the_server(self):
         error = await self.error_of(f"{self.secure.url}/", proxy_url=f"http://ann:wrong@127.0.0.1:{self.proxy.port}")
         self.assertIn("check the credentials in egress_proxy.url", error)
+
+    async def test_wrong_password_for_a_plain_request_is_not_taken_for_the_answer_of_the_server(self):
+        error = await self.error_of(f"{self.plain.url}/", proxy_url=f"http://ann:wrong@127.0.0.1:{self.proxy.port}")
+        self.assertIn("check the credentials in egress_proxy.url", error)
+
+    async def test_refusal_by_the_server_is_its_answer(self):
+        response = await self.post(f"{self.plain.url}/private")
+        self.assertEqual(response.status, 401)
 
     async def test_refused_tunnel(self):
         error = await self.error_of(f"https://shop.test:{self.plain.server_port}/")
