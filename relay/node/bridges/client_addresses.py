@@ -37,14 +37,15 @@ def client_addresses(
         address = format_host_port(host if uses_host else endpoint.interface, port)
         for protocol in listener.protocols:
             if protocol != ADMIN:
-                urls[protocol] = (*urls.get(protocol, ()), _url_for(listener, protocol, address))
+                urls[protocol] = (*urls.get(protocol, ()), url_for(listener, protocol, address))
 
     if announced:
         urls[RELAY] = tuple(announced)
     return urls
 
 
-def _url_for(listener: Listener, protocol: str, address: str) -> str:
+def url_for(listener: Listener, protocol: str, address: str) -> str:
+    """Return the URL at which ``listener``, reached at ``address``, serves ``protocol``."""
     has_tls = listener.tls is not None
     if listener.transport != "stream":
         return f"{listener.transport}://{address}"

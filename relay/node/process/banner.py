@@ -12,6 +12,7 @@ from relay.admin.site import CONSOLE_PAGES, DEMO, pages_of
 from relay.config import Config, Listener
 from relay.core.auth.chain import allows_anonymous
 from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
+from relay.node.bridges.client_addresses import url_for
 from relay.node.endpoints import parse_endpoint
 from relay.util.platforms import IS_POSIX
 
@@ -54,15 +55,21 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
                 lines.append(f"               {_sign_in_hint(config, path)}")
         if "websocket" in listener.protocols:
             lines.append(f"  WebSocket    {'wss' if secure else 'ws'}://{address}{listener.websocket.path}")
-        if RELAY in listener.protocols:
+        if RELAY in listener.protocols and not _needs_websocket(listener):
             lines.append(f"  clients      {_scheme(listener, kind)}{address}")
         for name in listener.protocols:
-            if name not in (*TRANSPORTS, ADMIN, RELAY):
-                other_protocols.setdefault(name, f"{name} {_scheme(listener, kind)}{address}")
+            if name in (*TRANSPORTS, ADMIN, RELAY):
+                continue
+            url = url_for(listener, name, address) if _needs_websocket(listener) else _scheme(listener, kind) + address
+            other_protocols.setdefault(name, f"{name} {url}")
 
     if other_protocols:
         lines.append(f"  protocols    {', '.join(other_protocols.values())}")
     return lines
+
+
+def _needs_websocket(listener: Listener) -> bool:
+    return listener.websocket.required and "websocket" in listener.protocols
 
 
 def local_address(listener: Listener) -> str:
@@ -115,9 +122,10 @@ def _example_commands(config: Config, path: str) -> list[str]:
     stream_urls = []
     websocket_urls = []
     for listener in config.listeners:
-        if RELAY in listener.protocols and listener.transport == "stream" and listener.secure is None:
+        is_direct = RELAY in listener.protocols and not _needs_websocket(listener)
+        if is_direct and listener.transport == "stream" and listener.secure is None:
             stream_urls.append(_scheme(listener, parse_endpoint(listener.address).kind) + local_address(listener))
-        if "websocket" in listener.protocols:
+        if "websocket" in listener.protocols and listener.websocket.native:
             scheme = "wss" if listener.tls else "ws"
             websocket_urls.append(f"{scheme}://{local_address(listener)}{listener.websocket.path}")
     urls = stream_urls + websocket_urls

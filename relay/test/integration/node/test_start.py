@@ -20,7 +20,7 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
-from relay.config import Config, Listener, Timing
+from relay.config import Config, Listener, Timing, WebSocket
 from relay.config.api import Api, ApiKey
 from relay.config.auth import Auth, Jwt
 from relay.core.sessions.admission import GOODBYES_S_MAX
@@ -128,6 +128,17 @@ class BannerTests(SynchronousTestCase):
             self.assertIn(f"\n  {line}\n", text)
         text = banner(Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),))), "", "/etc/relay.yaml")
         self.assertRegex(text, r"export RELAY_TOKEN=\$\(.*relay token create ann --config /etc/relay.yaml\)")
+
+    def test_banner_shows_no_direct_address_if_websocket_is_required(self) -> None:
+        protocols = ("websocket", "relay", "wamp")
+        listener = Listener(address="tcp:81", protocols=protocols, websocket=WebSocket(required=True))
+        text = banner(Config(listeners=(listener,)))
+        self.assertIn("wamp ws://127.0.0.1:81/ws\n", text)
+        self.assertNotIn("tcp://", text)
+
+    def test_banner_suggests_no_command_that_cannot_connect(self) -> None:
+        listener = Listener(address="tcp:81", protocols=("websocket", "wamp"), websocket=WebSocket(native=False))
+        self.assertNotIn("subscribe", banner(Config(listeners=(listener,))))
 
     def test_banner_explains_console_key_without_terminal(self) -> None:
         backend, operator = (
