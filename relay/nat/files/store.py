@@ -235,6 +235,8 @@ class FileRepository:
                 has_access = record.whole and identity.user in (record.sender, record.to)
             if has_access:
                 return stored
+            if identity.user == record.sender:
+                raise errors.NotFound(f"the file {id_!r} is incomplete; finish its upload first")
         raise errors.NotFound(f"there is no stored file {id_!r} for this user; it may have expired")
 
     def list_for_recipient(self, identity: Identity) -> list[StoredFileInfo]:

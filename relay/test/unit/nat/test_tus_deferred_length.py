@@ -102,6 +102,12 @@ class ProtocolTests(DeferredLengthCase):
         self.append(path, 0, b"hello")
         self.assertEqual((self.progress(path), self.ask(f"GET {path}").status), ((5, None), 404))
 
+    def test_sender_learns_that_the_file_is_incomplete(self):
+        self.assertIn(b"is incomplete", self.ask(f"GET {self.create()}").body)
+
+    def test_others_do_not_learn_of_an_incomplete_file(self):
+        self.assertIn(b"no stored file", self.ask(f"GET {self.create()}", user="bob").body)
+
     def test_client_cannot_finish_upload_without_length(self):
         self.append(self.create(), 0, b"hello")
         (stored,) = self.store.files.values()
