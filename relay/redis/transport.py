@@ -574,8 +574,12 @@ class RedisTransport:
         is_cut_off = now - self._own_heartbeat_at > self._silent_s
         if is_cut_off:
             self.missing_nodes.wait_for_return(self._silent_s)
+            reason = f"no answer for {self._silent_s:g} s"
+            since_poll_s = now - self._polled_at
+            if since_poll_s > self._silent_s:
+                reason = f"this process was paused or blocked for about {since_poll_s:.0f} s"
             for connection in (self._publisher, self._subscription.connection):
-                connection.drop(f"no answer for {self._silent_s:g} s")
+                connection.drop(reason)
 
         if self._inboxes is not None:
             self._inboxes.poll()

@@ -95,6 +95,13 @@ class RedisLinkTests(LinksTestCase):
         self.assertEqual(paused.missing_nodes.count(), 0)
         self.assertEqual([line for line in lines if "is silent" in line], [])
 
+    async def test_paused_node_does_not_blame_redis(self):
+        lines = capture_log_lines(self)
+        paused, _ = await self.start_pair()
+        time.sleep(1.2)  # noqa: ASYNC251 - this pauses the reactor on purpose
+        paused._poll()
+        self.assertIn("this process was paused or blocked", "\n".join(lines))
+
     async def test_stop_does_not_wait_long_for_a_frozen_redis(self):
         _, stopping = await self.start_pair()
         self.redis.send(signal.SIGSTOP)
