@@ -15,6 +15,7 @@ SECRET = "do-not-show-this"
 SECRET_FIELD = re.compile(r"(\w+_)?(token|password|secret|ticket|credential)")
 TEXT_TYPE = re.compile(r"(Annotated\[)?(str|bytes)\b")
 TOKEN_IDS = {"Sessions.token", "SessionShown.token", "RevokeToken.token", "Revocation.token", "Key.token"}
+FENCING_TOKENS = {"ElectionShown.token"}
 
 
 def unmasked_fields(record):
@@ -42,7 +43,7 @@ class SecretReprTests(SynchronousTestCase):
             if re.search(rf"\n    {SECRET_FIELD.pattern}:", source):
                 records = [node for node in ast.parse(source).body if isinstance(node, ast.ClassDef)]
                 found.update(field for record in records for field in unmasked_fields(record))
-        self.assertEqual(found - TOKEN_IDS, set())
+        self.assertEqual(found - TOKEN_IDS - FENCING_TOKENS, set())
 
     def test_login_shows_the_user_but_no_credentials(self):
         text = repr(Login(user="ann", password=SECRET, token=SECRET, resume=Resume("s", SECRET)))

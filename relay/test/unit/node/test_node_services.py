@@ -119,6 +119,7 @@ class CapabilitiesTests(SynchronousTestCase):
         config = replace(config, registry=anything, bridges=anything, rooms=Rooms(classes=("a:B",)))
         config = replace(config, due_cluster=anything, teleport_servers=anything, http_hooks=anything)
         config = replace(config, log=replace(config.log, syslog=anything), components=anything)
+        config = replace(config, config_sources=anything)
         # No configuration has all services, because some replace others.
         worker = WorkerIdentity(0, 2, SharedSockets(2))
         variants = [
