@@ -19,7 +19,7 @@ from relay.client.coordination.keys import Keys
 from relay.client.coordination.leases import TTL_S, Lease
 from relay.client.coordination.watch import RETRY_FOR_S
 from relay.client.runtime import OneShotEvent
-from relay.errors import BadName, Conflict, DeadlineExceeded, Gone, NotFound, RelayError
+from relay.errors import BadName, Conflict, DeadlineExceeded, Full, Gone, NotFound, RelayError
 from relay.wire.names import check_name
 
 CANDIDATE_NAME_BYTES: Final = 8
@@ -155,6 +155,8 @@ class Lock(Lease):
                 if not self._calls.can_retry(error) or runtime.now() >= deadline:
                     raise
                 await self._calls.prepare_retry(error)
+                if isinstance(error, Full) and runtime.now() >= deadline:
+                    raise  # A timeout would hide that the store has no room for the lock.
             else:
                 if self._token is not None and self._is_valid():
                     return

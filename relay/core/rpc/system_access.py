@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 LOCAL_TRANSPORTS: Final = ("tcp", "unix")
 REALM: Final = "default"
+KEY_GROUPS_PREFIX: Final = "$keys."
 CROSS_REALM_NAMESPACES: Final = ("$backup",)
 """The procedures that expose the data of every realm. Only sessions in the realm ``default`` may call them."""
 
@@ -51,7 +52,9 @@ class SystemProcedureGuard:
         """Raise ``Denied`` if ``session`` may not call ``name``, or ``Unavailable`` if ``closed`` is set."""
         is_explicit = is_explicitly_allowed(session.identity.permissions, "call", name, self._prefix)
         if not (is_explicit or self._is_local(session.identity, session.peer)):
-            raise Denied(f"call of {name}: the permission `call` must name it, for example as {self._prefix}**")
+            # For a key group, suggest a permission that opens none of the others.
+            namespace = name.rpartition(".")[0] + "." if self._prefix == KEY_GROUPS_PREFIX else self._prefix
+            raise Denied(f"call of {name}: the permission `call` must name it, for example as {namespace}**")
         if self._covers_all_realms and session.identity.realm != REALM:
             raise Denied(f"call of {name}: it covers all realms, so the caller must belong to the realm {REALM}")
         if self.unavailable_reason:

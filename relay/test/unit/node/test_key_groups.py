@@ -70,6 +70,16 @@ class KeyGroupTests(InProcessCase):
 
         self.assertRaises(Conflict, self.wait, try_lock())
 
+    def test_lock_that_finds_no_room_in_time_says_so(self):
+        self.wait(self.tiny.put("a", ""))
+        self.wait(self.tiny.put("b", ""))
+
+        async def try_lock():
+            async with self.tiny.lock("report", wait_s=0.1):
+                pass
+
+        self.assertRaises(Full, self.wait, try_lock())
+
     def test_same_name_is_another_lock_in_another_group(self):
         self.hold(self.orders.lock("report"))
         self.assertTrue(self.hold(self.client.lock("report", wait_s=0.5)).held)
@@ -131,6 +141,10 @@ class AccessTests(InProcessCase):
     def test_permission_for_the_default_keys_opens_no_group(self):
         client = self.log_in("**", "$raft.**")
         self.assertRaises(Denied, self.wait, client.key_group("orders").range(""))
+
+    def test_refusal_suggests_a_permission_for_only_that_group(self):
+        error = self.assertRaises(Denied, self.wait, self.log_in("**").key_group("orders").range(""))
+        self.assertIn("for example as $keys.orders.**", str(error))
 
     def test_permission_for_a_group_opens_it(self):
         self.assertEqual(self.wait(self.log_in("$keys.orders.**").key_group("orders").put("key", "")), 1)
