@@ -150,6 +150,8 @@ class Address(msgspec.Struct, frozen=True):
 
 def parse(url: str) -> Address:
     """Parse a server URL. Raises ``ConfigError`` if it is not valid."""
+    if not isinstance(url, str):
+        raise ConfigError(f"expected a URL, not {type(url).__name__}; pass several as in connect(*urls)")
     scheme, _, rest = url.partition("://")
     if scheme == "auto":
         return address_with_fallbacks([parse(f"{transport}://{rest}") for transport in AUTO])

@@ -69,6 +69,9 @@ class AddressTests(unittest.TestCase):
         }.items():
             self.assertIn(word, str(self.assertRaises(ConfigError, parse, url)))
 
+    def test_list_of_urls_is_refused_with_the_remedy(self) -> None:
+        self.assertIn("connect(*urls)", str(self.assertRaises(ConfigError, parse, ["tcp://a", "tcp://b"])))
+
     def test_limits_are_checked(self) -> None:
         for options in ({"request_timeout_s": 0.0}, {"pending_max": 0}, {"backoff_s_min": -1.0}):
             self.assertRaises(ConfigError, ClientOptions, **options)
