@@ -25,5 +25,5 @@ class RestartOperation:
         try:
             await self._begin_restart()
         except ConfigError as error:
-            raise BadBody(str(error)) from None  # as for node.reload
+            raise BadBody(f"the node keeps running, and does not restart: {error}") from None  # as for node.reload
         return NodeRestarting(pid=os.getpid())

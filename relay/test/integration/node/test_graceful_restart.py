@@ -244,6 +244,12 @@ class RefusalTests(RestartCase):
             self.install("first")
         self.assertNotIn("draining", node.log)
 
+    def test_refusal_says_that_the_node_keeps_running(self):
+        node = self.create().start()
+        node.file.write_text("{}")
+        error = self.assertRaises(BadBody, call, node.tcp, "$admin.node.restart")
+        self.assertIn("the node keeps running", str(error))
+
     def test_refused_signal_is_logged(self):
         node = self.create().start()
         node.file.write_text("{")
