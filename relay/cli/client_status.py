@@ -134,6 +134,8 @@ def show_status(url: str, timeout_s: float, as_json: bool, token: str = "") -> i
         return exit_status(error)
 
     sums = samples(metrics_text) if metrics_status == 200 else {}
+    if "relay_sessions_detached" in sums:
+        sums.setdefault("relay_sessions", 0.0)  # It has a sample for each transport in use, so an idle node has none.
     metrics = {name: sums[name] for name, _ in _METRIC_LABELS if name in sums}
     is_healthy = health_status == 200
     is_ready = ready_status == 200

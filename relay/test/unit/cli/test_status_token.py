@@ -1,4 +1,4 @@
-"""Tests for the credential that ``relay status`` sends."""
+"""Tests for the credential that ``relay status`` sends, and the metrics that it prints."""
 
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
@@ -28,3 +28,10 @@ class StatusTokenTests(SynchronousTestCase):
 
     def test_token_does_not_follow_redirect_to_another_host(self):
         self.assertEqual(self.sent("http://other:8080"), {})
+
+
+class StatusMetricsTests(SynchronousTestCase):
+    def test_node_without_sessions_shows_zero(self):
+        self.patch(client_status, "_get", lambda url, *_: (200, "relay_sessions_detached 0", url))
+        done = CliRunner().invoke(cli, ["status", "--url", "http://node:8080"])
+        self.assertRegex(done.output, r"\n  sessions +0\n")
