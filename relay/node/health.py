@@ -132,6 +132,7 @@ class HealthService(NodeService):
             name=self.node_name,
             per_node=tuple(per_node_warnings(self._node.config)),
             access_warnings=self._current_access_warnings(),
+            id=self._node[CoreService].node_id,
         )
 
     def _current_access_warnings(self) -> tuple[str, ...]:

@@ -67,6 +67,7 @@ class ChannelDetail extends Detail {
     this.history = h("div");
     const encoded = encodeURIComponent(id);
     this.actions.append(
+      h("a", { class: "button", href: `#/try?what=subscribe&name=${encoded}` }, "Watch"),
       h("a", { class: "button", href: `#/trace?channel=${encoded}` }, "Trace"),
       action("Subscribe a user …", () => this.join()),
     );

@@ -7,7 +7,7 @@ const HEIGHT = 132;
 const FOOT = 20;
 const TOP = 8;
 /** The symbol for each kind of mark, as an SVG path around the origin. @type {Record<string, string>} */
-const SYMBOLS = { start: "M-4 4 0-4 4 4z", stop: "M-3.5-3.5h7v7h-7z", reload: "M0-4a4 4 0 1 0 .1 0z", failover: "M0-5 5 0 0 5-5 0z" };
+const SYMBOLS = { start: "M-4 4 0-4 4 4z", stop: "M-3.5-3.5h7v7h-7z", pause: "M-4-4h3v8h-3zM1-4h3v8H1z", resume: "M-3-4 4 0-3 4z", reload: "M0-4a4 4 0 1 0 .1 0z", failover: "M0-5 5 0 0 5-5 0z" };
 
 /** @typedef {{at_ms: number, event: string}} Mark an event on the time axis */
 

@@ -14,6 +14,7 @@ import { DocumentDetail, documentList } from "./documents.js";
 import { h, named } from "./dom.js";
 import { bytes, count, duration } from "./format.js";
 import { addressOf, groupOf, KeyToolbar } from "./key_toolbar.js";
+import { loadNames, nameOfNodeId } from "./nodes.js";
 import { whole } from "./value.js";
 
 /** Matches the key of a candidate, and captures the name of its election. */
@@ -35,8 +36,17 @@ function shortList(items, total) {
   return h("ul", { class: "key-names" }, ...items.map((item) => h("li", {}, item)), more);
 }
 
-/** @param {CandidateShown} candidate */
-const nameOf = (candidate) => candidate.value || candidate.candidate;
+/** Say who a candidate is. The value of a singleton task's candidate is its node's ID. @param {CandidateShown} candidate */
+function nameOf({ value, candidate }) {
+  const node = nameOfNodeId(value);
+  return node ? `node ${node}` : value || candidate;
+}
+
+/** @param {string} key */
+function describeKey(key) {
+  const election = CANDIDACY.exec(key)?.[1];
+  return election === undefined ? key : `the lock ${election}`;
+}
 
 /** @param {KeyListed} row */
 function preview(row) {
@@ -50,7 +60,7 @@ const keyList = (toolbar) => ({
   title: "Keys",
   one: "key",
   order: "by name",
-  empty: "This group has no keys.",
+  empty: "This group has no keys. Locks count towards its quota, but have a list of their own.",
   read: async ({ search }, limit, after) => {
     const page = await ask("kv.list", { group: groupOf(toolbar.state), prefix: search, limit, after });
     toolbar.showStale(page.stale);
@@ -97,6 +107,7 @@ const lockList = (toolbar) => ({
   order: "by name",
   empty: "Nobody holds a lock or leads an election in this group.",
   read: async ({ search }, limit, after) => {
+    await loadNames();
     const page = await ask("kv.elections", { group: groupOf(toolbar.state), prefix: search, limit, after });
     toolbar.showStale(page.stale);
     return { rows: page.elections, next: page.next, from: {} };
@@ -156,7 +167,7 @@ const leaseList = (toolbar) => ({
   id: (row) => String(row.lease),
   columns: [
     { name: "lease", title: "Lease", order: (row) => row.lease, cell: (row) => String(row.lease) },
-    { name: "key", title: "Holds", kind: "preview", order: (row) => row.keys[0] ?? "", cell: (row) => h("span", { class: "line" }, row.keys.join(", ")) },
+    { name: "key", title: "Ends with it", kind: "preview", order: (row) => row.keys[0] ?? "", cell: (row) => h("span", { class: "line" }, row.keys.map(describeKey).join(", ")) },
     { name: "keys", title: "Keys", kind: "number wide", order: (row) => row.key_count, cell: (row) => count(row.key_count) },
     { name: "ttl", title: "Lifetime", kind: "number", order: (row) => row.ttl_ms, cell: (row) => duration(row.ttl_ms) },
   ],

@@ -41,6 +41,9 @@ const NAMES_MAX = 1000;
 
 let areNamesLoaded = false;
 
+/** @type {Map<string, string>} */
+const namesById = new Map();
+
 /** Record the names in a reply to `cluster.status`. Workers have none of their own. @param {readonly View[]} views */
 export function rememberNames(views) {
   areNamesLoaded = true;
@@ -49,7 +52,9 @@ export function rememberNames(views) {
     names.delete(node);
     if (RANDOM_NUMBERS.includes(sees.by)) names.set(node, health.name);
     else if (sees.by === "cluster") names.set(node, `${health.name} (${node})`); // Raft's commands take the number.
+    if (health.id) namesById.set(health.id, names.get(node) ?? health.name);
   }
+  for (const id of [...namesById.keys()].slice(0, -NAMES_MAX)) namesById.delete(id);
   for (const node of [...names.keys()].slice(0, -NAMES_MAX)) names.delete(node);
 }
 
@@ -60,6 +65,9 @@ export async function loadNames() {
 
 /** Return a node's name, or its number if the name is unknown. @param {string} node */
 export const nodeName = (node) => names.get(node) ?? node;
+
+/** Return the name of the node that has this ID, or undefined if none is known to. @param {string} id */
+export const nameOfNodeId = (id) => namesById.get(id);
 
 /** Like `nodeName`, but for a label that stands alone, where a bare number would be unclear. @param {string} node */
 export const nodeLabel = (node) => names.get(node) ?? `Node ${node}`;

@@ -9,7 +9,7 @@ import { Attention } from "./attention.js";
 import { Chart, last, symbol } from "./chart.js";
 import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, milliseconds, rate, several, timeOfDay } from "./format.js";
-import { answered, chooser, nodeName, nodesOf, rememberNames } from "./nodes.js";
+import { answered, chooser, nameOfNodeId, nodeName, nodesOf, rememberNames } from "./nodes.js";
 import { Polled } from "./polled.js";
 import { EndedProblems } from "./problems.js";
 
@@ -17,7 +17,7 @@ const EACH_MS = 2000;
 /** The share of messages on the fast path covers a minute, so it is read less often than the charts. */
 const PATHS_EACH_MS = 10_000;
 const MARKS_LISTED = 8;
-const EVENTS = { start: "started", stop: "stopped", reload: "reloaded its configuration", failover: "took over as the leader" };
+const EVENTS = { start: "started", stop: "stopped", pause: "paused", resume: "resumed", reload: "reloaded its configuration", failover: "took over as the leader" };
 
 /** @typedef {Exclude<keyof FiguresShown, "step_s" | "end_at_ms" | "paths" | "answered" | "missing">} Row */
 
@@ -64,6 +64,7 @@ export class Overview extends Polled {
     this.place = h("h2");
     this.facts = h("dl", { class: "usage" });
     this.attention = new Attention();
+    this.missingCount = 0;
     this.ended = new EndedProblems();
     /** @type {"minutes" | "day"} */
     this.span = "minutes";
@@ -143,11 +144,15 @@ export class Overview extends Polled {
     this.coverage.hidden = !figures.silent.length;
     update(this.coverage, figures.silent.map((each) => `The charts lack the newest figures of node ${nodeName(each.node)}: ${each.why}.`).join(" "));
     if (!node) return update(this.facts);
+    // The card is read less often, and would contradict the heading until its next turn.
+    const missingCount = node.missing?.length ?? 0;
+    if (missingCount !== this.missingCount) void this.attention.read();
+    this.missingCount = missingCount;
     const all = nodesOf(node);
     const chosen = this.state.get("node");
     update(this.place, all > 1 ? `Sum over ${several(node.answered, "node")}` : chosen ? `On node ${nodeName(chosen)}` : "On this node");
     update(
-      this.under, ...(all > 1 ? [`${all} nodes`] : ["node ", named(views[0]?.health.name || node.node)]), ` · ${all > 1 ? "this one: " : ""}relay ${node.version} · `,
+      this.under, ...(all > 1 ? [`${all} nodes`] : ["node ", named(views[0]?.health.name || node.node)]), ` · ${all > 1 ? `this one is ${nameOfNodeId(node.node) ?? node.node} · ` : ""}relay ${node.version} · `,
       h("span", { title: `since ${dateAndTime(node.started_at_ms)}` }, `up ${duration(views[0]?.health.uptime_s && all === 1 ? views[0].health.uptime_s * 1000 : Date.now() - node.started_at_ms)}`),
       node.draining && h("strong", { class: "warn" }, " · shutting down"), answered(node),
     );

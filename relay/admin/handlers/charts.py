@@ -17,7 +17,7 @@ from relay.wire.internode import node_of
 DELAY_S: Final = 3
 """The charts end this long before the present, because each process records a second at a different moment after it."""
 
-EventName = Literal["start", "stop", "reload", "failover"]
+EventName = Literal["start", "stop", "pause", "resume", "reload", "failover"]
 EVENT_NAMES: Final[dict[Event, EventName]] = {Event.START: "start", Event.RELOAD: "reload", Event.FAILOVER: "failover"}
 
 
@@ -45,7 +45,8 @@ class ChartOperations:
 
         end = (now_s - DELAY_S + 1) // step_s
         slots = range(max(end - resolution.width, min(totals, default=end)), end)
-        marks = sorted(mark for mark in _find_marks(runs, current_runs) if mark[0] in slots and caller.is_node_wide)
+        marks = [mark for mark in _find_marks(runs, current_runs) if mark[0] in slots and caller.is_node_wide]
+        marks.sort(key=lambda mark: mark[0])  # Within a slot, a node's stop must stay before its next start.
         return ChartsShown(
             step_s=step_s,
             end_at_ms=(end - 1) * step_s * 1000,
@@ -72,12 +73,23 @@ def _runs_of_node(runs: dict[str, Run], node: str, by_name: bool) -> dict[str, R
 
 
 def _find_marks(runs: dict[str, Run], current_runs: set[str]) -> Iterator[tuple[int, EventName, str]]:
-    """Yield the slot, the kind and the node's name for each event of a primary process."""
-    for name, run in runs.items():
-        if not run.source.is_primary:
-            continue
+    """Yield the slot, the kind and the node's name for each event of a primary process, the oldest run first.
+
+    A process that has several runs did not stop between them: it was suspended, or too busy to record anything.
+    """
+    names = [name for name, run in runs.items() if run.source.is_primary]
+    names.sort(key=lambda name: (runs[name].first, runs[name].end, name in current_runs, runs[name].source.name))
+    first_runs = {runs[name].source: name for name in reversed(names)}
+    last_runs = {runs[name].source: name for name in names}
+
+    for name in names:
+        run = runs[name]
         label = run.source.name or "the node"
+        if name != first_runs[run.source]:
+            yield run.first, "resume", label
         for slot, event in run.events():
             yield slot, EVENT_NAMES[event], label
-        if name not in current_runs:
+        if name != last_runs[run.source]:
+            yield run.end - 1, "pause", label
+        elif name not in current_runs:
             yield run.end - 1, "stop", label

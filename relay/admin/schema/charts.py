@@ -31,8 +31,12 @@ class Mark(Reply, frozen=True, kw_only=True):
 
     at_ms: Annotated[int, field(1, "the time of the value at which it happened, Unix time in ms")]
     event: Annotated[
-        Literal["start", "stop", "reload", "failover"],
-        field(2, "stop: the node's figures end; failover: it took over as the leader of the key-value group"),
+        Literal["start", "stop", "pause", "resume", "reload", "failover"],
+        field(
+            2,
+            "stop: the node's figures end; pause: they end until the same process resumes; "
+            "failover: it took over as the leader of the key-value group",
+        ),
     ]
     of_node: Annotated[str, field(3, "the node's name")]
 

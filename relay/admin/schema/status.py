@@ -40,6 +40,7 @@ class NodeHealth(Reply, frozen=True, kw_only=True):
     access_warnings: Annotated[
         tuple[str, ...], field(11, "its access settings that cannot take effect, and the remedies")
     ] = ()
+    id: Annotated[str, field(12, "its ID, as in `node.show` and in the elections of singleton tasks")] = ""
 
 
 class View(Reply, frozen=True, kw_only=True):

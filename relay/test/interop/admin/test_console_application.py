@@ -84,6 +84,12 @@ class ApplicationPageTests(ConsoleCase):
         sign_in(self.tab, self.node, "application", TENANT)
         self.wait_for(".failed", "a key for one realm cannot see it")
 
+    def test_lock_of_a_task_is_held_by_a_named_node(self):
+        self.start("keys?view=locks", node_name="alpha")
+        self.wait_for(".list tbody", "node alpha")
+        self.tab.driver.execute_script("location.hash = '#/keys?view=leases'")
+        self.wait_for(".list tbody", "the lock singleton.shop.restock")
+
     def test_procedures_of_a_plugin_are_listed_and_counted(self):
         self.start("procedures/orders.place")
         self.wait_for(".list tbody", "plugin shop")
@@ -115,6 +121,14 @@ class SubscribeTests(ConsoleCase):
         self.tab.wait(lambda: self.tab.texts(".subscription .value")[:2] == ["00 ff", MARKUP])
         self.assertEqual(self.tab.texts("main img"), [])
         self.assert_accessible()
+
+    def test_details_of_a_channel_lead_to_watching_it(self):
+        self.start("channels/news")
+        self.wait_for(".detail a[href*=subscribe]", "Watch")
+        self.tab.one(".detail a[href*=subscribe]").click()
+        self.wait_for("form button.main", "Subscribe")
+        self.tab.one("form button.main").click()
+        self.wait_for(".subscription [role=status]", "Subscribed to news.")
 
     def test_list_is_bounded_and_leaving_unsubscribes(self):
         self.subscribe()

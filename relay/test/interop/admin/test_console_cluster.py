@@ -73,6 +73,7 @@ class ClusterConsoleTests(SynchronousTestCase):
         self.nodes[3].signal(signal.SIGKILL)
         sign_in(self.tab, self.nodes[1], "overview")
         self.tab.wait(lambda: "2 of 3 nodes answered" in self.tab.one(".head .under").text)
+        self.assertIn("this one is n1 (1)", self.tab.one(".head .under").text)
         self.tab.wait(lambda: "Sum over 2 nodes" in self.tab.texts("h2"))
 
         self.tab.driver.execute_script("location.hash = '#/cluster'")

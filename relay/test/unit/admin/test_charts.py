@@ -149,6 +149,20 @@ class ClusterTests(ChartCase):
         self.run_for(10)
         self.assertEqual(self.marks(1)[3:], [("stop", "n3"), ("failover", "n2")])
 
+    def test_suspended_node_is_marked_as_paused_and_resumed(self):
+        suspended = self.processes.pop(3)
+        self.run_for(15)
+        self.processes[3] = suspended
+        self.run_for(10)
+        self.assertEqual(self.marks(1)[3:], [("pause", "n3"), ("resume", "n3")])
+
+    def test_stop_comes_before_the_start_in_the_same_minute(self):
+        self.run_for(40)
+        self.kill(3)
+        self.start(3, 300)
+        self.run_for(120)
+        self.assertEqual(self.marks(1, span="day")[3:], [("stop", "n3"), ("start", "n3")])
+
     def test_key_of_one_realm_gets_no_names_of_nodes(self):
         self.assertEqual(self.marks(1, realm="tenant"), [])
 
