@@ -354,6 +354,12 @@ class WritingTests(SourceCase):
         self.assertNotIn("escaped", self.wait_for_problem())
         self.assertEqual(list(self.directory.parent.rglob("escaped*")), [])
 
+    def test_such_a_name_does_not_become_a_hidden_file(self):
+        entry = Put("relay.config.default/shop..hidden", encode_entry("1", "json"))
+        self.wait(self.service.parts.key_store().execute(Txn((entry,))))
+        self.pass_rounds()
+        self.assertEqual(sorted(self.files()), ["prices.yaml"])
+
     def test_change_during_an_outage_is_written_afterwards(self):
         away = self.directory.rename(self.directory.with_name("away"))
         self.wait_for_problem()
