@@ -28,6 +28,8 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Final
 
+from relay.node.process.early_signals import request_restart
+
 SOCKET_VARIABLE: Final = "_RELAY_RELOADER_FD"
 UNCHECKED_VARIABLE: Final = "_RELAY_RESTART_UNCHECKED"
 """Makes the child restart even if it will then fail, so that no outdated code keeps running."""
@@ -91,7 +93,7 @@ class Supervisor:
         if not child.can_restart or child.process.poll() is not None:
             return False
         child.can_restart = False
-        child.process.send_signal(signal.SIGUSR2)
+        child.request_restart()
         deadline = time.monotonic() + STOP_S_MAX
         while not child.can_restart and child.process.poll() is None and not self._stop_requests:
             if time.monotonic() >= deadline:
@@ -164,6 +166,11 @@ class _Child:
                 start_new_session=True,
             )
 
+    def request_restart(self) -> None:
+        """Ask the child to restart in place. A signal would not do, because a plugin may handle SIGUSR2 itself."""
+        with suppress(ConnectionError):  # The child has exited, which the caller notices next.
+            self._socket.sendall(b"\n")
+
     def receive(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for reports, and keep those of the present run for ``read_reports``."""
         readable, _, _ = select.select([self._socket] if self._is_reporting else [], [], [], timeout_s)
@@ -223,7 +230,7 @@ def connect_to_supervisor(can_restart: bool = False) -> None:
     """If a supervisor has started this process, report imports to it, and stop when it dies.
 
     Args:
-        can_restart: Whether SIGUSR2 makes this process start again.
+        can_restart: Whether this process can start again in place.
     """
     # The variable and the socket must outlast a restart, so other descendants of the supervisor may have them too.
     supervisor_pid, _, descriptor = os.environ.get(SOCKET_VARIABLE, "").partition(":")
@@ -234,7 +241,7 @@ def connect_to_supervisor(can_restart: bool = False) -> None:
         _end_leftover_processes()
         supervisor.sendall(json.dumps([STARTED, None]).encode() + b"\n")
     sys.meta_path.insert(0, _ImportReporter(supervisor))
-    threading.Thread(target=_stop_when_closed, args=[supervisor], name="reloader", daemon=True).start()
+    threading.Thread(target=_follow_supervisor, args=[supervisor], name="reloader", daemon=True).start()
 
 
 def _end_leftover_processes() -> None:
@@ -244,9 +251,11 @@ def _end_leftover_processes() -> None:
     signal.signal(signal.SIGTERM, handler)
 
 
-def _stop_when_closed(supervisor: socket.socket) -> None:
+def _follow_supervisor(supervisor: socket.socket) -> None:
+    """Restart for each byte from the supervisor, and stop when its socket closes."""
     with suppress(ConnectionError):  # The supervisor has left reports unread.
-        supervisor.recv(1)
+        while supervisor.recv(1):
+            request_restart()
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(STOP_S_MAX)
     os.killpg(0, signal.SIGKILL)

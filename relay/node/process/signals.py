@@ -3,7 +3,7 @@
     SIGTERM, SIGINT   Drain the clients and exit with status 0. A second signal stops immediately.
     SIGHUP            Reload the configuration. Ignored while draining, so that closed listeners stay closed.
     SIGUSR1           Reopen the log file, as log rotation rules for twistd expect.
-    SIGUSR2           Restart in the same process (``relay.node.process.restart``).
+    SIGUSR2           Restart in the same process (``relay.node.process.restart``), unless the application handles it.
 
 twistd re-raises the signal that stopped its reactor, so the process would exit with status 143 instead of 0. The node
 therefore installs its own handlers. These handlers only schedule a call in the reactor, where the actual work is done.
@@ -22,7 +22,7 @@ from typing import Any, Final
 from twisted.internet.error import ReactorNotRunning
 from twisted.logger import Logger
 
-from relay.node.process.early_signals import DEFERRED, take_deferred_signals
+from relay.node.process.early_signals import DEFERRED, RESTART, forward_signals
 from relay.util.platforms import available_signals
 from relay.util.reactor_interface import IReactor
 
@@ -65,12 +65,13 @@ class Signals:
     def install(self) -> None:
         """Install the handlers, and handle the signals of the start-up. Call this in the running reactor."""
         for number in (*STOPPING, *DEFERRED):
-            self._previous_handlers[number] = signal.signal(number, self._caught)
-        for deferred in take_deferred_signals():
-            self._caught(deferred, None)
+            if number != RESTART:  # It keeps its early handler, or that of the application.
+                self._previous_handlers[number] = signal.signal(number, self._caught)
+        forward_signals(self._caught)
 
     def remove(self) -> None:
         """Restore the previous handlers."""
+        forward_signals(None)
         for number, handler in self._previous_handlers.items():
             signal.signal(number, handler)
         self._previous_handlers.clear()
@@ -80,7 +81,7 @@ class Signals:
         with suppress(ReactorNotRunning):
             self._reactor.stop()
 
-    def _caught(self, number: int, frame: FrameType | None) -> None:
+    def _caught(self, number: int, frame: FrameType | None = None) -> None:
         self.is_stop_requested |= number in STOPPING
         self._reactor.callFromThread(self._handle, number)
 

@@ -44,6 +44,7 @@ class Plugin:
     def routes(self):
         return [Home()]
 """
+OWN_HANDLER = """import signal; signal.signal(signal.SIGUSR2, lambda *_: print("the plugin's handler", flush=True))"""
 GATE = """
 import os, time
 if os.path.exists("closed") and "_RELAY_RESTART" in os.environ:
@@ -103,8 +104,8 @@ class RestartCase(SynchronousTestCase):
         (node.folder / "sitecustomize.py").write_text(GATE)
         return node
 
-    def install(self, version):
-        (self.node.folder / "home.py").write_text(PLUGIN.format(version=version))
+    def install(self, version, code=""):
+        (self.node.folder / "home.py").write_text(PLUGIN.format(version=version) + code)
 
     def wait_for_log(self, text, count=1):
         self.node.wait_until(lambda: self.node.log.count(text) == count)
@@ -280,6 +281,21 @@ class SignalTests(RestartCase):
             node.start()
             self.wait_for_log("applied the changed configuration")
 
+    def check_plugin_keeps_sigusr2(self, code, output):
+        node = self.create()
+        self.install("first", code)
+        node.start()
+        node.signal(signal.SIGUSR2)
+        node.wait_until(lambda: output in node.log or "restarting" in node.log)
+        self.assertIn(output, node.log)
+
+    def test_plugin_keeps_its_handler_for_sigusr2(self):
+        self.check_plugin_keeps_sigusr2(OWN_HANDLER, "the plugin's handler")
+
+    def test_faulthandler_keeps_sigusr2(self):
+        code = "import faulthandler, signal; faulthandler.register(signal.SIGUSR2, file=2)"
+        self.check_plugin_keeps_sigusr2(code, "most recent call first")
+
     def test_sigterm_turns_a_restart_into_a_stop(self):
         node = self.create()
         path = node.folder / "unix"
@@ -363,7 +379,7 @@ class SupervisorTests(RestartCase):
         (child,) = node.child_pids()
         for version in ("second", "third version"):
             (node.folder / "closed").touch()
-            self.install(version)
+            self.install(version, OWN_HANDLER)  # It must not get in the way of the next restart.
             node.wait_until((node.folder / "waiting").exists)
             waiting = greet(socket.AF_INET, socket.SOCK_STREAM, ("127.0.0.1", node.stream))
             self.open_gate()
