@@ -47,7 +47,9 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
             hint = f"; did you mean {close[0]}?" if close else ""
             raise ConfigError(f"settings: there is no setting {name}{hint}")
 
-    isolated = {"data": str(data), "log": {"file": ""}, "timing": {"drain_s": 0.2, "unready_s": 0}}
+    # A call that a test leaves running must not delay the node until it is killed, without stopping its plugins.
+    timing = {"drain_s": 0.2, "unready_s": 0, "handover_max_s": 0.2}
+    isolated = {"data": str(data), "log": {"file": ""}, "timing": timing}
     settings = merge(merge(file, isolated), extra)
     settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
 

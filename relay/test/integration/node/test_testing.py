@@ -48,6 +48,26 @@ def test_fails(relay_server):
     offsets = [relay_server.backend.publish(channel, 1).offset for channel in ("extra", "other")]
     assert offsets != [1, 0], "settings applied"
 """
+ENDLESS_PLUGIN = """
+from zope.interface import implementer
+from relay.app import Context
+from relay.interfaces import IRelayPlugin
+
+class Home:
+    async def wait(self, ctx: Context) -> None:
+        print("the handler has begun", flush=True)
+        await ctx.sleep(600)
+
+@implementer(IRelayPlugin)
+class Plugin:
+    name = "endless"
+
+    def routes(self):
+        return [Home()]
+
+    def stop(self):
+        print("the plugin has stopped", flush=True)
+"""
 WAIT_S = 60
 
 
@@ -86,6 +106,20 @@ class RelayServerTests(ServerCase):
             raise ZeroDivisionError
         self.assertEqual(offsets, [1, 2])
         self.assertIn("is running", caught.exception.__notes__[0])
+
+    def test_running_call_does_not_get_the_node_killed(self):
+        async def stop_during_call(server):
+            async with await connect(server.url, token=server.token("ann")) as client:
+                call = asyncio.ensure_future(client.call("home.wait", b"", timeout_s=WAIT_S))
+                await asyncio.to_thread(wait_until, lambda: "the handler has begun" in server.log, "the handler")
+                await asyncio.to_thread(server.stop)
+                call.cancel()
+
+        (self.directory / "endless.py").write_text(ENDLESS_PLUGIN)
+        self.patch(sys, "path", [*sys.path, str(self.directory)])
+        with RelayServer({"handlers": {"plugins": ["endless:Plugin"]}}) as server:
+            asyncio.run(stop_during_call(server))
+        self.assertIn("the plugin has stopped", server.log)
 
     def test_invalid_settings_suggest_a_fix(self):
         self.assertIn("did you mean limits", str(self.assertRaises(errors.ConfigError, RelayServer, {"limts": {}})))
