@@ -7,6 +7,7 @@ file is rewritten from time to time to drop the old ones. Nothing else depends o
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -17,6 +18,7 @@ from relay.admin.monitoring.chart_archive import ChartArchive, Chunk, Cursors
 from relay.util.atomic_write import atomic_write
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from concurrent.futures import Future
 
 log = Logger(namespace="relay.admin.charts")
@@ -76,12 +78,18 @@ class ChartFile:
     def _start_write(self, archive: ChartArchive) -> None:
         if self._ticks >= self._rewrite_at_tick:
             self._rewrite_at_tick = self._ticks + REWRITE_EVERY_TICKS
-            self._write = self._writer.submit(atomic_write, self._path, HEADER + _record(archive.read_after({})))
+            write = partial(atomic_write, self._path, HEADER + _record(archive.read_after({})))
         elif self._saved is not None:
-            self._write = self._writer.submit(self._append, _record(archive.read_after(self._saved)))
+            write = partial(self._append, _record(archive.read_after(self._saved)))
         else:
             return
         self._saved = archive.cursors()
+
+        try:
+            self._write = self._writer.submit(write)
+        except RuntimeError:
+            # Python closes all executors when its main thread ends, but an embedded node can run on in another one.
+            self._wait_for(write)
 
     def _append(self, record: bytes) -> None:
         with self._path.open("ab") as file:
@@ -90,10 +98,12 @@ class ChartFile:
     def _finish_write(self) -> None:
         write = self._write
         self._write = None
-        if write is None:
-            return
+        if write is not None:
+            self._wait_for(write.result)
+
+    def _wait_for(self, write: Callable[[], None]) -> None:
         try:
-            write.result()
+            write()
         except OSError as error:
             self._saved = None
             log.warn("the charts cannot be saved, so a restart may lose their past: {error}", error=str(error))

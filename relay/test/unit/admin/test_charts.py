@@ -1,5 +1,6 @@
 """Tests that the charts keep the past of processes that stop, die or are replaced."""
 
+import concurrent.futures.thread
 import tempfile
 from pathlib import Path
 
@@ -263,6 +264,11 @@ class FileTests(ChartCase):
         return archive
 
     def test_saved_rows_are_loaded(self):
+        self.record_and_save(self.directory)
+        self.assertEqual(self.load().read_after({}), self.archive.read_after({}))
+
+    def test_rows_are_saved_after_the_main_thread_has_ended(self):
+        self.patch(concurrent.futures.thread, "_shutdown", True)
         self.record_and_save(self.directory)
         self.assertEqual(self.load().read_after({}), self.archive.read_after({}))
 
