@@ -48,6 +48,7 @@ EXCEPTIONS = {
     "relay.client.aio": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.direct._turn_selection": ({"open_connection"}, "asyncio"),
     "relay.client.direct.sockets": ({"socket.connect"}, "it only asks the kernel for a route"),
+    "relay.client.transports.unix_packet": ({"socket.connect"}, "asyncio has no sockets of this type"),
     "relay.client.tunnels.mux_session": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.tunnels.service": (
         {"create_connection", "create_unix_connection", "open_connection", "open_unix_connection"},
@@ -55,6 +56,7 @@ EXCEPTIONS = {
     ),
     "relay.client.tunnels.udp_flows": ({"socket.connect"}, "UDP"),
     "relay.protocols.listener": ({"socket.connect"}, "it checks whether a Unix socket's file is stale"),
+    "relay.util.unix_packet_dialer": ({"socket.connect", "UNIXClientEndpoint"}, "a path, without names or TLS"),
 }
 """The modules that cannot use Twisted, what each uses instead, and why.
 
