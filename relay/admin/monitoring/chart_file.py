@@ -38,6 +38,7 @@ class ChartFile:
         self._writer = ThreadPoolExecutor(1, "relay-charts")
         self._write: Future[None] | None = None
         self._saved: Cursors | None = None  # None if the file cannot be appended to, because its end is unknown
+        self._is_failing = False  # A directory that stays read-only causes only one warning.
         self._ticks = 0
         self._rewrite_at_tick = 0
 
@@ -106,7 +107,11 @@ class ChartFile:
             write()
         except OSError as error:
             self._saved = None
-            log.warn("the charts cannot be saved, so a restart may lose their past: {error}", error=str(error))
+            if not self._is_failing:
+                log.warn("the charts cannot be saved, so a restart may lose their past: {error}", error=str(error))
+            self._is_failing = True
+        else:
+            self._is_failing = False
 
 
 def _record(chunks: list[Chunk]) -> bytes:

@@ -7,11 +7,12 @@ from pathlib import Path
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
+from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.charts import ChartOperations
-from relay.admin.monitoring import chart_archive, chart_recorder
+from relay.admin.monitoring import chart_archive, chart_file, chart_recorder
 from relay.admin.monitoring.chart_archive import ChartArchive, Event, Source, add_up
 from relay.admin.monitoring.chart_file import FILE_NAME, SAVE_EVERY_TICKS, ChartFile
 from relay.admin.monitoring.chart_recorder import ChartRecorder, Peers, new_token
@@ -257,6 +258,12 @@ class FileTests(ChartCase):
             file.tick(self.archive)
         self.run_for(10)
         file.close(self.archive)
+
+    def test_lasting_failure_is_logged_once(self):
+        self.patch(chart_file, "REWRITE_EVERY_TICKS", 0)
+        with capturedLogs() as events:
+            self.record_and_save(self.directory / "missing")
+        self.assertEqual(sum("cannot be saved" in event["log_format"] for event in events), 1)
 
     def load(self):
         archive = ChartArchive(self.now_s)
