@@ -22,6 +22,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
@@ -63,7 +64,7 @@ _STAT_BLOCK_BYTES: Final = 512
 _GET_GENERATION: Final = 0x80087601
 """The ioctl FS_IOC_GETVERSION from <linux/fs.h>."""
 _POLL_PEER_CLOSED: Final = getattr(select, "POLLRDHUP", 0)
-_KEYBOARD_POLL_S: Final = 0.05
+_LINE_BYTES_MAX: Final = 4096
 _WINDOWS_SPECIAL_NAME: Final = re.compile(
     r"""
       .*[\\/:*?"<>|\x00-\x1f].*                                       # a directory, drive, stream or wildcard
@@ -267,17 +268,40 @@ def use_utf8_streams() -> None:
             stream.reconfigure(encoding="utf-8", errors=stream.errors)
 
 
+class _ConsoleReader:
+    """Reads standard input in a thread, because no event loop can watch a Windows console.
+
+    A read cannot be interrupted. If its caller is cancelled, the next caller gets its line.
+    """
+
+    def __init__(self) -> None:
+        self._pending_line: Future[bytes] | None = None
+
+    async def read_line(self) -> str:
+        if self._pending_line is None:
+            self._pending_line = Future()
+            self._pending_line.set_running_or_notify_cancel()  # From now on, a caller cannot cancel it.
+            threading.Thread(target=self._read_into, args=(self._pending_line,), daemon=True).start()
+        line = await asyncio.wrap_future(self._pending_line)
+        self._pending_line = None
+        return line.decode(errors="replace")
+
+    @staticmethod
+    def _read_into(line: Future[bytes]) -> None:
+        try:
+            # ``sys.stdin.readline`` would hold a lock that Python needs in order to exit.
+            line.set_result(os.read(sys.stdin.fileno(), _LINE_BYTES_MAX))
+        except OSError as error:
+            line.set_exception(error)
+
+
+_console_reader: Final = _ConsoleReader()
+
+
 async def read_terminal_line() -> str:
-    """Wait for a line from the terminal, without blocking the event loop. Cancelling it leaves no reader behind."""
-    if sys.platform == "win32":
-        line = ""
-        while not line.endswith("\r"):
-            while not msvcrt.kbhit():  # noqa: ASYNC110 - no event loop can watch a Windows console
-                await asyncio.sleep(_KEYBOARD_POLL_S)
-            character = msvcrt.getwche()
-            line = line[:-1] if character == "\b" else line + character
-        msvcrt.putwch("\n")
-        return line
+    """Wait for a line from the terminal, without blocking the event loop. Cancelling it loses no input."""
+    if not IS_POSIX:
+        return await _console_reader.read_line()
 
     loop = asyncio.get_running_loop()
     is_ready = asyncio.Event()
@@ -356,6 +380,11 @@ def kill_process_tree(pid: int) -> None:
     """Kill a process that was started with ``start_new_session``, and its children."""
     if IS_POSIX:
         os.killpg(pid, signal.SIGKILL)
-    else:
-        # This fails if the process has just exited by itself.
-        subprocess.run(["taskkill", "/F", "/T", "/PID", str(pid)], capture_output=True, check=False)
+        return
+
+    result = subprocess.run(["taskkill", "/F", "/T", "/PID", str(pid)], capture_output=True, check=False)
+    if result.returncode:
+        # Either the process has just exited, or taskkill does not work, as under Wine. The caller is about to wait for
+        # the process, so that one at least must end.
+        with suppress(OSError):
+            os.kill(pid, signal.SIGTERM)

@@ -18,7 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bench.certificates import make_certificate
 from relay.test.support.paths import ROOT
 from relay.test.support.polling import wait_until
-from relay.test.support.servers.wine import TIMEOUT_S, windows_path, windows_python
+from relay.test.support.servers.wine import TIMEOUT_S, TerminalProcess, WindowsProcess, windows_path, windows_python
 from relay.testing._process import responds_ok
 from relay.util.platforms import SELECT_SOCKETS_MAX
 from relay.util.ports import free_port
@@ -27,6 +27,18 @@ PROGRAMS = "relay.test.support.fixtures.windows_programs"
 KCP_KEY = "a key for tests"
 RUN = ("-m", "relay", "run")
 TWISTD = ("-c", "from twisted.scripts.twistd import run; run()", "relay")
+TWISTED_CLIENT = """
+import sys
+from twisted.internet import task
+from relay.client import tx
+
+async def main(reactor):
+    client = await tx.connect(reactor, sys.argv[1], user="ann")
+    print((await client.call("orders.status", 17)).value[:8])
+    await client.close()
+
+task.react(main)
+"""
 
 
 def create_directory():
@@ -81,13 +93,15 @@ class WindowsNode:
 
 @functools.cache
 def shared_node():
-    """Return a running node with every transport, a plugin, tunnels and a directory of pages."""
+    """Return a running node with every transport, a plugin, tunnels, a key group, pages and documents."""
     directory = create_directory()
     certificate, key = map(windows_path, make_certificate(str(directory)))
     tls = {"certificate": certificate, "key": key}
     (directory / "pages" / "inner").mkdir(parents=True)
     for name in ("page.txt", ".secret", "inner/.secret"):
         (directory / "pages" / name).write_bytes(b"one\r\ntwo\n")
+    (directory / "settings").mkdir()
+    (directory / "settings" / "prices.yaml").write_bytes(b"tea: 3\r\n")
 
     ports = {name: free_port() for name in ("tls", "udp", "kcp", "quic", "stun", "pages")}
     tcp = {name: f"tcp:{port}:interface=127.0.0.1" for name, port in ports.items()}
@@ -106,6 +120,8 @@ def shared_node():
         handlers={"plugins": [f"{PROGRAMS}:Shop"]},
         tunnels={"interface": "127.0.0.1"},
         schedules=[{"name": "report", "cron": "0 3 * * *", "timezone": "Europe/Warsaw", "queue": "reports"}],
+        key_groups=[{"name": "orders"}],
+        config_sources=[{"directory": "settings", "prefix": "shop", "writable": True}],
         workers="auto",
     )
     node.ports = ports
@@ -125,7 +141,8 @@ def client_results():
     """Run the programs that use the shared node."""
     node = shared_node()
     names = ("call_push_and_consume", "transfer_file", "talk_directly", "expose_tcp", "expose_udp")
-    arguments = {name: [node.url] for name in names}
+    arguments = {name: [node.url] for name in (*names, "use_key_group", "change_document")}
+    arguments["enqueue_from_backend"] = [node.url, f"http://127.0.0.1:{node.port}"]
     return run_programs(create_directory(), publish_over=[node.certificate, *transport_urls(node)], **arguments)
 
 
@@ -168,6 +185,64 @@ class ClientTests(WindowsTestCase):
 
     def test_udp_service_is_exposed(self):
         self.assertEqual(client_results()["expose_udp"], ["HELLO"])
+
+    def test_key_group_has_its_own_keys(self):
+        self.assertEqual(client_results()["use_key_group"], ["open", "closed"])
+
+    def test_directory_of_documents_is_read_and_written(self):
+        self.assertEqual(client_results()["change_document"], [{"tea": 3}])
+        path = self.node.directory / "settings" / "prices.yaml"
+        wait_until(lambda: path.read_bytes() == b"tea: 4\n", timeout_s=TIMEOUT_S)
+
+    def test_backend_enqueues_a_job(self):
+        self.assertEqual(client_results()["enqueue_from_backend"], ["a job"])
+
+    def test_twisted_client_calls_a_procedure(self):
+        self.assertEqual(run_python(self.directory, "-c", TWISTED_CLIENT, self.node.url), (0, "order 17\n"))
+
+
+class CommandTests(WindowsTestCase):
+    def setUp(self):
+        super().setUp()
+        self.node = shared_node()
+
+    def start_command(self, *arguments, process_class=WindowsProcess):
+        process = windows_python().start("-m", "relay", *arguments, cwd=self.directory, process_class=process_class)
+        self.addCleanup(process.kill)
+        return process
+
+    def wait_for_output(self, process, text):
+        wait_until(lambda: text in process.output, lambda: process.output, timeout_s=TIMEOUT_S)
+
+    def test_file_is_accepted_at_the_prompt(self):
+        url = f"--url={self.node.url}"
+        (self.directory / "inbox").mkdir()
+        (self.directory / "note.txt").write_bytes(b"one\r\ntwo\n")
+        receiver = self.start_command("receive", "inbox", "--count=1", "--user=cy", url, process_class=TerminalProcess)
+        self.wait_for_output(receiver, "waiting for files")
+
+        self.start_command("send", "note.txt", "--to=cy", "--user=ann", url)
+        self.wait_for_output(receiver, "[y/N]")
+        receiver.type("y\r")
+
+        self.assertEqual(receiver.wait(), 0, receiver.output)
+        self.assertEqual((self.directory / "inbox" / "note.txt").read_bytes(), b"one\r\ntwo\n")
+
+    def test_ctrl_c_ends_the_command_that_holds_a_lock(self):
+        command = ("python", "-uc", "import time; print('started'); time.sleep(3600)")
+        holder = self.start_command("raft", "lock", "nightly", f"--url={self.node.url}", "--", *command)
+        self.wait_for_output(holder, "started")
+
+        holder.popen.send_signal(signal.SIGINT)
+        self.assertEqual(holder.wait(), 130, holder.output)
+
+    def test_running_node_is_backed_up(self):
+        output = self.run_relay("store", "backup", windows_path(self.node.directory / "relay-data"), "backup.db")
+        self.assertIn("backup.db: sound", output)
+
+    def test_restart_is_refused(self):
+        output = self.run_relay("node", "restart", f"--url={self.node.url}", status=1)
+        self.assertIn("on Windows; stop and start it", output)
 
     def test_command_prints_the_answer_of_an_asyncio_plugin_in_utf8(self):
         output = self.run_relay("call", "orders.status", "17", "--codec=json", "--user=ann", f"--url={self.node.url}")

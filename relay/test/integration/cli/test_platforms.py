@@ -35,6 +35,24 @@ async def transfer(url, path, directory):
 
 asyncio.run(transfer(*sys.argv[1:]))
 """
+CANCEL_PROMPTS = """
+from contextlib import suppress
+from relay.util.platforms import read_terminal_line
+
+async def cancel_prompt():
+    with suppress(TimeoutError):
+        await asyncio.wait_for(read_terminal_line(), 0.01)
+
+async def prompt():
+    terminal, keyboard = os.pipe()
+    os.dup2(terminal, 0)
+    await cancel_prompt()
+    os.write(keyboard, b"yes")
+    print(await asyncio.wait_for(read_terminal_line(), 30))
+    await cancel_prompt()
+
+asyncio.run(prompt())
+"""
 
 
 class MacOsTests(SynchronousTestCase):
@@ -100,6 +118,9 @@ class WindowsTests(TestCase):
 
         await self.run_python(TRANSFER_FILE, self.node.url("tcp"), source, inbox)
         self.assertEqual((inbox / source.name).read_bytes(), source.read_bytes())
+
+    async def test_cancelled_prompt_neither_takes_the_next_answer_nor_prevents_the_exit(self):
+        self.assertEqual(await self.run_python(CANCEL_PROMPTS), "yes\n")
 
     async def test_demo_names_the_alternatives(self):
         (line,) = (await self.run_python(RUN_COMMAND, "demo", status=2)).splitlines()

@@ -11,12 +11,15 @@ import fcntl
 import functools
 import hashlib
 import os
+import pty
 import shutil
 import subprocess
 import sys
+import termios
 import threading
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -80,6 +83,37 @@ class WindowsProcess:
         self.wait()
 
 
+class TerminalProcess:
+    """A running program in a terminal, which Wine presents as a console. ``output`` includes escape sequences."""
+
+    def __init__(self, command, **options):
+        self._terminal, device = pty.openpty()
+        termios.tcsetwinsize(device, (24, 120))
+        self.popen = subprocess.Popen(
+            command, stdin=device, stdout=device, stderr=device, start_new_session=True, **options
+        )
+        os.close(device)
+        self.output = ""
+        threading.Thread(target=self._read, daemon=True).start()
+
+    def _read(self):
+        # Reading fails once the program and Wine's console have ended.
+        with open(self._terminal, "rb", buffering=0) as terminal, suppress(OSError):
+            while data := terminal.read(4096):
+                self.output += data.decode("utf-8", "backslashreplace")
+
+    def type(self, keys):
+        os.write(self._terminal, keys.encode())
+
+    def wait(self):
+        """Wait until the program has ended, and return its exit status."""
+        return self.popen.wait(TIMEOUT_S)
+
+    def kill(self):
+        self.popen.kill()
+        self.wait()
+
+
 class WindowsPython:
     """Starts Python under Wine. Other test processes wait until this one has exited, because it then stops Wine."""
 
@@ -102,10 +136,10 @@ class WindowsPython:
         self._environment["WINEPATH"] = f"{windows_path(self._home)};{windows_path(self._home / 'Library' / 'bin')}"
         self._environment["PYTHONPATH"] = f"{windows_path(ROOT)};{windows_path(packages)}"
 
-    def start(self, *arguments, cwd):
-        """Start ``python.exe`` with ``arguments``, and return its ``WindowsProcess``."""
+    def start(self, *arguments, cwd, process_class=WindowsProcess):
+        """Start ``python.exe`` with ``arguments``, and return its process."""
         command = [self._wine, self._home / "python.exe", "-u", *map(str, arguments)]
-        return WindowsProcess(command, cwd=cwd, env=self._environment)
+        return process_class(command, cwd=cwd, env=self._environment)
 
     def _start_wine(self):
         """Start Wine's background processes, which would otherwise inherit the first program's pipe and keep it."""
