@@ -136,7 +136,7 @@ def _example_commands(config: Config, path: str) -> list[str]:
     assignment = "export {}={}" if IS_POSIX else '$env:{}="{}"'
     lines = [] if DEFAULT_URL in urls else [assignment.format("RELAY_URL", urls[0])]
     if not allows_anonymous(config.auth) and any(jwt.secret is not None for jwt in config.auth.jwt):
-        token = f"$({command} token create ann --config {path or 'relay.yaml'})"
+        token = f"$({command} token create ann --config {shlex.quote(path or 'relay.yaml')})"
         lines.append(assignment.format("RELAY_TOKEN", token))
     in_background = "&" if IS_POSIX else "  # in another terminal"
     lines += [f"{command} subscribe 'room.*' {in_background}", f"{command} publish room.1 hello"]
@@ -146,9 +146,14 @@ def _example_commands(config: Config, path: str) -> list[str]:
 def _relay_command() -> str:
     """Return how to call the ``relay`` command of this installation from a shell."""
     if os.path.basename(sys.argv[0]) == "__main__.py":
-        return f"{'' if IS_POSIX else '& '}{shlex.quote(sys.executable)} -m relay"
+        return f"{_quote_program(sys.executable)} -m relay"
     script = os.path.join(os.path.dirname(sys.argv[0]), "relay")
     on_path = shutil.which("relay")
     if on_path is not None and (not os.path.exists(script) or os.path.samefile(on_path, script)):
         return "relay"
-    return script
+    return _quote_program(script)
+
+
+def _quote_program(path: str) -> str:
+    """Quote the path of a program for a shell. PowerShell runs a quoted path only after its call operator."""
+    return shlex.quote(path) if IS_POSIX else f"& {shlex.quote(path)}"

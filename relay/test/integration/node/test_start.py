@@ -140,6 +140,10 @@ class BannerTests(SynchronousTestCase):
         listener = Listener(address="tcp:81", protocols=("websocket", "wamp"), websocket=WebSocket(native=False))
         self.assertNotIn("subscribe", banner(Config(listeners=(listener,))))
 
+    def test_banner_quotes_a_path_with_spaces(self) -> None:
+        config = Config(auth=Auth(jwt=(Jwt(algorithms=("HS256",), secret="s" * 32),)))
+        self.assertIn("--config '/my files/relay.yaml')", banner(config, "", "/my files/relay.yaml"))
+
     def test_banner_explains_console_key_without_terminal(self) -> None:
         backend, operator = (
             ApiKey(name=name, role=role, hash="sha256$" + "0" * 64)
