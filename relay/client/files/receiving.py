@@ -171,8 +171,12 @@ class Receiver:
                 self._offered_by[transfer_id] = user
                 task = self._opening[transfer_id] = asyncio.create_task(self._open(transfer_id, user, offer))
                 task.add_done_callback(lambda _: self._finish_opening(transfer_id))
-            # Shielded, so that a sender that disconnects and offers again gets the same response.
-            transfer = await asyncio.shield(self._opening[transfer_id])
+            opening = self._opening[transfer_id]
+            # The task outlives a cancelled wait, so a sender that disconnects and offers again gets the same response.
+            await asyncio.wait([opening])
+            if opening.cancelled():
+                raise errors.Refused(f"the receiver stopped before it accepted {offer.name}")
+            transfer = opening.result()
 
         session = self._client.welcome.session
         if transfer is None:

@@ -59,6 +59,20 @@ class ClientToClientTests(Transfers):
         self.assertEqual(self.inbox_names(), [])
 
     @asyncio_test
+    async def test_receiver_that_stops_while_deciding_refuses_the_file(self) -> None:
+        asked = asyncio.Event()
+
+        async def hesitate(incoming: Incoming) -> bool:
+            asked.set()
+            return await asyncio.Event().wait()
+
+        ann = await self.client("ann")
+        async with Receiver(await self.client("undecided"), self.inbox, hesitate):
+            sending = asyncio.create_task(send(ann, self.file(), "undecided"))
+            await asked.wait()
+        await self.refused(errors.Refused, "stopped before it accepted a.bin", sending)
+
+    @asyncio_test
     async def test_chunks_use_direct_path(self) -> None:
         receiver = await self.receiver("r3")
         await self.client("r3")
