@@ -18,6 +18,7 @@ import sys
 import termios
 import threading
 import tomllib
+import tty
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -25,6 +26,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 
 from relay.test.support.paths import BENCH, ROOT
+from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 
@@ -103,6 +105,8 @@ class TerminalProcess:
                 self.output += data.decode("utf-8", "backslashreplace")
 
     def type(self, keys):
+        # Wine makes the terminal raw when the program first reads. Until then, Enter would become a line feed.
+        wait_until(lambda: not termios.tcgetattr(self._terminal)[tty.LFLAG] & termios.ICANON, timeout_s=TIMEOUT_S)
         os.write(self._terminal, keys.encode())
 
     def wait(self):
