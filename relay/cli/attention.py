@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
@@ -12,6 +13,7 @@ import msgspec
 
 from relay.admin.schema._bridges import BridgePage
 from relay.admin.schema.base import Reply
+from relay.admin.schema.cluster import ClusterShown
 from relay.admin.schema.queues import QueuePage
 from relay.admin.schema.status import ClusterStatus
 from relay.client.protocol.connection import CannotConnect
@@ -19,6 +21,7 @@ from relay.client.protocol.connection import CannotConnect
 QUEUES_MAX: Final = 5
 OVERDUE_MS_MIN: Final = 10_000
 NEEDS_KEY: Final = "pass an API key with the role read, for all realms, as --token"
+_NODE_NUMBER: Final = re.compile(r"(?<=\bnode )\d+\b")
 
 ReplyT = TypeVar("ReplyT", bound=Reply)
 
@@ -50,11 +53,8 @@ class AttentionCheck:
         return None
 
 
-def find_concerns(check: AttentionCheck) -> Iterator[str]:
+def find_concerns(check: AttentionCheck, status: ClusterStatus) -> Iterator[str]:
     """Yield a line for each concern."""
-    status = check.ask("cluster.status", ClusterStatus)
-    if status is None:
-        return  # The other questions would be refused, or time out, in the same way.
     yield from status.troubles
     yield from dict.fromkeys(warning for view in status.views for warning in view.health.access_warnings)
 
@@ -76,6 +76,26 @@ def find_concerns(check: AttentionCheck) -> Iterator[str]:
             yield f"queue {queue.queue} has {_count(queue.dead, 'dead letter')}"
     if dead is not None and dead.warning:
         yield dead.warning
+
+
+def own_troubles(check: AttentionCheck, status: ClusterStatus) -> set[str]:
+    """Return those of ``status.troubles`` that are problems of the node that is being asked."""
+    views = [view for view in status.views if view.health.problems]
+    if views and len(status.views) > 1:
+        shown = check.ask("cluster.show", ClusterShown)
+        own_nodes = [] if shown is None else [peer.node for peer in shown.nodes if peer.here]
+        views = [view for view in views if view.node in own_nodes]
+    return {trouble for view in views for trouble in view.describe_problems()}
+
+
+def with_node_names(text: str, status: ClusterStatus) -> str:
+    """Replace each "node 3" with "node gamma (3)", if that member of a Raft cluster has answered with its name."""
+    labels = {
+        view.node: f"{view.health.name} ({view.node})"
+        for view in status.views
+        if view.sees.by == "cluster" and view.health.name
+    }
+    return _NODE_NUMBER.sub(lambda number: labels.get(number[0], number[0]), text)
 
 
 def _count(number: int, noun: str) -> str:

@@ -12,7 +12,8 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from relay.cli.attention import AttentionCheck, find_concerns
+from relay.admin.schema.status import ClusterStatus
+from relay.cli.attention import AttentionCheck, find_concerns, own_troubles, with_node_names
 from relay.cli.exit_codes import FAILED, exit_status, show_error
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
@@ -142,19 +143,16 @@ def show_status(url: str, timeout_s: float, as_json: bool, token: str = "") -> i
     state, problems = _parse_readiness(ready_text)
 
     check = AttentionCheck(lambda operation: _get(f"{base_url}/api/v1/{operation}", timeout_s, token.strip())[:2])
-    concerns = list(find_concerns(check))
+    status = check.ask("cluster.status", ClusterStatus)
+    # If that has failed, the other questions would be refused, or time out, in the same way.
+    concerns = [] if status is None else list(find_concerns(check, status))
 
     if as_json:
         facts = {"url": base_url, "healthy": is_healthy, "ready": is_ready, "problems": problems, "metrics": metrics}
         print(json.dumps(facts | {"attention": concerns, "unchecked": check.failure}))
     else:
         print(f"{base_url} is {_describe_state(is_healthy, is_ready, state if is_healthy else health_text)}")
-        for problem in problems:
-            print(f"  problem ({problem.get('kind')}): {problem.get('message')}")
-        own_messages = [problem.get("message") for problem in problems]
-        for concern in concerns:
-            if concern not in own_messages:
-                print(f"  needs attention: {concern}")
+        _print_problems(problems, concerns, check, status or ClusterStatus())
         if check.failure:
             print(f"  other nodes, queues and bridges were not checked: {check.failure}")
         _print_metrics(metrics, metrics_status)
@@ -170,6 +168,21 @@ def _describe_state(is_healthy: bool, is_ready: bool, reason: str) -> str:
     summary = "running, not ready" if is_healthy else "not healthy"
     reason = reason.strip()[:200]
     return summary if reason == "unready" else f"{summary}: {reason}"
+
+
+def _print_problems(
+    problems: list[dict[str, object]], concerns: list[str], check: AttentionCheck, status: ClusterStatus
+) -> None:
+    """Print the problems from ``/readyz``, and then the concerns that do not repeat them."""
+    for problem in problems:
+        print(with_node_names(f"  problem ({problem.get('kind')}): {problem.get('message')}", status))
+
+    # A problem may have begun since /readyz was read, and then has not been printed yet.
+    printed = tuple(str(problem.get("message")) for problem in problems)
+    repeated = {trouble for trouble in own_troubles(check, status) if trouble.endswith(printed)}
+    for concern in concerns:
+        if concern not in repeated:
+            print(with_node_names(f"  needs attention: {concern}", status))
 
 
 def _print_metrics(metrics: dict[str, float], http_status: int) -> None:

@@ -50,6 +50,11 @@ class View(Reply, frozen=True, kw_only=True):
     sees: Annotated[ClusterShown, field(1, "its reply to `cluster.show`")]
     health: Annotated[NodeHealth, field(2, "its own state")] = NodeHealth()
 
+    def describe_problems(self) -> list[str]:
+        """Return the node's own problems, as they appear in ``ClusterStatus.troubles``."""
+        prefix = f"node {_label(self)}: " if self.node else ""
+        return [prefix + problem.message for problem in self.health.problems]
+
 
 class ClusterStatus(FromNodes, frozen=True, kw_only=True):
     """The health of the cluster."""
@@ -63,11 +68,7 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
         views = {view.node: view.sees for view in self.views}
         labels = {view.node: _label(view) for view in self.views}
         silent = [f"node {missing.node} does not answer: {missing.why}" for missing in self.missing]
-        reported = [
-            f"node {labels[view.node]}: {problem.message}" if view.node else problem.message
-            for view in self.views
-            for problem in view.health.problems
-        ]
+        reported = [description for view in self.views for description in view.describe_problems()]
         descriptions = [*silent, *reported, *_link_problems(views, labels), *_all_group_problems(views)]
         problems = tuple(dict.fromkeys(descriptions))
         return structs.replace(self, well=not problems, troubles=problems)

@@ -1,8 +1,14 @@
-"""Tests for the credential that ``relay status`` sends, and the metrics that it prints."""
+"""Tests for the credential that ``relay status`` sends, and what it prints."""
 
+import json
+
+import msgspec
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.schema.cluster import ClusterShown, NodeSeen
+from relay.admin.schema.node import NodeProblem
+from relay.admin.schema.status import ClusterStatus, NodeHealth, View
 from relay.cli import client_status
 from relay.cli.main import cli
 
@@ -35,3 +41,37 @@ class StatusMetricsTests(SynchronousTestCase):
         self.patch(client_status, "_get", lambda url, *_: (200, "relay_sessions_detached 0", url))
         done = CliRunner().invoke(cli, ["status", "--url", "http://node:8080"])
         self.assertRegex(done.output, r"\n  sessions +0\n")
+
+
+class ClusterProblemTests(SynchronousTestCase):
+    """Two nodes have the same problem, and the command asks the second one."""
+
+    def run_status(self, *options):
+        problem = NodeProblem(kind="disk", message="the disk is full")
+        views = tuple(
+            View(node=node, sees=ClusterShown(by="cluster"), health=NodeHealth(name=name, problems=(problem,)))
+            for node, name in (("1", "alpha"), ("2", "beta"))
+        )
+        replies = {
+            "readyz": {"status": "ready", "problems": [problem]},
+            "cluster.status": ClusterStatus(views=views).finalized(),
+            "cluster.show": ClusterShown(by="cluster", nodes=(NodeSeen(node="2", up=True, here=True),)),
+        }
+
+        def get(url, *_):
+            return 200, msgspec.json.encode(replies.get(url.rpartition("/")[2])).decode(), url
+
+        self.patch(client_status, "_get", get)
+        return CliRunner().invoke(cli, ["status", "--url", "http://node:8080", *options]).output
+
+    def test_own_problem_is_printed_once(self):
+        self.assertEqual(
+            [line.strip() for line in self.run_status().splitlines() if "disk" in line],
+            ["problem (disk): the disk is full", "needs attention: node alpha (1): the disk is full"],
+        )
+
+    def test_nodes_are_called_by_name(self):
+        self.assertIn("node alpha (1) does not reach node beta (2)\n", self.run_status())
+
+    def test_json_has_the_troubles_of_the_api(self):
+        self.assertIn("node 2: the disk is full", json.loads(self.run_status("--json"))["attention"])
