@@ -172,11 +172,19 @@ def format_trace(row: Row) -> str:
         if detail:
             words.append(f"({detail})")
         if steps:  # The first step has no duration.
-            words.append(f"in {step['took_us']} µs")
+            words.append(f"in {_format_duration(step['took_us'])}")
         steps.append(" ".join(words))
 
     name = _format_value("name", row["name"])
     return f"{at}  {row['kind']} {name} from {sender}, {row.get('size', 0)} B: {', '.join(steps)}"
+
+
+def _format_duration(duration_us: int) -> str:
+    if duration_us < 10_000:
+        return f"{duration_us} µs"
+    if duration_us < 1_000_000:
+        return f"{duration_us // 1000} ms"
+    return f"{duration_us / 1_000_000:.2f} s"
 
 
 def summary(row: Row) -> str:

@@ -478,6 +478,8 @@ class MessageTracer(MessageObserver):
             trace.add_step(self.now(), "refused", redact(message.body[:BODY_BYTES_MAX].decode("utf-8", "replace")))
         else:
             trace.offset = message.get(kinds.OFFSET, trace.offset)
+            if _reports_shared_store(trace, message):
+                trace.add_step(self.now(), "stored", count=trace.offset)
             trace.add_step(self.now(), "answered", count=message.get(kinds.OFFSET, 0))
             # Look at the name again, because a reload may have made the procedure an authenticator.
             if trace.may_show_reply and not self._has_secret_reply(trace.name):
@@ -602,3 +604,13 @@ def _describe_reply(reply: Message, verbatim: bool) -> ReplyShown:
 
 def _matches_pattern(pattern: str, name: str) -> bool:
     return name == pattern or matches(pattern, name)
+
+
+def _reports_shared_store(trace: MessageTrace, reply: Message) -> bool:
+    """Return whether ``reply`` is the only sign that a publication was stored.
+
+    A history that the nodes share delivers its events itself, so the observers are not told that it has stored one.
+    """
+    if trace.kind != kinds.PUBLISH or not reply.get(kinds.OFFSET) or reply.get(kinds.REPEATED):
+        return False
+    return not any(step.step in ("stored", "delivered") for step in trace.steps)

@@ -276,3 +276,10 @@ class CancelTests(ReplyCase):
 
     def test_missing_job_is_explained(self):
         self.assertIn("check the realm", self.cancel("gone").stderr)
+
+
+class TraceFormatTests(SynchronousTestCase):
+    def test_long_durations_use_larger_units(self):
+        steps = [{"step": "hook", "took_us": took_us} for took_us in (0, 9999, 10_000, 3_045_214)]
+        line = admin_run.format_trace({"at_ms": 0, "kind": "publish", "name": "news", "steps": steps})
+        self.assertIn("hook in 9999 µs, hook in 10 ms, hook in 3.05 s", line)
