@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 import attrs
@@ -64,6 +65,8 @@ from relay.node.storage import StorageService
 
 if TYPE_CHECKING:
     from relay.admin.schema._bridges import BridgeShown
+    from relay.cluster.kv.state import KeyValueState
+    from relay.config.config_sources import ConfigSource
     from relay.core.rooms.manager import RoomManager
 
 
@@ -117,7 +120,8 @@ class AdminService(NodeService):
         ScheduleOperations(dispatcher, hub)
         RetainedOperations(dispatcher, hub, core.router, requester)
         KeyOperations(dispatcher, hub, node.open_keys)
-        DocumentOperations(dispatcher, core.router, requester, node.open_keys)
+        is_read_only = partial(_is_read_only_document, node.config.config_sources)
+        DocumentOperations(dispatcher, core.router, requester, node.open_keys, is_read_only)
         self._samplers = channels.activity, queues.activity, OverdueScanner(core.router.queues.registry)
         auth = node[AuthService]
         SessionOperations(dispatcher, hub, core.sessions, auth.cookies)
@@ -246,3 +250,10 @@ def _bridge_describer(node: NodeServices) -> Callable[[], Iterable[BridgeShown]]
     from relay.node.bridges.brokers import BridgeService
 
     return node[BridgeService].describe_routes
+
+
+def _is_read_only_document(sources: Sequence[ConfigSource], state: KeyValueState, realm: str, name: str) -> bool:
+    # Imported lazily, because a node that never opens its keys does not need their code.
+    from relay.node.config_sources.records import MirroredEntries
+
+    return MirroredEntries(sources).is_read_only(state, realm, name)

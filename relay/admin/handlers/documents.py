@@ -5,7 +5,7 @@ A document is read and written through the ``$config`` procedures, which parse i
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING, Final, TypeVar
 from urllib.parse import quote, unquote
@@ -41,11 +41,21 @@ CONFIG_PERMISSIONS: Final = Permissions(
 
 
 class DocumentOperations:
-    """Handles the operations that list, show and save documents."""
+    """Handles the operations that list, show and save documents.
+
+    Args:
+        is_read_only: Given the keys, a realm and a name, returns whether that document comes from a read-only source.
+    """
 
     def __init__(
-        self, dispatcher: AdminDispatcher, router: Router, requester: RouterRequester, open_keys: OpenKeys
+        self,
+        dispatcher: AdminDispatcher,
+        router: Router,
+        requester: RouterRequester,
+        open_keys: OpenKeys,
+        is_read_only: Callable[[KeyValueState, str, str], bool],
     ) -> None:
+        self._is_read_only = is_read_only
         self._router = router
         self._requester = requester
         self._open_keys = open_keys
@@ -72,7 +82,9 @@ class DocumentOperations:
     async def _show(self, request: schema.ShowDocument, caller: Caller) -> schema.DocumentShown:
         realm = _authorized_realm(request.realm, caller)
         require(caller.name_permissions, "subscribe", "channel", f"config.{request.name}")
-        return await self._call("$config.get", {"name": request.name}, realm, caller, schema.DocumentShown)
+        shown = await self._call("$config.get", {"name": request.name}, realm, caller, schema.DocumentShown)
+        state = self._open_keys(DEFAULT_GROUP).state
+        return msgspec.structs.replace(shown, read_only=self._is_read_only(state, realm, request.name))
 
     async def _save(self, request: schema.SaveDocument, caller: Caller) -> schema.DocumentSaved:
         realm = _authorized_realm(request.realm, caller)

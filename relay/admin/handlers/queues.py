@@ -107,7 +107,7 @@ class QueueOperations:
 
     def _describe_queue(self, queue: Queue, sample_count: int, oldest_ms: int) -> QueueShown:
         samples = self.activity.samples(queue.realm, queue.name, sample_count)
-        in_flight, _, _ = queue.window_counts()
+        in_flight, retrying, _ = queue.window_counts()
         return QueueShown(
             queue=queue.name,
             waiting=queue.waiting,
@@ -116,6 +116,7 @@ class QueueOperations:
             paused=queue.paused,
             consumers=len(queue.consumers or ()),
             in_flight=in_flight,
+            retrying=retrying,
             oldest_ms=oldest_ms,
             overdue_ms=overdue_ms(queue, queue.registry.now_ms()),
             enqueued=tuple(sample.enqueued for sample in samples),

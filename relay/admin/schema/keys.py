@@ -211,6 +211,7 @@ class DocumentShown(Reply, frozen=True, kw_only=True):
     revision: Annotated[int, field(2, "revision of its last change")]
     format: Annotated[str, field(3, "the format of its text")]
     text: Annotated[str, field(4, "its text, exactly as it was written")]
+    read_only: Annotated[bool, field(5, "true: it comes from a read-only source, so it cannot be saved")] = False
 
 
 class SaveDocument(Request, frozen=True, kw_only=True):

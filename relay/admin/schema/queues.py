@@ -62,6 +62,9 @@ class QueueShown(Reply, frozen=True, kw_only=True):
     overdue_ms: Annotated[
         int, field(12, "how long the oldest due job has waited for a consumer, in ms; 0 for inboxes", "most")
     ] = 0
+    retrying: Annotated[
+        int, field(13, "failed jobs that are waiting for a retry; only those in memory are counted", "sum")
+    ] = 0
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 

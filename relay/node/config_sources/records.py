@@ -82,14 +82,18 @@ class MirroredEntries:
         source = self._source_of(realm, name)
         return source is not None and not source.writable
 
-    def check_change(self, state: KeyValueState, realm: str, name: str) -> None:
-        """Raise ``Denied`` if the entry comes from a read-only source."""
+    def is_read_only(self, state: KeyValueState, realm: str, name: str) -> bool:
+        """Return whether the entry comes from a read-only source."""
         pair = state.keys.get(record_key(realm, name))
         if pair is None or not self.is_mirrored(state, realm, name):
-            return
+            return False
         source = self._source_of(realm, name)
         is_writable = decode_record(pair).is_writable if source is None else source.writable
-        if not is_writable:
+        return not is_writable
+
+    def check_change(self, state: KeyValueState, realm: str, name: str) -> None:
+        """Raise ``Denied`` if the entry comes from a read-only source."""
+        if self.is_read_only(state, realm, name):
             raise Denied(f"{name} comes from a read-only source; change it there, or make the source writable")
 
     def check_name(self, state: KeyValueState, realm: str, name: str) -> None:

@@ -128,6 +128,20 @@ class QueueTestsOverResource(OverResource, QueueTests):
     pass
 
 
+class RetryingTests(QueueApiCase):
+    def make_core(self):
+        return QueueCore(QueueRule(pattern="**", backoff_s_min=600, backoff_s_max=600))
+
+    def test_only_failed_jobs_are_counted_as_retrying(self):
+        worker = self.core.worker("mail")
+        for delay_ms in (0, 0, 60_000):
+            self.execute("enqueue", queue="mail", text="x", deliver_at=self.core.queues.registry.now_ms() + delay_ms)
+        (failed, _), _ = self.core.deliveries(worker)
+        worker.send(kinds.NACK, "mail", offset=failed)
+        (queue,) = self.execute("queue.list")["queues"]
+        self.assertEqual((queue["waiting"], queue["in_flight"], queue["retrying"]), (3, 1, 1))
+
+
 class OverdueTests(QueueApiCase):
     def setUp(self):
         super().setUp()

@@ -254,6 +254,11 @@ class ReadOnlyTests(SourceCase):
         self.assertIn("read-only source", str(self.assertRaises(Denied, self.put, "shop.prices", 1)))
         self.assertEqual(self.value("shop.prices"), {"tea": 2})
 
+    def test_admin_api_says_which_documents_cannot_be_saved(self):
+        self.put("other", 1)
+        shown = [self.wait(self.node.operate("kv.document", {"name": name})) for name in ("shop.prices", "other")]
+        self.assertEqual([document.read_only for document in shown], [True, False])
+
     def test_delete_is_refused(self):
         self.assertRaises(Denied, self.wait, self.client.config.delete("shop.prices"))
 
