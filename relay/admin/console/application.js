@@ -102,6 +102,7 @@ export class Application extends Polled {
       h("header", {}, h("h2", {}, "Recent errors", this.name && " of ", this.name && named(this.name)), this.name && h("a", { href: "#/application" }, "Show all")),
       errors.errors.length ? h("ol", { class: "said" }, ...errors.errors.map((error) => this.#errorItem(error))) : h("p", { class: "about" }, "There are none."),
       errors.errors.length > 0 && !may("admin") && h("p", { class: "about" }, "Tracebacks require a key with the role admin."),
+      h("p", { class: "about" }, "A process keeps its errors only until it stops. The log has the older ones."),
       this.#errorPager.buttons(errors.next),
     );
   }

@@ -2,7 +2,7 @@
 
 import { ask, clusterStatus } from "./api.js";
 import { h, marked, named, update } from "./dom.js";
-import { count, duration, several, withNodeNames } from "./format.js";
+import { count, duration, several, since, withNodeNames } from "./format.js";
 import { Reader } from "./reader.js";
 
 const QUEUES_MAX = 5;
@@ -24,6 +24,15 @@ function bridgeItem(row) {
   return h("li", {}, "Bridge ", link, ` is ${row.state}, with a backlog of ${count(row.waiting)}${reason}`);
 }
 
+/** Mention the application's latest error. It needs no attention by itself, since a healthy application has errors too. */
+async function latestError() {
+  const { errors: [error] } = await ask("application.errors", { limit: 1 }).catch((problem) => {
+    if (problem.status === 403) return { errors: [] }; // The key is limited to a realm.
+    throw problem;
+  });
+  return error && h("p", { class: "about" }, named(error.name), " last raised an error: ", since(error.at_ms), " · ", h("a", { href: "#/application" }, "Recent application errors"));
+}
+
 export class Attention extends Reader {
   constructor() {
     super(5000, "status");
@@ -32,11 +41,12 @@ export class Attention extends Reader {
   }
 
   async load() {
-    const [{ troubles, views }, overdue, dead, { bridges }] = await Promise.all([
+    const [{ troubles, views }, overdue, dead, { bridges }, errorLine] = await Promise.all([
       clusterStatus(),
       ask("queue.list", { order: "overdue", limit: QUEUES_MAX }),
       ask("queue.list", { order: "dead", limit: QUEUES_MAX }),
       ask("bridge.list", {}),
+      latestError(),
     ]);
     const accessWarnings = [...new Set(views.flatMap((view) => view.health.access_warnings))];
     const items = [
@@ -47,7 +57,7 @@ export class Attention extends Reader {
       ...dead.queues.filter((row) => row.dead).map((row) => queueItem(row.queue, `has ${several(row.dead, "dead letter")}`, "?state=dead")),
     ];
     if (dead.warning) items.push(h("li", {}, dead.warning));
-    update(this.element, h("h2", {}, items.length ? "Needs attention" : "Nothing needs attention"), h("ul", {}, ...items));
+    update(this.element, h("h2", {}, items.length ? "Needs attention" : "Nothing needs attention"), h("ul", {}, ...items), errorLine);
   }
 
   /** @param {string} text */

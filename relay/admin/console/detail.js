@@ -3,7 +3,7 @@
 /** @import {Page} from "./main.js" */
 
 import { may } from "./api.js";
-import { h, named, notify, pairs, update } from "./dom.js";
+import { breakable, h, notify, pairs, update } from "./dom.js";
 import { List } from "./list.js";
 import { Reader } from "./reader.js";
 
@@ -25,7 +25,7 @@ export class Detail extends Reader {
     super(EACH_MS, "status");
     this.id = id;
     this.list = list;
-    this.title = h("h2", { id: "detail-title" }, named(id));
+    this.title = h("h2", { id: "detail-title" }, breakable(id));
     this.facts = h("dl", { class: "facts" });
     this.actions = h("div", { class: "actions" });
     this.body = h("div");

@@ -14,7 +14,7 @@ import { NEW_DOCUMENT } from "./key_toolbar.js";
 
 const FORMATS = { json: "JSON", yaml: "YAML", toml: "TOML", xml: "XML", text: "Text" };
 /** @type {DocumentShown} */
-const EMPTY = { name: "", revision: 0, format: "json", text: "" };
+const EMPTY = { name: "", revision: 0, format: "json", text: "", read_only: false };
 
 /** @param {KeyToolbar} toolbar @returns {Listed<DocumentListed>} */
 export const documentList = (toolbar) => ({
@@ -85,10 +85,11 @@ export class DocumentDetail extends Detail {
     this.area.value = shown.text;
     this.format.value = shown.format;
     this.refused.hidden = true;
-    const cannot = lineEndOf(shown.text) === undefined && "Its lines end in different ways, which this editor would change. Use relay kv save.";
+    const cannot = shown.read_only ? "It comes from a read-only source. Change it there."
+      : lineEndOf(shown.text) === undefined && "Its lines end in different ways, which this editor would change. Use relay kv save.";
     this.area.readOnly = Boolean(cannot);
     this.show([["Realm", named(this.realm || "default")], ["Revision", this.isNew ? null : String(shown.revision)]]);
-    update(this.buttons, action("Save", null, { needs: "admin", cannot }));
+    update(this.buttons, action("Save", null, { needs: "admin", cannot }), cannot && h("span", { class: "about" }, cannot));
   }
 
   #text() {
@@ -124,7 +125,7 @@ export class DocumentDetail extends Detail {
       const { revision } = await ask("kv.save", { ...edited, realm: this.realm, revision: this.base?.revision ?? 0 });
       notify(`Saved as revision ${revision}.`);
       // The user may have typed on, so the form keeps its text.
-      this.base = { ...edited, revision };
+      this.base = { ...edited, revision, read_only: false };
       this.refused.hidden = true;
       this.show([["Realm", named(this.realm || "default")], ["Revision", String(revision)]]);
       if (this.isNew) location.assign(this.list.address(name));

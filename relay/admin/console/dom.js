@@ -117,6 +117,9 @@ export function named(text, otherwise = "–") {
   return text ? h("bdi", {}, text) : h("span", { class: "none" }, otherwise);
 }
 
+/** Render a name that wraps after its punctuation, rather than within a word. @param {string} text */
+export const breakable = (text) => h("bdi", {}, ...text.split(/(?<=[./:_@])/).flatMap((each) => [each, h("wbr")]));
+
 /** Let the browser save a file. @param {string} name @param {string} type @param {...BlobPart} parts */
 export function save(name, type, ...parts) {
   const file = URL.createObjectURL(new Blob(parts, { type }));

@@ -107,9 +107,9 @@ export class JobBrowser {
   }
 
   #drawStates() {
-    const { waiting = 0, in_flight = 0, dead = 0 } = this.summary ?? {};
-    /** @type {Record<string, number | undefined>} the node counts only these */
-    const counts = { "": waiting, running: in_flight, dead };
+    const { waiting = 0, in_flight = 0, retrying = 0, dead = 0 } = this.summary ?? {};
+    /** @type {Record<string, number | undefined>} the node counts only these, and may not have loaded the jobs that are retrying */
+    const counts = { "": waiting, running: in_flight, retrying: retrying || undefined, dead };
     update(this.states, ...STATES.map((state) => {
       const number = counts[state];
       const choose = () => {

@@ -218,7 +218,9 @@ function ask(problem = "") {
       await signIn(key.value.trim());
       enter();
     } catch (error) {
-      failed.textContent = /** @type {Error} */ (error).message;
+      const { message } = /** @type {Error} */ (error);
+      const remedy = ". Enter the whole key, not its name or hash. A new key works once the node has reloaded its configuration.";
+      failed.textContent = message.startsWith("unknown API key") ? message + remedy : message;
       failed.hidden = false;
       key.select();
     }

@@ -17,7 +17,7 @@ const EACH_MS = 2000;
 /** The share of messages on the fast path covers a minute, so it is read less often than the charts. */
 const PATHS_EACH_MS = 10_000;
 const MARKS_LISTED = 8;
-const EVENTS = { start: "started", stop: "stopped", pause: "paused", resume: "resumed", reload: "reloaded its configuration", failover: "took over as the leader" };
+const EVENTS = { start: "started", stop: "stopped reporting", pause: "paused", resume: "resumed", reload: "reloaded its configuration", failover: "took over as the leader" };
 
 /** @typedef {Exclude<keyof FiguresShown, "step_s" | "end_at_ms" | "paths" | "answered" | "missing">} Row */
 

@@ -8,9 +8,25 @@ import { duration, several, since, withNodeNames } from "./format.js";
 import { answered, nodeLabel } from "./nodes.js";
 import { Reader } from "./reader.js";
 
-/** @param {EndedProblem} problem */
-function problemItem({ kind, message, unready, started_at_ms, ended_at_ms, node }) {
-  const facts = [`lasted ${duration(ended_at_ms - started_at_ms)}`, node && nodeLabel(node), kind, unready && "not ready"];
+/** @typedef {EndedProblem & {nodes: string[]}} Outage a problem, and the nodes that reported it */
+
+/** Combine the problems that several nodes had at the same time. @param {readonly EndedProblem[]} problems the most recently ended first */
+function combined(problems) {
+  /** @type {Outage[]} */
+  const outages = [];
+  for (const problem of problems) {
+    const same = outages.find((each) => each.message === problem.message && each.started_at_ms <= problem.ended_at_ms && !each.nodes.includes(problem.node));
+    if (same) {
+      same.nodes.push(problem.node);
+      same.started_at_ms = Math.min(same.started_at_ms, problem.started_at_ms);
+    } else outages.push({ ...problem, nodes: [problem.node] });
+  }
+  return outages;
+}
+
+/** @param {Outage} outage */
+function problemItem({ kind, message, unready, started_at_ms, ended_at_ms, node, nodes }) {
+  const facts = [`lasted ${duration(ended_at_ms - started_at_ms)}`, node && `reported by ${nodes.map(nodeLabel).sort().join(", ")}`, kind, unready && "not ready"];
   return h("li", {}, h("small", {}, "Ended ", since(ended_at_ms), ` · ${facts.filter(Boolean).join(" · ")}`), h("p", {}, withNodeNames(message)));
 }
 
@@ -24,7 +40,7 @@ export class EndedProblems extends Reader {
 
   async load() {
     const reply = await ask("problem.list", {});
-    const { problems } = reply;
+    const problems = combined(reply.problems);
     this.element.hidden = !problems.length;
     update(
       this.list,

@@ -27,7 +27,8 @@ const KIND = {
   size: async () => (await ask("node.show", { node: "all" })).queues,
   id: (each) => each.queue,
   columns: [
-    { name: "queue", title: "Queue", order: (each) => each.queue, cell: (each) => h("span", { class: "who" }, named(each.queue), each.paused && h("small", { class: "warn" }, "paused")) },
+    { name: "queue", title: "Queue", order: (each) => each.queue, cell: (each) => h("span", { class: "who" }, named(each.queue), each.paused && h("small", { class: "warn" }, "paused"),
+      each.retrying > 0 && h("small", {}, `${count(each.retrying)} retrying`)) },
     { ...nodeColumn(), kind: "extra node" },
     { name: "consumers", title: "Consumers", kind: "number wide", order: (each) => each.consumers, cell: (each) => h("span", { class: each.consumers ? "" : "warn" }, count(each.consumers)) },
     { name: "waiting", title: "Queued", kind: "number", largest: "waiting", order: (each) => each.waiting, cell: (each) => count(each.waiting) },

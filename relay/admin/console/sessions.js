@@ -8,7 +8,7 @@
 import { ask, Problem } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action, Detail, readOnlyNotice, Split } from "./detail.js";
-import { h, named, notify, update } from "./dom.js";
+import { breakable, h, named, notify, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, rate, several, since } from "./format.js";
 import { nodeColumn, nodeName } from "./nodes.js";
 
@@ -142,7 +142,7 @@ class SessionDetail extends Detail {
       return h("span", {}, count(seen[what]), each > 0 && h("small", {}, `${rate(each)} per second`));
     };
     if (this.title.textContent !== (session.user || "no user")) this.title.replaceChildren(session.user
-      ? h("a", { href: `#/users/${encodeURIComponent(session.user)}` }, named(session.user)) : user(session));
+      ? h("a", { href: `#/users/${encodeURIComponent(session.user)}` }, breakable(session.user)) : user(session));
     this.#actions(false);
     this.show([
       ["State", h("span", {}, state(session), session.connected ? "connected" : "disconnected, can be resumed")],

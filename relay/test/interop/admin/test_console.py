@@ -234,6 +234,7 @@ class ConsoleTests(ConsoleCase):
         tab.wait(lambda: tab.texts("h1") == ["relay console"])
         tab.one("#key").send_keys("relay_wrong", Keys.ENTER)
         tab.wait(lambda: "unknown API key" in tab.one(".failed").text)
+        self.assertIn("not its name or hash", tab.one(".failed").text)
         tab.one("#key").send_keys(VIEWER, Keys.ENTER)
         tab.wait(lambda: tab.texts("h1") == ["Sessions"])
         tab.one("#sign-out").click()

@@ -77,6 +77,30 @@ class ApplicationPageTests(ConsoleCase):
         self.assertEqual(self.tab.texts("main img"), [])
         self.assert_accessible()
 
+    def test_overview_links_to_an_error_without_calling_it_a_problem(self):
+        self.start("application", VIEWER)
+        self.cause_error()
+        self.tab.driver.execute_script("location.hash = '#/overview'")
+        self.wait_for(".attention p", "shop last raised an error")
+        self.assertEqual(self.tab.texts(".attention h2"), ["Nothing needs attention"])
+        self.assertEqual(self.tab.texts(".attention a[href='#/application']"), ["Recent application errors"])
+        self.assert_accessible()
+
+        sign_in(self.tab, self.node, "overview", TENANT)
+        self.wait_for(".attention h2", "Nothing needs attention")
+        self.assertEqual(self.tab.texts(".attention p"), [])
+
+    def test_retrying_job_is_counted_in_the_list_and_on_its_tab(self):
+        self.start("queues", queues=[{"pattern": "mail", "backoff_s_min": 600, "backoff_s_max": 600}])
+        worker = Talker(self.node.stream, "worker")
+        self.addCleanup(worker.close)
+        worker.ask(kind="consume", name="mail")
+        operate(self.node, "enqueue", {"queue": "mail", "text": "tea"})
+        worker.ask(kind="nack", name="mail", offset=worker.hear("push")["offset"])
+        self.wait_for(".list tbody", "1 retrying")
+        self.tab.driver.execute_script("location.hash = '#/queues/mail'")
+        self.wait_for(".tabs [data-id=retrying]", "Retrying 1")
+
     def test_other_keys_see_less(self):
         self.start("application", VIEWER)
         self.cause_error()

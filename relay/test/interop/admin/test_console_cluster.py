@@ -69,6 +69,11 @@ class ClusterConsoleTests(SynchronousTestCase):
 
         wait_until(lambda: "missing-node" in ended_kinds(), interval_s=0.2)
 
+        self.tab.driver.execute_script("location.hash = '#/overview'")
+        self.tab.wait(lambda: any(self.tab.texts(".ended summary")))
+        self.tab.one(".ended summary").click()
+        wait_until(lambda: "reported by n1 (1), n2 (2) · missing-node" in "".join(self.tab.texts(".ended small")))
+
     def test_figures_say_that_a_dead_node_is_missing(self):
         self.nodes[3].signal(signal.SIGKILL)
         sign_in(self.tab, self.nodes[1], "overview")

@@ -1,6 +1,7 @@
 """Tests the console's page for keys in Chromium."""
 
 import base64
+from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -45,9 +46,9 @@ def fill_store(node):
 class KeysPageTests(SynchronousTestCase):
     """Each test covers several steps, because starting a node and a browser takes most of its time."""
 
-    def start(self, page, key=BOSS):
+    def start(self, page, key=BOSS, **settings):
         require("chromium")
-        self.node = NodeProcess(CONFIG | SETTINGS)
+        self.node = NodeProcess(CONFIG | SETTINGS | settings)
         self.addCleanup(self.node.close)
         self.node.start()
         fill_store(self.node)
@@ -127,6 +128,15 @@ class KeysPageTests(SynchronousTestCase):
         self.click(".detail button", "Save")
         self.wait_for("tbody th", ["limits", "prices"])
         self.assertEqual(operate(self.node, "kv.document", {"name": "limits"})["text"], EXACT_JSON)
+
+    def test_document_of_a_read_only_source_cannot_be_edited(self):
+        directory = Path(self.mktemp()).absolute()
+        directory.mkdir()
+        (directory / "tax.json").write_text("19")
+        self.start("keys/shop.tax?view=documents", config_sources=[{"directory": str(directory), "prefix": "shop"}])
+        self.wait_for_text(".detail", "It comes from a read-only source")
+        self.assertFalse(self.tab.one(".detail [data-id=Save]").is_enabled())
+        self.assertTrue(self.tab.one("#document-text").get_property("readOnly"))
 
     def test_viewer_is_told_which_role_it_needs(self):
         self.start("keys", VIEWER)
