@@ -14,10 +14,11 @@ SETTINGS = CONFIG | {"channels": [{"pattern": "ledger", "history": {"kind": "dur
 
 class DurableTraceTests(SynchronousTestCase):
     def test_publication_is_shown_as_stored(self):
-        cluster = ClusterProcesses(1, **SETTINGS)
+        cluster = ClusterProcesses(3, **SETTINGS)
         self.addCleanup(cluster.close)
+        for member in cluster.nodes.values():
+            member.start()
         node = cluster.nodes[1]
-        node.start()
         wait_until(lambda: operate(node, "cluster.status", {})["well"], interval_s=0.2)
         publisher = Talker(node.stream, "ann")
         self.addCleanup(publisher.close)
