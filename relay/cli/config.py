@@ -19,6 +19,7 @@ from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.config.imports.defaults import default_notes
 from relay.config.loader import load as config_load
+from relay.config.loader.invisible import cleaned
 from relay.config.loader.protocol_plugins import load_plugin
 from relay.errors import ConfigError
 
@@ -220,8 +221,8 @@ def dump_yaml(document: object) -> str:
         )
 
     text = dump(allow_unicode=True)
-    # PyYAML does not escape these, and reads them as line breaks.
-    if any(character in text for character in "\x85\u2028\u2029"):
+    # PyYAML does not escape these. It reads the first three as line breaks, and relay refuses the others in a name.
+    if any(character in text for character in "\x85\u2028\u2029") or cleaned(text) != text:
         return dump(allow_unicode=False)
     return text
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import yaml
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from relay.cli.config import dump_yaml, to_plain_data
@@ -286,6 +286,7 @@ class SecretTests(ConfigCase):
 
 class PropertyTests(ConfigCase):
     @given(configs())
+    @example(Config(plugin_settings={"soft\xadhyphen": {}}))
     @PROPERTY
     def test_any_config_round_trips_through_yaml(self, config):
         self.assertEqual(config_load.read(self.file(dump_yaml(to_plain_data(config))), {}), config)
