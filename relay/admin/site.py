@@ -74,12 +74,16 @@ _DOC_COMMENT: Final = re.compile(rb"^ */\*\*.*?\*/", re.MULTILINE | re.DOTALL)
 """Matches a JSDoc comment that starts a line. These make up a sixth of the console's compressed size."""
 
 
+def without_doc_comments(script: bytes) -> bytes:
+    """Remove a script's JSDoc comments. Their line breaks stay, so that a browser's errors name the right lines."""
+    return _DOC_COMMENT.sub(lambda comment: b"\n" * comment[0].count(b"\n"), script)
+
+
 def read_static_file(name: str, websocket: str, has_site_login: bool = False) -> bytes:
     """Read a static file from the package, substituting the listener's WebSocket path and the way to sign in."""
     content = (_PACKAGE / name).read_bytes()
     if name.startswith(CONSOLE_PAGES) and name.endswith(".js"):
-        # The line breaks stay, so that the line numbers in a browser's errors match the source.
-        content = _DOC_COMMENT.sub(lambda comment: b"\n" * comment[0].count(b"\n"), content)
+        content = without_doc_comments(content)
     if has_site_login:
         content = content.replace(SITE_LOGIN, SITE_LOGIN.replace(b"false", b"true"))
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))

@@ -21,7 +21,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.admin.site import STATIC
+from relay.admin.site import STATIC, without_doc_comments
 from relay.backend import Backend
 from relay.errors import RelayError
 from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
@@ -189,7 +189,10 @@ class WheelTests(SynchronousTestCase):
         for path, (file, content_type) in STATIC.items():
             with urllib.request.urlopen(node.page + path, timeout=10) as answer:
                 self.assertEqual(answer.headers["content-type"], content_type)
-                self.assertEqual(answer.read(), (ROOT / "relay" / file).read_bytes(), path)
+                content = (ROOT / "relay" / file).read_bytes()
+                if path.startswith("console/") and path.endswith(".js"):
+                    content = without_doc_comments(content)
+                self.assertEqual(answer.read(), content, path)
 
 
 class DemoTests(SynchronousTestCase):

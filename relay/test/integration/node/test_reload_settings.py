@@ -110,6 +110,7 @@ IGNORED_STATE = (
     "ClockWatch.",
     "RelayService._early_log",
     "TimerWheel.",
+    "UvReactor._cancellations",
     "HeapTrimmer._trimmed_bytes",
     # The kernel chooses these from so few values that they can recur by chance.
     "TcpPort._realPortNumber",

@@ -48,6 +48,7 @@ class ApiKeyTests(SynchronousTestCase):
             sessions=core.sessions,
             plugins=(),
             start_gates={},
+            errors=None,
             is_time_trusted=lambda: True,
         )
         node.config = core.hub.config
