@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from pathlib import Path
 from typing import Any
 
@@ -455,7 +456,7 @@ class StopTests(SynchronousTestCase):
         provider.ask(kind="register", name="slow")
         with grpc.insecure_channel(f"127.0.0.1:{node.web}") as channel:
             answer = services.RelayStub(channel).Call.future(messages.Call(name="slow"), timeout=WAIT_S)
-            provider.hear("pull")
+            call = provider.hear("pull")
             idle = H2Connection(H2Configuration(client_side=True))
             idle.initiate_connection()
             with socket.create_connection(("127.0.0.1", node.web), WAIT_S) as other:
@@ -467,8 +468,9 @@ class StopTests(SynchronousTestCase):
                 node.signal()
                 events = idle.receive_data(other.recv(65_536))
             self.assertEqual([vars(event)["error_code"] for event in events], [0], events)
-            # The provider is disconnected too, which fails the call. A broken connection would give "unavailable".
-            self.assertEqual(answer.exception().code(), grpc.StatusCode.ABORTED)
+            time.sleep(1.5)  # The provider's turn to be disconnected comes within ``drain_s``.
+            provider.tell(kind="reply", seq=call["seq"], text="late")
+            self.assertEqual(answer.result().text, "late")
 
 
 class WorkersTests(SynchronousTestCase):
