@@ -251,8 +251,12 @@ def history_id_of(message: Message) -> int:
     offset: int = message.get(kinds.OFFSET, 0)
     if not offset:
         return 0
-    epoch_hash = wamp_id_of(message.get(kinds.EPOCH, "")) % EPOCHS
-    return epoch_hash * OFFSETS + offset % OFFSETS
+    return epoch_hash_of(message.get(kinds.EPOCH, "")) * OFFSETS + offset % OFFSETS
+
+
+def epoch_hash_of(epoch: str) -> int:
+    """Return the part of a publication ID that identifies the history."""
+    return wamp_id_of(epoch) % EPOCHS
 
 
 def audience_of(options: PublishOptions) -> Audience | None:

@@ -15,13 +15,13 @@ import msgspec
 from msgspec import Raw
 
 from relay.dialects.wamp import codes, errors, payload
-from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested
+from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested, epoch_hash_of
 from relay.dialects.wamp.match_table import MatchEntry
 from relay.dialects.wamp.messages import ID_MAX, Call, PublishOptions
 from relay.dialects.wamp.uris import EXACT, name_of, uri_of
 from relay.errors import BadBody, BadName
 from relay.wire import kinds
-from relay.wire.handshake import HistoryOptions, write
+from relay.wire.handshake import HistoryEnd, HistoryOptions, read, write
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -79,13 +79,18 @@ class GetEvents(msgspec.Struct):
 
 
 class EventHistoryResult(msgspec.Struct):
-    """The result of a GET_EVENTS call while its events are being collected."""
+    """The result of a GET_EVENTS call while its events are being collected.
+
+    Attributes:
+        start_ids: The publication IDs that the call named as its lower bounds, or 0 for those that it left out.
+    """
 
     request: int
     entry: MatchEntry
     topic: str
     limit: int
     until_ms: float
+    start_ids: tuple[int, int]
     collected: list[Any] = msgspec.field(default_factory=list)
 
 
@@ -201,7 +206,8 @@ class SessionProcedures:
             fresh=True,  # WAMP has no way to mark a page as stale.
         )
 
-        events = EventHistoryResult(message.request, entry, uri_of(name), limit, until)
+        start_ids = arguments.after_publication, arguments.from_publication
+        events = EventHistoryResult(message.request, entry, uri_of(name), limit, until, start_ids)
         seq = self.wamp.requests.add(EventHistoryResult, message.request, events)
         return (write(kinds.HISTORY, options, seq, name),)
 
@@ -209,12 +215,7 @@ class SessionProcedures:
         """Collect one publication from a history response, or send the result when the response ends."""
         message = encoded.message
         if not message.flags & kinds.MORE:
-            text = msgspec.json.encode([events.collected])
-            try:
-                tail = self.wamp.serializer.tail((text, b""))
-                self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}), tail))
-            except BadBody as error:
-                self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
+            self._send_events(events, read(message, HistoryEnd).epoch)
             return
 
         accepted_at = message.get(kinds.ACCEPTED_AT, 0)
@@ -238,6 +239,24 @@ class SessionProcedures:
                 "kwargs": Raw(kwargs or b"{}"),
             }
         )
+
+    def _send_events(self, events: EventHistoryResult, epoch: str) -> None:
+        for start_id in events.start_ids:
+            # An offset from another epoch would skip an arbitrary number of events. A bare offset names no epoch.
+            if start_id >= OFFSETS and start_id // OFFSETS != epoch_hash_of(epoch):
+                reason = (
+                    f"publication {start_id} is not from the current history of {events.topic}, which may have lost "
+                    "events or started again; repeat the call without that ID"
+                )
+                self.wamp.refuse(Call, events.request, errors.HISTORY_UNAVAILABLE, reason)
+                return
+
+        text = msgspec.json.encode([events.collected])
+        try:
+            tail = self.wamp.serializer.tail((text, b""))
+            self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}), tail))
+        except BadBody as error:
+            self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
 
     def _describe_as_crossbar(self, topic: str, encoded: EncodedMessage, parts: payload.Parts) -> dict[str, Any]:
         """Describe a stored event. Unlike Crossbar, this names its publisher only if subscribers were told it too."""

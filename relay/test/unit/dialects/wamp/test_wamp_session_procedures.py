@@ -73,6 +73,29 @@ class RetainedEventTests(SynchronousTestCase):
             answer = self.one.ask(CALL, {}, "wamp.subscription.get_events", wrong)
             self.assertEqual(answer[4], f"wamp.error.{error}")
 
+    def test_catching_up_from_another_epoch_is_refused(self) -> None:
+        """The old ID's offset would skip the first events of the history that started again."""
+        old_id = self.two.ask(PUBLISH, {"acknowledge": True}, "kept.x", ["before the restart"])[2]
+        restarted = WampNode()
+        restarted.core.memory.epochs = self.node.core.memory.epochs
+        publisher, reader = restarted.client(), restarted.client()
+        for number in range(3):
+            publisher.ask(PUBLISH, {"acknowledge": True}, "kept.x", [number])
+        subscription_id = reader.subscribe("kept.x")
+
+        for bound in ("after_publication", "from_publication"):
+            answer = reader.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id], {bound: old_id})
+            self.assertEqual((answer[0], answer[4]), (ERROR, "wamp.error.history_unavailable"))
+            self.assertIn("repeat the call without that ID", answer[5][0])
+
+    def test_catching_up_from_a_bare_offset(self) -> None:
+        for number in range(3):
+            self.two.ask(PUBLISH, {"acknowledge": True}, "kept.x", [number])
+        subscription_id = self.one.subscribe("kept.x")
+
+        answer = self.one.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id], {"after_publication": 1})
+        self.assertEqual([event["args"] for event in answer[3][0]], [[1], [2]])
+
     def test_history_is_selected_by_time(self) -> None:
         subscription_id = self.one.subscribe("kept.", match="prefix")
         for number in range(4):
