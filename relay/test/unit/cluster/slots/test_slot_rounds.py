@@ -2,6 +2,7 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.kv.commands import Put, Txn
 from relay.cluster.multiraft.pacing import HELD_BYTES_MAX, PERIOD_S_MAX
 from relay.test.support.clusters.group_cluster import STEP_S
 from relay.test.support.clusters.slot_cluster import SlotCluster
@@ -137,6 +138,21 @@ class PacingTests(SynchronousTestCase):
         self.cluster.begin(self.leader, "a", b"x" * HELD_BYTES_MAX)
         self.cluster.groups.run(STEP_S)
         self.assertGreater(self.last_index(), last_before)
+
+    def test_key_value_command_is_not_held(self):
+        keys_group = self.cluster.groups[self.leader].group()
+        if not keys_group.leading:
+            self.cluster.groups.call(self.cluster.groups.leader().group().transfer, self.leader)
+            self.cluster.until(lambda: keys_group.leading)
+        self.start_period()
+        last_before = self.last_index()
+        last_key_command = keys_group.status().last
+        self.cluster.begin(self.leader, "a", b"held")
+        self.cluster.nodes[self.leader].keys.propose_unnumbered(Txn((Put("key", b"value"),)), lambda *_: None)
+        self.cluster.groups.run(STEP_S)
+
+        self.assertEqual(self.last_index(), last_before)
+        self.assertGreater(keys_group.status().last, last_key_command)
 
     def test_held_commands_survive_their_leader(self):
         self.start_period()
