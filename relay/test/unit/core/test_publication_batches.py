@@ -196,6 +196,13 @@ class RejectionTests(SynchronousTestCase):
         self.assertEqual([type(outcome) for outcome in outcomes], [type(None), errors.InternalError, type(None)])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
+    def test_bug_in_the_delivery_of_a_batch_of_one_is_not_blamed_on_the_next_row(self):
+        node = Node()
+        node.core.router.channels.shared_subscriptions.tap(lambda realm, event: 1 / (event.body != b"a"))
+        outcomes = node.start([*rows("a"), row("news", "b")])
+        self.assertEqual([type(outcome) for outcome in outcomes], [errors.InternalError, type(None)])
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
 
 class OptionTests(SynchronousTestCase):
     def test_each_option_of_a_row_reaches_the_subscriber(self):
