@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import starmap
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 import psycopg
@@ -178,28 +178,40 @@ class OutboxTable:
         if self._config.notify_channel:
             # They are about rows that this query finds, and would pile up for as long as there is a backlog.
             self._discard_notifications(0)
-        had_lock = self._has_session_lock
-        if not had_lock:
-            if not self._try_lock():
-                return None
-            if not self.is_pooled:
-                self._lock_for_session()
-
-        # Unless ``_try_lock`` has begun the transaction, the query's own round trip does.
-        execute = self._session.begin if had_lock else self._session.execute
-        cursor = execute(
-            SELECT_ROWS,
+        records = self._lock_and_select(
             payload_chars_max=payload_chars_max,
             skipped_partitions=_format_array(skipped_partitions),
             rows_max=self._rows_max,
             bytes_max=BATCH_BYTES_MAX,
         )
-        rows = list(starmap(OutboxRow, cursor.fetchall()))
+        if records is None:
+            return None
+        rows = list(starmap(OutboxRow, records))
 
         # The server reads the rows beyond the limit in bytes too, in order to measure them.
         is_cut_short = sum(len(row.payload.encode()) for row in rows) >= BATCH_BYTES_MAX
         self._rows_max = len(rows) if is_cut_short else min(2 * self._rows_max, self._config.batch_max)
         return rows
+
+    def _lock_and_select(self, **values: object) -> list[Any] | None:
+        """Begin a transaction and return the result of ``SELECT_ROWS``, or None if another node has the lock."""
+        session = self._session
+        if not self._has_session_lock:
+            if not self._try_lock():
+                return None
+            if not self.is_pooled:
+                self._lock_for_session()
+            return session.execute(SELECT_ROWS, **values).fetchall()
+
+        # The session's lock is not enough: a table that has been replaced has a new OID, which another node can lock.
+        [(is_locked,)], records = session.begin_and_fetch(
+            f"{_TRY_LOCK}; {SELECT_ROWS}", lock_class=LOCK_CLASS, **values
+        )
+        if is_locked:
+            return records
+        session.execute("ROLLBACK")
+        self._has_session_lock = False
+        return None
 
     def _commit(self, reason_by_id: Mapping[int, str], keep_lock: bool) -> None:
         session = self._session

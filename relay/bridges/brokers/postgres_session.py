@@ -111,9 +111,21 @@ class OutboxSession:
 
     def begin(self, template: str = "", **values: object) -> psycopg.Cursor[Any]:
         """Commit the open transaction, if there is one, and execute ``template`` in a new one with time limits."""
+        return self.execute(self._in_new_transaction(template), **values)
+
+    def begin_and_fetch(self, template: str, **values: object) -> list[list[Any]]:
+        """Like ``begin``, but return the rows of each query in ``template``."""
+        cursor = self._send(self._in_new_transaction(template), values)
+        results = []
+        while cursor.nextset():  # The first result is never that of a query.
+            if cursor.rownumber is not None:
+                results.append(cursor.fetchall())
+        return results
+
+    def _in_new_transaction(self, template: str) -> str:
         is_open = self.connection.info.transaction_status != psycopg.pq.TransactionStatus.IDLE
         commit = "COMMIT;" if is_open else ""
-        return self.execute(commit + _BEGIN + template, **values)
+        return commit + _BEGIN + template
 
     def is_pooled(self) -> bool:
         """Return whether the connection leads through a pooler, which makes up the process ID that it reports."""

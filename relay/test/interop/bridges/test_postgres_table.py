@@ -139,6 +139,17 @@ class DirectTests(TableTestCase):
         await table.commit({}, keep_lock=False)
         self.assertIsNone(await self.read(await self.open_table(self.database)))
 
+    async def test_only_one_node_reads_a_table_that_has_been_replaced(self):
+        table = await self.open_table(self.database)
+        await self.read(table)
+        await table.commit({}, keep_lock=False)
+        with self.connection.transaction():
+            self.connection.execute("DROP TABLE relay_outbox")
+            self.outbox.create_table()
+
+        self.assertEqual(await self.read(await self.open_table(self.database)), [])
+        self.assertIsNone(await self.read(table))
+
     async def test_notification_ends_the_wait(self):
         table = await self.open_table(self.database)
         await self.read(table)
