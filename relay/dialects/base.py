@@ -230,7 +230,10 @@ class DialectProtocol:
     A replay of earlier messages pauses until this backlog is small.
     """
     implies_no_count = False
-    """Whether the protocol sets ``no_count`` for its client, which then is not told of nodes that miss a message."""
+    """Whether the acknowledgement of a publication says nothing about its receivers, and so need not wait for them.
+
+    This has the effect of the flag ``no_count``, except that the client is not told of nodes that miss a message.
+    """
     password_optional = False
     """Whether to ignore the client's password on a node that has no credentials to check it against."""
     pending_close: tuple[int, str] | None = None

@@ -113,7 +113,8 @@ def await_counts(
                     fields[kinds.UNSURE] = tally.unsure
                 replies.append(Message(kinds.REPLY, seq=seq, fields=fields))
             else:
-                make_reply_callback(session, Message(kind, route.name, seq=seq), locally_addressed, reached)(tally)
+                request = Message(kind, route.name, flags=kinds.NO_COUNT if no_count else 0, seq=seq)
+                make_reply_callback(session, request, locally_addressed, reached)(tally)
         if len(replies) == 1:
             session.send(replies[0])
         elif replies:

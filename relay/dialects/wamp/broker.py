@@ -86,7 +86,6 @@ class Broker:
         if acknowledge:
             publication = int.from_bytes(wamp.setting.random_bytes(7)) % ID_MAX or 1
             core_message.fields = (core_message.fields or {}) | {kinds.MESSAGE_ID: publication.to_bytes(7)}
-            core_message.flags |= kinds.NO_COUNT  # PUBLISHED says nothing about subscribers.
             core_message.seq = wamp.requests.add(Publish, message.request, publication)
             if options.exclude_me is False and self.topics.all_for(name):
                 self._unanswered[publication] = core_message.seq

@@ -222,9 +222,7 @@ class CommandHandler:
         codec = self._serializer.detect_codec(data)
         name = name_of(request.channel)
         seq = self._add_pending(id_, request)
-        return (
-            Message(kinds.PUBLISH, name, data, codec, kinds.NO_COUNT, seq=seq, fields=self._publisher_fields(name)),
-        )
+        return (Message(kinds.PUBLISH, name, data, codec, seq=seq, fields=self._publisher_fields(name)),)
 
     def _publisher_fields(self, name: str) -> Fields | None:
         """Return the metadata that shows this client's info to a channel's subscribers, unless it is too large."""

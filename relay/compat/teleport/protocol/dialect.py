@@ -196,8 +196,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         frame.meta = None
         seq = self.add_pending(frame) if frame.type == CALL else 0
         codec = CODECS.get(frame.codec, kinds.RAW) if body else kinds.RAW
-        flags = kinds.NO_COUNT if kind == kinds.PUBLISH and seq else 0  # Teleport's reply has no counts.
-        return (Message(kind, name, body, codec, flags, seq, fields or None),)
+        return (Message(kind, name, body, codec, 0, seq, fields or None),)
 
     # --- to the peer ------------------------------------------------------------------------------------------------
 

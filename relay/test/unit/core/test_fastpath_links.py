@@ -60,6 +60,12 @@ class LeavingTests(LinksCase):
         counts = [(reply.seq, reply.get(kinds.REACHED), reply.get(kinds.UNSURE)) for reply in self.ann.take()]
         self.assertEqual(counts, [(1, 0, 1), (2, 1, None)])
 
+    def test_push_without_a_count_fails_if_the_link_refuses_it(self) -> None:
+        for node in self.nodes.values():
+            self.patch(node.cluster.transports[1], "send", lambda peer, lane, frame: False)
+        self.assertEqual(self.ann_sends(msgspec.structs.replace(PUSH_TO_EVE, flags=kinds.NO_COUNT, seq=1)), 0)
+        self.assertEqual([reply.get(kinds.ERROR_NAME) for reply in self.ann.take()], ["unavailable"])
+
     def test_push_reaches_local_and_remote_sessions(self) -> None:
         others = [node.cluster.connect(2, "bob") for node in self.nodes.values()]
         self.assertEqual(self.ann_sends(PUSH), 0)

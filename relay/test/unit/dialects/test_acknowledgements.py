@@ -7,6 +7,7 @@ client has been told. Each row runs against a store that works, and against ever
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
@@ -21,7 +22,7 @@ from relay.config import ChannelHistory, ChannelRule, Config
 from relay.config.api import Api
 from relay.config.due import Due, DueRoute
 from relay.core.channels.distribution import Distributor
-from relay.core.internode.outbound import make_reply_callback
+from relay.core.internode.outbound import make_reply_callback, publish_remote
 from relay.http.site import Route
 from relay.http2.status import GrpcError
 from relay.test.support.fixtures.api import LOCAL_CLIENT, ApiCase
@@ -78,10 +79,10 @@ def stream(core, protocol, first=b"", **options):
     return transport, read
 
 
-def native(case):
+def native(case, flags=0):
     core = Core(CONFIG)
     guest = core.connect()
-    guest.send(kinds.PUBLISH, "a", b"1")
+    guest.send(kinds.PUBLISH, "a", b"1", flags=flags)
     return core, lambda: verdict(guest.receive(), lambda answer: answer.kind == kinds.REPLY)
 
 
@@ -266,16 +267,28 @@ class AcknowledgementTests(SynchronousTestCase):
                 self.assertEqual(self.outcome(send, error), failure, f"{name}: {error!r}, {error.outcome}")
 
     def test_only_protocols_that_promise_nothing_about_receivers_waive_the_count(self):
+        counts = []
+        peers = SimpleNamespace(send_event=lambda *args, count: counts.append(count))
+
+        def forward(distributor, realm, event, request, publisher, *args, **options):
+            publish_remote(SimpleNamespace(remote_nodes=peers), realm, event, request, False, publisher, None)
+
+        self.patch(Distributor, "distribute", forward)
+        waiving = []
+        for name, (send, _, _) in PROTOCOLS.items():
+            self.outcome(send, None)
+            if not counts.pop():
+                waiving.append(name)
+        self.assertEqual(waiving, ["wamp", "centrifuge", "teleport"])
+
+    def test_message_that_hooks_see_lacks_the_flag_unless_its_client_has_set_it(self):
         flags = []
         self.patch(
             Distributor, "distribute", lambda _, realm, event, request, *args, **options: flags.append(request.flags)
         )
-        waiving = []
-        for name, (send, _, _) in PROTOCOLS.items():
+        for send in (wamp, centrifuge, teleport_call):
             self.outcome(send, None)
-            if flags.pop() & kinds.NO_COUNT:
-                waiving.append(name)
-        self.assertEqual(waiving, ["wamp", "centrifuge", "teleport"])
+        self.assertEqual([each & kinds.NO_COUNT for each in flags], [0, 0, 0])
 
     def outcome_if_not_handed_on(self, send):
         """Return what the client is told if its publication cannot be passed to another node."""
@@ -290,8 +303,8 @@ class AcknowledgementTests(SynchronousTestCase):
         for send in (wamp, centrifuge, teleport_call):
             self.assertEqual(self.outcome_if_not_handed_on(send), ACKNOWLEDGED, send)
 
-    def test_client_of_relays_protocol_is_told_that_a_node_is_missed(self):
-        self.assertEqual(self.outcome_if_not_handed_on(native), FAILED)
+    def test_client_that_waived_the_count_is_told_that_a_node_is_missed(self):
+        self.assertEqual(self.outcome_if_not_handed_on(lambda case: native(case, kinds.NO_COUNT)), FAILED)
 
     def test_mqtt_3_drops_what_can_never_be_stored(self):
         """Without an acknowledgement, the client would reconnect and resend forever."""
