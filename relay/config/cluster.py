@@ -290,7 +290,10 @@ class Cluster(Section, frozen=True, kw_only=True):
         Meta(
             ge=268_435_456,
             le=WHOLE_MAX,
-            description="largest size on disk of the logs of all groups; beyond it, commands are refused",
+            description=(
+                "largest size on disk of the logs of all groups; at this size, the node frees the oldest quarter, and "
+                "accepts no commands until it has"
+            ),
         ),
     ] = 17_179_869_184
     groups_max: Annotated[int, Meta(ge=1, le=4096, description="Raft groups on this node")] = 4096

@@ -15,7 +15,11 @@ class AskCharts(Request, frozen=True, kw_only=True):
     span: Annotated[Literal["minutes", "day"], field(1, "ten minutes by second, or a day by minute")] = "minutes"
     of_node: Annotated[
         str,
-        field(2, "only this node and its earlier runs, by its name or number; empty: all", max_length=TEXT_LETTERS_MAX),
+        field(
+            2,
+            "name or number of the one node to show, including its statistics from before a restart; empty: all nodes",
+            max_length=TEXT_LETTERS_MAX,
+        ),
     ] = ""
 
 
