@@ -292,7 +292,7 @@ class Cluster(Section, frozen=True, kw_only=True):
             le=WHOLE_MAX,
             description=(
                 "largest size on disk of the logs of all groups; at this size, the node frees the oldest quarter, and "
-                "accepts no commands until it has"
+                "commands may wait meanwhile"
             ),
         ),
     ] = 17_179_869_184
