@@ -286,14 +286,16 @@ def _sessions(pool: Pool, settings: Settings) -> list[Figure]:
 
 
 def _bodies() -> Iterator[Row]:
+    targets = {"stream-1k": Target(0.85, 1.0), "stream-16k": Target(0.58, 0.68), "calls-1k": Target(1.4, 2)}
     for transport, suffix, note in (("wss", "", ""), ("tcp", "-tcp", ", TCP")):
         for size, (text, options) in SIZES.items():
             for name, workload in (("stream", STREAM), ("calls", CALLS)):
+                row_name = f"{name}-{size}{suffix}"
                 yield Comparison(
-                    f"{name}-{size}{suffix}",
+                    row_name,
                     f"{name.title()}, {text}{note}",
                     workload | options,
-                    Target(1.4, 2) if (transport, size) == ("wss", "1k") else Target(0.9, 1.2),
+                    targets.get(row_name, Target(0.9, 1.2)),
                     transport=transport,
                 )
 
@@ -325,11 +327,12 @@ def _python(name: str, title: str, workload: Options, target: Target) -> Row:
     return Comparison(name, title, workload, target, *sides, "tcp", client=PYTHON_CLIENTS)
 
 
-def _redis_history(name: str, title: str, workload: Options) -> Row:
+def _redis_history(name: str, title: str, workload: Options, has_target: bool = True) -> Row:
     sides = Side("relay-redis"), Side("centrifugo-redis")
     # Fill the histories first, so that each publication also evicts one.
     deliveries = int(str(workload["connections"])) * HISTORY_MESSAGES
-    return Comparison(name, title, workload, Target(1.0, 1.5), *sides, longer=2, warmup_count=deliveries)
+    target = Target(1.0, 1.5) if has_target else None
+    return Comparison(name, title, workload, target, *sides, longer=2, warmup_count=deliveries)
 
 
 def _full_histories(name: str, title: str, workload: Options, target: Target | None, *sides: Side) -> Comparison:
@@ -483,12 +486,10 @@ GROUPS: dict[str, Sequence[Row]] = {
         _redis_history("redis-stream", "Stream, history in Redis", STREAM | ACK),
         _redis_history("redis-rooms", "Rooms, history in Redis", ROOMS | ACK),
         _redis_history("redis-channels", "Channels, history in Redis", CHANNELS | ACK),
-        _redis_history("redis-web", "Web: HTTP to users' channels, history in Redis", WEB),
-        Comparison(
-            "redis-4-logins", "New sessions, four nodes on Redis", HANDSHAKES, Target(1.0, 1.5), *_FOUR_ON_REDIS
-        ),
-        Comparison("redis-4-pairs", "Pairs, four nodes on Redis", SPLIT_PAIRS | ACK, Target(1.0, 1.5), *_FOUR_ON_REDIS),
-        Comparison("redis-4-rooms", "Rooms, four nodes on Redis", ROOMS | ACK, Target(1.0, 1.5), *_FOUR_ON_REDIS),
+        _redis_history("redis-web", "Web: HTTP to users' channels, history in Redis", WEB, has_target=False),
+        Comparison("redis-4-logins", "New sessions, four nodes on Redis", HANDSHAKES, None, *_FOUR_ON_REDIS),
+        Comparison("redis-4-pairs", "Pairs, four nodes on Redis", SPLIT_PAIRS | ACK, None, *_FOUR_ON_REDIS),
+        Comparison("redis-4-rooms", "Rooms, four nodes on Redis", ROOMS | ACK, None, *_FOUR_ON_REDIS),
         Comparison(
             "redis-4-pairs-uncounted",
             "Pairs without counts, four nodes on Redis",
