@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from relay.core.sessions.message_batch import MessageBatch, split_into_batches
+from relay.core.sessions.message_batch import FrameCache, MessageBatch, split_into_batches
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -58,6 +58,7 @@ class PresenceBacklog:
         self._first = 0
         self._batches: list[MessageBatch] = []
         self._batches_range = 0, 0
+        self._frames = FrameCache()
 
     @property
     def end(self) -> int:
@@ -93,10 +94,10 @@ class PresenceBacklog:
             return
         self.skip_to_end(session)
 
-        # Consecutive watchers usually need the same events.
+        # Consecutive watchers usually need the same events. Each new member needs a range of its own.
         if self._batches_range != (start, end):
             self._batches_range = start, end
-            self._batches = split_into_batches(self.events[start - self._first :])
+            self._batches = split_into_batches(self.events[start - self._first :], self._frames)
         for batch in self._batches:
             batch.send(session)
 
@@ -109,6 +110,7 @@ class PresenceBacklog:
                 del self.joins[session_id]
         del self.events[: oldest - self._first]
         self._first = oldest
+        self._frames = FrameCache()
 
         if not self.joins and self._channel.join_backlog is self:
             self._channel.join_backlog = None

@@ -21,16 +21,36 @@ MESSAGES_MAX: Final = 100
 _JOINABLE_ENCODINGS: Final = (BINARY_STREAM, WS_BINARY, WS_JSON)
 
 
-def split_into_batches(messages: list[Message]) -> list[MessageBatch]:
+class FrameCache:
+    """Lets batches that overlap encode each of their messages once."""
+
+    def __init__(self) -> None:
+        # An entry keeps its message alive, so that no other message can get the same ``id``.
+        self._entries: dict[tuple[int, int], tuple[Message, Frame]] = {}
+
+    def encode(self, message: Message, peer: IPeer) -> Frame:
+        """Return the message in the encoding of ``peer``. Raises ``RelayError``."""
+        key = id(message), peer.encoding
+        entry = self._entries.get(key)
+        if entry is None:
+            entry = self._entries[key] = message, peer.encode(message)
+        return entry[1]
+
+
+def split_into_batches(messages: list[Message], cache: FrameCache) -> list[MessageBatch]:
     """Divide ``messages`` into batches, keeping their order."""
-    return [MessageBatch(messages[start : start + MESSAGES_MAX]) for start in range(0, len(messages), MESSAGES_MAX)]
+    starts = range(0, len(messages), MESSAGES_MAX)
+    return [MessageBatch(messages[start : start + MESSAGES_MAX], cache) for start in starts]
 
 
 class _EncodedBatch:
     """A batch in the encoding of ``peer``. Raises ``RelayError`` if that cannot express one of the messages."""
 
-    def __init__(self, messages: list[Message], peer: IPeer) -> None:
-        self.frames: list[Frame] = [peer.encode(message) for message in messages]
+    def __init__(self, messages: list[Message], peer: IPeer, cache: FrameCache | None) -> None:
+        if cache is None:
+            self.frames: list[Frame] = [peer.encode(message) for message in messages]
+        else:
+            self.frames = [cache.encode(message, peer) for message in messages]
         self.joined = b"".join(self.frames) if peer.encoding in _JOINABLE_ENCODINGS else b""
         self.bytes_by_kind: Counter[int] = Counter()
         for message, frame in zip(messages, self.frames, strict=True):
@@ -40,8 +60,9 @@ class _EncodedBatch:
 class MessageBatch:
     """Messages without flags or delivery options, which are encoded once for each encoding."""
 
-    def __init__(self, messages: list[Message]) -> None:
+    def __init__(self, messages: list[Message], cache: FrameCache | None = None) -> None:
         self._messages = messages
+        self._cache = cache
         self._buffered_bytes = sum(map(buffered_bytes, messages))
         self._count_by_kind = Counter(message.kind for message in messages)
         self._encoded: dict[int, _EncodedBatch] = {}
@@ -59,7 +80,7 @@ class MessageBatch:
         encoded = self._encoded.get(peer.encoding)
         if encoded is None:
             try:
-                encoded = self._encoded[peer.encoding] = _EncodedBatch(self._messages, peer)
+                encoded = self._encoded[peer.encoding] = _EncodedBatch(self._messages, peer, self._cache)
             except RelayError:
                 self._send_singly(session)  # This reports the faulty message, and delivers the others.
                 return

@@ -14,7 +14,7 @@ from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.listener import ListenerHarness, binary_stream
 from relay.test.support.fixtures.presence import WATCHED
 from relay.wire import kinds
-from relay.wire.binary import encode_stream
+from relay.wire.binary import encode_frame, encode_stream
 from relay.wire.handshake import Member, read, write
 from relay.wire.message import Message
 
@@ -117,6 +117,22 @@ class BatchTests(LargeRoomTestCase):
         bob = self.join("bob")
         self.join("eve")
         self.wait_for_batch()
+        self.assertEqual(changes(bob), [("joined", "eve")])
+
+    def test_event_is_encoded_once_for_overlapping_batches(self):
+        self.join("ann")
+        bob = self.join("bob")
+        self.join("eve")
+        encoded = []
+
+        def encode(message):
+            encoded.append(message)
+            return encode_frame(message)
+
+        for session in self.core.hub.sessions.values():
+            session.peer.encode = encode
+        self.wait_for_batch()
+        self.assertEqual([read(event, Member).user for event in encoded], ["ann", "bob", "eve"])
         self.assertEqual(changes(bob), [("joined", "eve")])
 
     def test_former_watcher_gets_no_events(self):
