@@ -137,7 +137,7 @@ class SiteComparison(Comparison):
         """Log in, and take every subscription and registration that the session can get."""
         with self.add(CLIENTS[attempt.protocol]) as actor:
             if login := self.connect(actor, attempt, node):
-                actor.session = Session(login)
+                actor.session = Session(login, is_from_cookie=attempt.method == "cookie")
                 if attempt.protocol == "wamp":
                     self._check_welcome(actor)
                     self._keep_cookie(actor, attempt)

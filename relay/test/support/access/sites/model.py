@@ -41,6 +41,7 @@ class Session:
     subscriptions: set = field(default_factory=set)
     registrations: set = field(default_factory=set)
     is_open: bool = True
+    is_from_cookie: bool = False
 
     @property
     def identity(self):
@@ -192,7 +193,7 @@ class SiteModel:
         if session.identity.source == IN_PROCESS:
             return Verdict(_permits(grant, action, name), by="in-process permissions")
         if action == "register" and self._is_auth_procedure(name, session.realm):
-            is_configured_user = session.identity.source in ("static", "wamp")
+            is_configured_user = session.identity.source in ("static", "wamp") and not session.is_from_cookie
             if not is_configured_user and name not in grant.permissions.get("register", ()):
                 return Verdict()
         shows_claims = session.login.has_claims and self._is_exact(session.identity)

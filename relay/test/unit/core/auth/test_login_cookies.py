@@ -4,7 +4,7 @@ from relay.core.auth import cookies
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, WEBHOOK
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
-from relay.test.support.samples.wamp_codes import GOODBYE
+from relay.test.support.samples.wamp_codes import ERROR, GOODBYE, REGISTER, REGISTERED
 
 COOKIES = {"cookie": {}}
 
@@ -64,6 +64,17 @@ class CookieLimitTests(WampLoginCase):
         self.patch(cookies, "COOKIES_MAX", 1)
         self.log_in("ticket", "bob", "right")
         self.assertIsNone(self.come_back(self.ann))
+
+
+class AuthProcedureTests(WampLoginCase):
+    def test_cookie_does_not_suffice_to_provide_the_authenticator(self):
+        users = [{"name": "ann", "ticket": "right"}]
+        self.start(COOKIES, wamp_users=users, procedures={"authenticator": "app.decide"})
+        ann = self.log_in("ticket", "ann", "right")
+
+        refusal = self.come_back(ann).ask(REGISTER, {}, "app.decide")
+        self.assertEqual((refusal[0], refusal[4]), (ERROR, "wamp.error.not_authorized"))
+        self.assertEqual(ann.ask(REGISTER, {}, "app.decide")[0], REGISTERED)
 
 
 class ListenerTests(WampLoginCase):
