@@ -73,7 +73,8 @@ class SiteComparison(Comparison):
         presented = [] if attempt is None else self._shown_to_procedures(attempt)
         while seen:
             realm, text = seen.pop(0)
-            cookies = [cookie.value for cookie in self.cookies if self.model.may_show_cookie(cookie, realm, attempt)]
+            cookie = attempt and attempt.cookie
+            cookies = [cookie.value] if cookie and self.model.may_show_cookie(cookie, realm, attempt) else []
             self.check_output("a tenant's procedure", text, [*presented, *cookies])
 
     def _shown_to_procedures(self, attempt):

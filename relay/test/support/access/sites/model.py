@@ -132,8 +132,6 @@ class SiteModel:
 
         A procedure with a fixed realm is the operator's. A cookie whose name no listener uses logs nobody in.
         """
-        if attempt is None:
-            return False
         method = attempt.method if attempt.has_credential else "anonymous"
         has_fixed_realm = "realm" in (self.logins.procedure_for(method, attempt.visit.listener) or {})
         sections = [setting(listener, "wamp.cookie") for listener in self.logins.listeners.values()]
