@@ -10,6 +10,7 @@ Environment variables:
 import dataclasses
 import difflib
 import faulthandler
+import gc
 import importlib.util
 import json
 import os
@@ -23,6 +24,8 @@ from twisted.scripts import trial
 from relay.test.tools.discovery import UnknownTestError, qualified, split_name
 
 HANG_S_DEFAULT = "1200"
+YOUNG_OBJECTS_MAX = 20_000
+"""With the collector's default of 700, tests that build large structures spend most of their time in collections."""
 """Catches tests that block. Trial itself fails a test that waits for a Deferred for more than two minutes."""
 
 
@@ -144,6 +147,7 @@ def arguments(given, environ):
 def main():
     """Run trial and exit with its status."""
     faulthandler.dump_traceback_later(float(os.environ.get("RELAY_TEST_HANG_S") or HANG_S_DEFAULT), exit=True)
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
     sys.argv[1:] = arguments(sys.argv[1:], os.environ)
     trial.Options = Options  # trial.run() offers no other way to add options.
     try:
