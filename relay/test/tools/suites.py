@@ -60,6 +60,7 @@ EXTENDED_MODULES = frozenset(
         "test_runner",
         "test_secret_change",
         "test_service_manager",
+        "test_site_access_model",
         "test_slot_nodes",
         "test_start",
         "test_stored_operations",

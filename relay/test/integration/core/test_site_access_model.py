@@ -1,0 +1,30 @@
+"""Compares a running node with the model of access, for keys and for whole sites with drawn configurations."""
+
+import sys
+from functools import partial
+
+from relay.test.support.access.comparison import run
+from relay.test.support.access.keys import KeyMachine, KeyNodes
+from relay.test.support.access.model_case import ModelCase
+from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
+from relay.test.support.access.sites.nodes import SiteNodes
+
+
+class KeyModelTests(ModelCase):
+    create_nodes = staticmethod(partial(KeyNodes, "one", sys.executable))
+
+    def test_sessions_and_api_keys(self):
+        run(KeyMachine, self.search, seed=1, examples=8, steps=8)
+        self.assert_exercised("call for keys", "$admin for keys", "HTTP kv.list", "HTTP kv.save")
+
+
+class SiteModelTests(ModelCase):
+    create_nodes = SiteNodes
+
+    def test_hand_written_sites(self):
+        run(SiteMachine, self.search, seed=1, examples=10, steps=10)
+        self.assert_exercised("login as a guest", "login with ticket", "HTTP /publish", "invocation")
+
+    def test_imported_sites(self):
+        run(ImportedSiteMachine, self.search, seed=1, examples=5, steps=10)
+        self.assert_exercised("login with ticket", "invocation")
