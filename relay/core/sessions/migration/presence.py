@@ -63,27 +63,33 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
         if not missing:
             then()
 
-    def on_members(name: str, others: RemoteMembers, unanswered: int) -> None:
-        for callback in listing.pop((realm.name, name)):
+    def on_members(name: str, waiters: list[Callable[[], object]], others: RemoteMembers, unanswered: int) -> None:
+        if listing.get((realm.name, name)) is waiters:
+            del listing[realm.name, name]
+        for callback in waiters:
             callback()
 
     queries = []
     for name in _watched_channels(session):
-        if (realm.name, name) not in listing:
-            if len(session.subscriptions[name].channel.presence_watchers or ()) > 1:
-                continue
-            listing[realm.name, name] = []
-            queries.append(name)
-        missing.add(name)
-        listing[realm.name, name].append(partial(on_loaded, name))
+        # A new watch must not share an earlier query. That query's answers were dropped while nobody was watching.
+        if len(session.subscriptions[name].channel.presence_watchers or ()) <= 1:
+            waiters = listing[realm.name, name] = []
+            answered = partial(on_members, name, waiters)
+            query_other_nodes = migrations.router.presence.query_other_nodes
+            queries.append(partial(query_other_nodes, realm, name, True, answered, watch=True))
+        if (realm.name, name) in listing:
+            missing.add(name)
+            listing[realm.name, name].append(partial(on_loaded, name))
 
     if not missing:
         then()
-    for name in queries:
-        query = partial(
-            migrations.router.presence.query_other_nodes, realm, name, True, partial(on_members, name), watch=True
-        )
+    for query in queries:
         migrations.remote_nodes.when_announced(query)
+
+
+def is_loading(migrations: MigrationManager, session: Session) -> bool:
+    """Return whether ``prepare`` is still waiting for the members of a channel that the session watches."""
+    return any((session.realm.name, name) in migrations.member_list_waiters for name in _watched_channels(session))
 
 
 def seen_members(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:

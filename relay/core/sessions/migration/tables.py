@@ -36,9 +36,29 @@ def show_in_presence(migrations: MigrationManager, session: Session) -> None:
         if is_first_member and not subscription.channel.name.startswith("$"):
             presence.occupied(realm.name, subscription.channel.name)
         _announce_move(migrations, session, subscription, kinds.JOINED)
+        _announce_unknown_member(migrations, session, subscription)
 
     if session.user and realm.count_online(session.user) == 1:
         presence.users.user_connected(realm, session.user)
+
+
+def _announce_unknown_member(migrations: MigrationManager, session: Session, subscription: Subscription) -> None:
+    """Send ``joined`` to the local watchers, if the old node's member list has not reached this node yet.
+
+    Those watchers do not know the member. The late list will not tell them, because the member is local by then.
+    """
+    channel = subscription.channel
+    if channel.name.startswith("$") or all(watcher is session for watcher in channel.presence_watchers or ()):
+        return
+    lists = migrations.remote_nodes.cached_members(session.realm.name, channel.name)
+    if any(listing.count > len(listing.members) for listing in lists):
+        return  # A truncated list cannot show that a member is absent.
+
+    member = member_of(session, subscription)
+    if not is_remote_member(migrations, session, channel.name, member):
+        event = write(kinds.JOINED, member, 0, channel.name)
+        event.sender = session.sender
+        migrations.router.presence.notify_watchers(session.realm, event, session)
 
 
 def remove_departing(migrations: MigrationManager, session: Session) -> None:

@@ -9,7 +9,7 @@ from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, Migra
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
-from relay.wire.handshake import Resume
+from relay.wire.handshake import Member, Resume, read
 
 
 def send_resume(client, node):
@@ -19,6 +19,16 @@ def send_resume(client, node):
     resume = Resume(client.welcome.session, client.welcome.secret, client.received)
     client.client.send(kinds.HELLO, body={"features": ["resume"], "resume": resume}, seq=0)
     return client.client
+
+
+def stall_links(cluster, rng, delivery_chance):
+    """Hold back the frames on every link, except that some links first deliver what they have."""
+    for transport in cluster.transports.values():
+        for target in transport.links:
+            if rng.random() < delivery_chance:
+                transport.held.discard(target)
+                transport.carry(target)
+            transport.held.add(target)
 
 
 class MigrationLimitTests(SynchronousTestCase):
@@ -94,12 +104,7 @@ class PresenceStormTests(RaceTestCase):
         for _ in range(200):
             if waiting and rng.random() < 0.2:
                 send_resume(waiting.pop(), rng.choice((2, 3)))
-            for transport in self.all.transports.values():
-                for target in transport.links:
-                    if rng.random() < delivery_chance:
-                        transport.held.discard(target)
-                        transport.carry(target)
-                    transport.held.add(target)
+            stall_links(self.all, rng, delivery_chance)
             self.all.settle(0.05)
 
         for client in clients:
@@ -109,6 +114,57 @@ class PresenceStormTests(RaceTestCase):
 
     def test_nobody_appears_to_join_or_leave(self):
         self.assertEqual(self.run_storm(seed=1, delivery_chance=0.3), [])
+
+
+class StalledStormTests(RaceTestCase):
+    """The links stall for so long that member lists come late, and some migrations fail and are repeated."""
+
+    def restore_links(self):
+        for transport in self.all.transports.values():
+            for target in list(transport.links):
+                transport.held.discard(target)
+                transport.carry(target)
+
+    def run_storm(self, seed, delivery_chance):
+        """Move the watchers of a room away from node 1, and return them once all have resumed their sessions."""
+        rng = random.Random(seed)
+        clients = [MigratingClient(self.all, 1, f"user{number}") for number in range(6)]
+        for client in clients:
+            self.ask(client.client, kinds.SUBSCRIBE, "room", {"presence": True})
+        for client in clients:
+            client.read()
+            client.arrived.clear()
+
+        waiting = list(clients)
+        for _ in range(160):
+            if waiting and rng.random() < 0.06:
+                send_resume(waiting.pop(), rng.choice((2, 3)))
+            stall_links(self.all, rng, delivery_chance)
+            self.all.settle(0.05)
+        self.restore_links()
+        self.all.settle(6)
+
+        for client in clients:
+            if self.resumed(client.client) != [True]:
+                self.assertTrue(client.migrate_to(2).resumed)
+        self.all.settle(3)
+        return clients
+
+    def assert_nobody_is_missing(self, clients):
+        for client in clients:
+            client.read()
+            events = [message for message in client.arrived if message.kind in (kinds.JOINED, kinds.LEFT)]
+            last_kind_by_user = {read(event, Member).user: event.kind for event in events}
+            self.assertNotIn(kinds.LEFT, last_kind_by_user.values())
+
+    def test_repeated_migration_loads_the_member_lists_again(self):
+        self.assert_nobody_is_missing(self.run_storm(seed=21, delivery_chance=0.05))
+
+    def test_member_arrives_before_the_list_that_names_it(self):
+        self.assert_nobody_is_missing(self.run_storm(seed=7, delivery_chance=0.1))
+
+    def test_watcher_waits_for_the_member_lists(self):
+        self.assert_nobody_is_missing(self.run_storm(seed=124, delivery_chance=0.1))
 
 
 class RefusalTests(RaceTestCase):
