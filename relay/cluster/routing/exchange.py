@@ -93,7 +93,7 @@ class MessageExchange:
 
         self.interest = LocalInterest(boot)
         self.directory = InterestDirectory(self._occupancy_changed)
-        self.remote_presence = RemotePresence(options.members_max, self._notify_watchers)
+        self.remote_presence = RemotePresence(options.members_max, self._notify_watchers, wheel)
         self.peers = PeerNodes(
             transport, self.interest, self.directory, clock, at_turn_end, options, self._peer_info, self, fan_out
         )

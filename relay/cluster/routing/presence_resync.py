@@ -39,6 +39,10 @@ class PresenceResync:
         """
         return node in self._in_flight
 
+    def is_waiting_for_channel(self, realm: str, name: str) -> bool:
+        """Return whether a query about the channel is pending."""
+        return any((realm, name) in channels for channels in self._in_flight.values())
+
     def resync_channel(self, node_mask: NodeMask, realm: str, name: str) -> None:
         """Ask the reachable nodes in ``node_mask`` for a channel's members, if a local client watches it."""
         if not self._presence.is_watched(realm, name):

@@ -7,16 +7,22 @@ the events that arrive during that wait.
 
 When a node dies, this module generates the ``left`` events for its members. The cache holds at most ``members_max``
 members. Any further members are counted but not stored.
+
+A slow link can make a migrating member absent from every node's list. Such a member is *held*: it stays in the cache
+until some node lists it or reports that it has left, or for at most ``HOLD_S``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
 
 import msgspec
 
 from relay.errors import BadBody
 from relay.util.node_ids import NodeMask
+from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import stamp
 from relay.wire.handshake import Member, Members, read, write
@@ -26,6 +32,9 @@ from relay.wire.text import stamp_json
 
 ChannelKey = tuple[str, str]
 """Realm and channel."""
+HELD: Final = 0
+"""The empty node mask, under which held members are cached."""
+HOLD_S: Final = 10.0
 
 
 def with_encoded_info(member: Member) -> Member:
@@ -56,7 +65,8 @@ class RemoteMembers:
 class RemotePresence:
     """Caches remote members. ``deliver(realm, message)`` receives the ``joined`` and ``left`` events generated here."""
 
-    def __init__(self, members_max: int, deliver: Callable[[str, Message], object]) -> None:
+    def __init__(self, members_max: int, deliver: Callable[[str, Message], object], wheel: TimerWheel) -> None:
+        self._wheel = wheel
         self._members_max = members_max
         self._deliver = deliver
         self._member_count = 0
@@ -138,7 +148,34 @@ class RemotePresence:
 
         if moved and not is_listed:
             return False
+        was_held = self.release_member(realm, message.name, member.key)
+        if was_held and message.kind == kinds.JOINED:
+            return False
         return not self._has_migrated(node, realm, message.name, member.key)
+
+    def hold_member(self, realm: str, name: str, member: Member) -> bool:
+        """Keep a member that no node lists at the moment. Return False if the cache cannot take it."""
+        if not self.is_watched(realm, name) or self._member_count >= self._members_max:
+            return False
+        member = with_encoded_info(member)
+        self._store_member(self._cache.setdefault((realm, name), {}).setdefault(HELD, RemoteMembers()), member)
+        self._wheel.call_later(HOLD_S, partial(self._end_hold, realm, name, member))
+        return True
+
+    def release_member(self, realm: str, name: str, key: str) -> bool:
+        """Stop holding a member without an event, and return whether it was held."""
+        held = self._cache.get((realm, name), {}).get(HELD)
+        if held is None or held.members.pop(key, None) is None:
+            return False
+        self._member_count -= 1
+        return True
+
+    def _end_hold(self, realm: str, name: str, member: Member) -> None:
+        held = self._cache.get((realm, name), {}).get(HELD)
+        # If the member has been released and held again, a later timer ends that hold.
+        if held is not None and held.members.get(member.key) is member:
+            self.release_member(realm, name, member.key)
+            self._emit_event(kinds.LEFT, realm, name, member)
 
     def replace_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
         """Replace the cached members of a channel on ``node`` with the list that it returned."""
@@ -151,6 +188,7 @@ class RemotePresence:
             cached = members_by_node[node] = RemoteMembers()
             cached.unlisted = reported.count - len(reported.members)
             for member in reported.members:
+                self.release_member(realm, name, member.key)
                 self._store_member(cached, member)
 
     def current_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> Members:

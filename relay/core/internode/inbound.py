@@ -28,7 +28,7 @@ from relay.core.rpc.rival_providers import RivalProviders
 from relay.core.sessions.migration.manager import MigrationManager
 from relay.interfaces import ILocalNode
 from relay.wire import internode, kinds
-from relay.wire.handshake import Members
+from relay.wire.handshake import Member, Members, read
 from relay.wire.internode import DeliveryTally, MessageOrigin, PresenceQuery, Target
 from relay.wire.message import Message
 
@@ -172,8 +172,14 @@ class LocalNode:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        if not self._is_local_member(message):
-            self._router.presence.notify_watchers(local_realm, message)
+        if self._is_local_member(message):
+            return 0, 0
+        if target.migrated and message.kind == kinds.LEFT:
+            # Race with the new node's ``joined``, which comes over another link.
+            assert self._hub.remote_nodes is not None
+            if self._hub.remote_nodes.hold_member(realm, message.name, read(message, Member)):
+                return 0, 0
+        self._router.presence.notify_watchers(local_realm, message)
         return 0, 0
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:

@@ -64,8 +64,6 @@ TRANSFER_S: Final = 15.0
 This timeout is long because the old node may already have released the session, which would be lost if the migration
 failed. A node that has died or gone silent is detected sooner, by its link.
 """
-LISTS_S: Final = 2.0
-"""How much longer than for markers it waits for the member lists of the channels that the session watches."""
 MARKER_RETRY_S: Final = 0.25
 """The delay before a request for markers is repeated. A slow node is usually just busy, and retries add to its load."""
 SEQ_GAP: Final = 1 << 20
@@ -323,9 +321,6 @@ class IncomingMigration:
         if (uncleared or self._migrations.others_mask() & ~self._markers.mask) and now_s < self._soft_deadline_s:
             return
         if self._session is not None:
-            # The answers to that query cause no events, so a session that has arrived would never learn of the members.
-            if presence.is_loading(self._migrations, self._session) and now_s < self._soft_deadline_s + LISTS_S:
-                return
             self._is_completing = True
             self._catch_up(self._session.subscriptions, partial(self._arrive, final_state))
 

@@ -87,11 +87,6 @@ def prepare(migrations: MigrationManager, session: Session, then: Callable[[], o
         migrations.remote_nodes.when_announced(query)
 
 
-def is_loading(migrations: MigrationManager, session: Session) -> bool:
-    """Return whether ``prepare`` is still waiting for the members of a channel that the session watches."""
-    return any((session.realm.name, name) in migrations.member_list_waiters for name in _watched_channels(session))
-
-
 def seen_members(migrations: MigrationManager, session: Session, withheld: Sequence[Message]) -> dict[str, Members]:
     """Return the member lists that a departing session has seen, by channel.
 
@@ -175,7 +170,8 @@ def _send_differences(migrations: MigrationManager, session: Session, name: str,
         return
 
     current = _by_key(listing)
-    changes = [(kinds.LEFT, member) for key, member in before.items() if key not in current]
+    absent = [member for key, member in before.items() if key not in current]
+    changes = [(kinds.LEFT, member) for member in absent if not _hold(migrations, session, name, member)]
     for key, member in current.items():
         if key not in before:
             changes.append((kinds.JOINED, member))
@@ -184,9 +180,30 @@ def _send_differences(migrations: MigrationManager, session: Session, name: str,
 
     for kind, member in changes:
         if member.key != subscription.id:
-            event = write(kind, member, 0, name)
-            event.sender = sender_of(session.realm.name, member.user, member.session, member.device)
-            migrations.hub.deliver(event, (session,))
+            migrations.hub.deliver(_event_about(member, kind, session.realm.name, name), (session,))
+
+
+def hold_if_lists_are_late(migrations: MigrationManager, realm: str, name: str, member: Member) -> bool:
+    """Go on listing a member if a list that could name it is still to come. Return whether that was done."""
+    remote_nodes = migrations.remote_nodes
+    is_late = (realm, name) in migrations.member_list_waiters or remote_nodes.is_awaiting_members(realm, name)
+    return is_late and remote_nodes.hold_member(realm, name, member)
+
+
+def _hold(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
+    """Trust the old node about a member that this node may not know yet. Return whether that was done."""
+    realm = session.realm
+    if not hold_if_lists_are_late(migrations, realm.name, name, member):
+        return False
+    # The late list will not announce a held member to the other watchers.
+    migrations.router.presence.notify_watchers(realm, _event_about(member, kinds.JOINED, realm.name, name), session)
+    return True
+
+
+def _event_about(member: Member, kind: int, realm: str, name: str) -> Message:
+    event = write(kind, member, 0, name)
+    event.sender = sender_of(realm, member.user, member.session, member.device)
+    return event
 
 
 def _by_key(listing: Members) -> MembersByKey:

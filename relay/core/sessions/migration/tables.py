@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from relay.core.channels.presence import member_of
+from relay.core.sessions.migration.presence import hold_if_lists_are_late
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.wire import kinds
 from relay.wire.handshake import write
@@ -37,6 +38,8 @@ def show_in_presence(migrations: MigrationManager, session: Session) -> None:
             presence.occupied(realm.name, subscription.channel.name)
         _announce_move(migrations, session, subscription, kinds.JOINED)
         _announce_unknown_member(migrations, session, subscription)
+        member = member_of(session, subscription)
+        migrations.remote_nodes.release_member(realm.name, subscription.channel.name, member.key)
 
     if session.user and realm.count_online(session.user) == 1:
         presence.users.user_connected(realm, session.user)
@@ -112,6 +115,7 @@ def announce_failed_arrival(migrations: MigrationManager, session: Session) -> N
             subscription.channel.presence_watchers
             and migrations.hub.channel_rule(name).joined_left
             and not is_remote_member(migrations, session, name, member)
+            and not hold_if_lists_are_late(migrations, session.realm.name, name, member)
         ):
             event = write(kinds.LEFT, member, 0, name)
             event.sender = session.sender

@@ -4,6 +4,7 @@ import random
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.routing.remote_presence import HOLD_S
 from relay.config import Config, Limits, Timing
 from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationLimit, SharedRequest
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
@@ -147,24 +148,73 @@ class StalledStormTests(RaceTestCase):
         for client in clients:
             if self.resumed(client.client) != [True]:
                 self.assertTrue(client.migrate_to(2).resumed)
-        self.all.settle(3)
+        self.all.settle(HOLD_S + 1)
         return clients
 
-    def assert_nobody_is_missing(self, clients):
-        for client in clients:
+    def assert_no_presence_events(self, seed, delivery_chance):
+        for client in self.run_storm(seed, delivery_chance):
             client.read()
-            events = [message for message in client.arrived if message.kind in (kinds.JOINED, kinds.LEFT)]
-            last_kind_by_user = {read(event, Member).user: event.kind for event in events}
-            self.assertNotIn(kinds.LEFT, last_kind_by_user.values())
+            self.assertEqual([message for message in client.arrived if message.kind in (kinds.JOINED, kinds.LEFT)], [])
 
     def test_repeated_migration_loads_the_member_lists_again(self):
-        self.assert_nobody_is_missing(self.run_storm(seed=21, delivery_chance=0.05))
+        self.assert_no_presence_events(seed=21, delivery_chance=0.05)
 
-    def test_member_arrives_before_the_list_that_names_it(self):
-        self.assert_nobody_is_missing(self.run_storm(seed=7, delivery_chance=0.1))
+    def test_watcher_arrives_before_the_old_nodes_list(self):
+        self.assert_no_presence_events(seed=7, delivery_chance=0.1)
 
-    def test_watcher_waits_for_the_member_lists(self):
-        self.assert_nobody_is_missing(self.run_storm(seed=124, delivery_chance=0.1))
+    def test_watcher_arrives_during_the_first_query(self):
+        self.assert_no_presence_events(seed=124, delivery_chance=0.1)
+
+    def test_migration_fails_before_the_old_nodes_list_arrives(self):
+        self.assert_no_presence_events(seed=1, delivery_chance=0.1)
+
+
+class LateListTests(RaceTestCase):
+    def test_watcher_learns_of_a_member_that_arrives_before_its_list(self):
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        watcher = self.all.connect(2, "wes")
+        remote_nodes = self.all.cores[2].hub.remote_nodes
+        self.patch(remote_nodes, "query_presence", lambda question, done: done(tuple, 1))
+        self.ask(watcher, kinds.SUBSCRIBE, "room", {"presence": True})
+        watcher.receive()
+
+        self.assertTrue(self.ann.migrate_to(2).resumed)
+        self.all.settle(HOLD_S + 1)
+        events = watcher.receive(kinds.JOINED, kinds.LEFT)
+        self.assertEqual([(event.kind, read(event, Member).user) for event in events], [(kinds.JOINED, "ann")])
+
+
+class HeldMemberTests(RaceTestCase):
+    """Ann moves from node 1 to node 2, whose link to the watcher's node is stalled."""
+
+    def setUp(self):
+        super().setUp()
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ask(self.eve, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.eve.receive()
+        self.release = self.stall_link(2, 3)
+        self.connection = send_resume(self.ann, 2)
+        self.all.settle(3)
+        self.assertEqual(self.resumed(self.connection), [True])
+
+    def changes(self):
+        return [(event.kind, read(event, Member).user) for event in self.eve.receive(kinds.JOINED, kinds.LEFT)]
+
+    def test_late_join_causes_no_events(self):
+        self.release()
+        self.all.settle(HOLD_S + 1)
+        self.assertEqual(self.changes(), [])
+
+    def test_member_that_no_node_lists_leaves_in_the_end(self):
+        self.assertEqual(self.changes(), [])
+        self.all.settle(HOLD_S)
+        self.assertEqual(self.changes(), [(kinds.LEFT, "ann")])
+
+    def test_real_leave_is_not_delayed(self):
+        self.connection.send(kinds.UNSUBSCRIBE, "room")
+        self.release()
+        self.all.settle(0.5)
+        self.assertEqual(self.changes(), [(kinds.LEFT, "ann")])
 
 
 class RefusalTests(RaceTestCase):
