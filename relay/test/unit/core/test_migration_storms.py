@@ -6,6 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.routing.remote_presence import HOLD_S
 from relay.config import Config, Limits, Timing
+from relay.core.channels.presence import member_of
 from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationLimit, SharedRequest
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
@@ -170,18 +171,31 @@ class StalledStormTests(RaceTestCase):
 
 
 class LateListTests(RaceTestCase):
-    def test_watcher_learns_of_a_member_that_arrives_before_its_list(self):
-        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
-        watcher = self.all.connect(2, "wes")
-        remote_nodes = self.all.cores[2].hub.remote_nodes
-        self.patch(remote_nodes, "query_presence", lambda question, done: done(tuple, 1))
-        self.ask(watcher, kinds.SUBSCRIBE, "room", {"presence": True})
-        watcher.receive()
+    """Node 2 has a watcher of Ann's room, but has not received the list of her node."""
 
+    def setUp(self):
+        super().setUp()
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.watcher = self.all.connect(2, "wes")
+        self.remote_nodes = self.all.cores[2].hub.remote_nodes
+        self.patch(self.remote_nodes, "query_presence", lambda question, done: done(tuple, 1))
+        self.ask(self.watcher, kinds.SUBSCRIBE, "room", {"presence": True})
+        self.watcher.receive()
+
+    def test_watcher_learns_of_a_member_that_arrives_before_its_list(self):
         self.assertTrue(self.ann.migrate_to(2).resumed)
         self.all.settle(HOLD_S + 1)
-        events = watcher.receive(kinds.JOINED, kinds.LEFT)
+        events = self.watcher.receive(kinds.JOINED, kinds.LEFT)
         self.assertEqual([(event.kind, read(event, Member).user) for event in events], [(kinds.JOINED, "ann")])
+
+    def test_held_member_that_arrives_is_not_listed_twice(self):
+        session = self.all.cores[1].hub.sessions[self.ann.welcome.session]
+        member = member_of(session, session.subscriptions["room"])
+        self.assertTrue(self.remote_nodes.hold_member("default", "room", member))
+
+        self.assertTrue(self.ann.migrate_to(2).resumed)
+        self.all.settle(0.1)
+        self.assertEqual(self.remote_nodes.cached_members("default", "room"), [])
 
 
 class HeldMemberTests(RaceTestCase):
