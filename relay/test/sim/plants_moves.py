@@ -112,8 +112,8 @@ PLANTS = (
     (
         "second-watcher-does-not-wait",
         "core.sessions.migration.presence",
-        "        if (realm.name, name) not in listing:\n            if len",
-        "        if True:\n            if len",
+        "        if (realm.name, name) in listing:\n",
+        "        if queries and (realm.name, name) in listing:\n",
     ),
     (
         "list-before-watching-is-known",
