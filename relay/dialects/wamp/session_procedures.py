@@ -62,7 +62,12 @@ class FlushTestaments(msgspec.Struct):
 
 
 class GetEvents(msgspec.Struct):
-    """The parameters of GET_EVENTS. Times are strings such as ``2026-05-01T12:00:00Z``."""
+    """The parameters of GET_EVENTS. Times are strings such as ``2026-05-01T12:00:00Z``.
+
+    Attributes:
+        same_epoch: Whether to refuse a lower bound from another epoch, instead of using its offset. This is optional
+            because the offset is still right after a restart of Redis that lost nothing.
+    """
 
     subscription: int
     limit: int = 10
@@ -76,13 +81,14 @@ class GetEvents(msgspec.Struct):
     from_publication: int = 0
     before_publication: int = 0
     until_publication: int = 0
+    same_epoch: bool = False
 
 
 class EventHistoryResult(msgspec.Struct):
     """The result of a GET_EVENTS call while its events are being collected.
 
     Attributes:
-        start_ids: The publication IDs that the call named as its lower bounds, or 0 for those that it left out.
+        start_ids: The publication IDs that must be from the history's current epoch.
     """
 
     request: int
@@ -90,7 +96,7 @@ class EventHistoryResult(msgspec.Struct):
     topic: str
     limit: int
     until_ms: float
-    start_ids: tuple[int, int]
+    start_ids: tuple[int, ...]
     collected: list[Any] = msgspec.field(default_factory=list)
 
 
@@ -206,7 +212,7 @@ class SessionProcedures:
             fresh=True,  # WAMP has no way to mark a page as stale.
         )
 
-        start_ids = arguments.after_publication, arguments.from_publication
+        start_ids = (arguments.after_publication, arguments.from_publication) if arguments.same_epoch else ()
         events = EventHistoryResult(message.request, entry, uri_of(name), limit, until, start_ids)
         seq = self.wamp.requests.add(EventHistoryResult, message.request, events)
         return (write(kinds.HISTORY, options, seq, name),)
@@ -242,7 +248,7 @@ class SessionProcedures:
 
     def _send_events(self, events: EventHistoryResult, epoch: str) -> None:
         for start_id in events.start_ids:
-            # An offset from another epoch would skip an arbitrary number of events. A bare offset names no epoch.
+            # An offset from another epoch can skip any number of events. A bare offset, such as 0, names no epoch.
             if start_id >= OFFSETS and start_id // OFFSETS != epoch_hash_of(epoch):
                 reason = (
                     f"publication {start_id} is not from the current history of {events.topic}, which may have lost "

@@ -73,8 +73,8 @@ class RetainedEventTests(SynchronousTestCase):
             answer = self.one.ask(CALL, {}, "wamp.subscription.get_events", wrong)
             self.assertEqual(answer[4], f"wamp.error.{error}")
 
-    def test_catching_up_from_another_epoch_is_refused(self) -> None:
-        """The old ID's offset would skip the first events of the history that started again."""
+    def start_history_again(self):
+        """Return an ID of the old history, and a function that calls get_events on a new one with three events."""
         old_id = self.two.ask(PUBLISH, {"acknowledge": True}, "kept.x", ["before the restart"])[2]
         restarted = WampNode()
         restarted.core.memory.epochs = self.node.core.memory.epochs
@@ -83,18 +83,33 @@ class RetainedEventTests(SynchronousTestCase):
             publisher.ask(PUBLISH, {"acknowledge": True}, "kept.x", [number])
         subscription_id = reader.subscribe("kept.x")
 
+        def get_events(**kwargs):
+            return reader.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id], kwargs)
+
+        return old_id, get_events
+
+    def test_id_of_another_epoch_counts_by_its_offset(self) -> None:
+        old_id, get_events = self.start_history_again()
+
+        answer = get_events(after_publication=old_id)
+        self.assertEqual([event["args"] for event in answer[3][0]], [[1], [2]])
+
+    def test_same_epoch_refuses_an_id_of_another_epoch(self) -> None:
+        """The old ID's offset would skip the first events of the history that started again."""
+        old_id, get_events = self.start_history_again()
+
         for bound in ("after_publication", "from_publication"):
-            answer = reader.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id], {bound: old_id})
+            answer = get_events(same_epoch=True, **{bound: old_id})
             self.assertEqual((answer[0], answer[4]), (ERROR, "wamp.error.history_unavailable"))
             self.assertIn("repeat the call without that ID", answer[5][0])
 
-    def test_catching_up_from_a_bare_offset(self) -> None:
-        for number in range(3):
-            self.two.ask(PUBLISH, {"acknowledge": True}, "kept.x", [number])
-        subscription_id = self.one.subscribe("kept.x")
+    def test_same_epoch_accepts_a_current_id_and_a_bare_offset(self) -> None:
+        _, get_events = self.start_history_again()
+        current_id = get_events()[3][0][0]["publication"]
 
-        answer = self.one.ask(CALL, {}, "wamp.subscription.get_events", [subscription_id], {"after_publication": 1})
-        self.assertEqual([event["args"] for event in answer[3][0]], [[1], [2]])
+        for bound in (current_id, 1):
+            answer = get_events(same_epoch=True, after_publication=bound)
+            self.assertEqual([event["args"] for event in answer[3][0]], [[1], [2]])
 
     def test_history_is_selected_by_time(self) -> None:
         subscription_id = self.one.subscribe("kept.", match="prefix")
