@@ -18,6 +18,7 @@ from __future__ import annotations
 import time
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
@@ -25,7 +26,7 @@ from twisted.logger import Logger
 from twisted.python.log import ILogContext
 from zope.interface import Interface, implementer
 
-from relay.reactor.read_queue import Priority, ReadQueue
+from relay.reactor.read_queue import CLOSING_BYTES, Priority, ReadQueue
 from relay.reactor.sending import next_unsent
 
 if TYPE_CHECKING:
@@ -41,6 +42,10 @@ LARGE_READS_S = 0.002
 
 #: The time after which a handshake stops counting as open, so that silent clients cannot keep others from starting.
 OPEN_SETUP_S = 0.5
+
+#: The number of lost connections that share an entry of the read queue. uvloop closes all reset sockets in one
+#: iteration, so whatever is done for each of them at that time adds up to a stall.
+CLOSINGS_PER_ENTRY = 16
 
 
 class Flushable(Protocol):
@@ -83,6 +88,7 @@ class LoopIteration:
     __slots__ = (
         "_call_soon",
         "_calls",
+        "_closings",
         "current_transport",
         "deadline",
         "dirty",
@@ -99,6 +105,7 @@ class LoopIteration:
         self.scheduled = False
         self.current_transport: HasLogPrefix | None = None
         self._calls: list[Callable[[], object]] = []
+        self._closings: list[Callable[[], object]] = []
         self._call_soon = loop.call_soon
         self.deadline = 0.0
         self.read_queue = ReadQueue(time.monotonic, time.thread_time)
@@ -136,6 +143,19 @@ class LoopIteration:
         self.read_queue.add(priority, function, size)
         if not self.scheduled:
             self.schedule()
+
+    def enqueue_closing(self, function: Callable[[], object]) -> None:
+        """Call ``function``, which cleans up after a lost connection and must not raise, when its turn comes."""
+        if not 0 < len(self._closings) < CLOSINGS_PER_ENTRY:
+            self._closings = []
+            self.enqueue(Priority.INTERACTIVE, partial(self._run_closings, self._closings), CLOSING_BYTES)
+        self._closings.append(function)
+
+    def _run_closings(self, closings: list[Callable[[], object]]) -> None:
+        if closings is self._closings:
+            self._closings = []
+        for function in closings:
+            function()
 
     def postpone_setup(self, function: Callable[[], object]) -> None:
         """Call ``function``, which starts an expensive handshake, after the input of other connections."""

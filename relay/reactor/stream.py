@@ -182,14 +182,12 @@ class Stream(CoalescedOutput):
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the protocol. uvloop closes the descriptor as soon as this returns."""
         reason = _DONE if exc is None else _LOST
-        protocol = self.protocol
-        if self.takes_turns and protocol is not None and monotonic() > self.turn.read_deadline():
-            # Thousands of connections can be lost together. Close now, but let the protocol clean up in turn.
-            self.protocol = None
-            self.turn.enqueue(
-                Priority.INTERACTIVE, partial(protocol.connectionLost, self._reason or reason), CLOSING_BYTES
-            )
-        self.connectionLost(reason)
+        if self.takes_turns and self.connected and monotonic() > self.turn.read_deadline():
+            # Thousands of connections can be lost together. Close now, but let the application clean up in turn.
+            self._close(reason)
+            self.turn.enqueue_closing(self._notify_lost)
+        else:
+            self.connectionLost(reason)
 
     # Connection lifecycle
 
@@ -222,14 +220,14 @@ class Stream(CoalescedOutput):
 
     def connectionLost(self, reason: Failure) -> None:
         """Close the connection, then notify the producer and the protocol. Later calls do nothing."""
-        if self.disconnected:
-            return
+        if not self.disconnected:
+            self._close(reason)
+            self._notify_lost()
 
+    def _close(self, reason: Failure) -> None:
         self.disconnected = True
         self.connected = self.reading = False
         self._discard_output()
-        turn = self.turn
-        turn.reactor.closed(self)
 
         is_aborted = self._reason is not None and self._reason.check(ConnectionAborted)
         if not is_aborted and reason is not _LOST:
@@ -237,6 +235,13 @@ class Stream(CoalescedOutput):
             self._shutdown(socket.SHUT_RDWR)
         self.uv.abort()
         self._input_buffer = None
+        if self._reason is None:
+            self._reason = reason
+
+    def _notify_lost(self) -> None:
+        assert self._reason is not None
+        turn = self.turn
+        turn.reactor.closed(self)
 
         producer = self.producer
         self.producer = None
@@ -248,7 +253,7 @@ class Stream(CoalescedOutput):
             if producer is not None:
                 producer.stopProducing()
             if protocol is not None:
-                protocol.connectionLost(self._reason or reason)
+                protocol.connectionLost(self._reason)
         except BaseException:  # noqa: BLE001 - logged: there is no connection left to close
             log.err(None, "while a connection was being lost")
         turn.current_transport = previous_stream

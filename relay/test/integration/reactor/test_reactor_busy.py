@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+import struct
 import threading
 import time
 import zlib
@@ -12,6 +13,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from twisted.internet.error import ConnectionLost
 from twisted.internet.task import deferLater
 
 from relay.reactor import iteration, read_queue
@@ -313,6 +315,30 @@ class TakingTurnsTests(ReactorTestCase):
 
         self.drive(body)
         self.assertEqual(open_counts, [2, 1, 0])
+
+    def test_protocols_of_peers_that_reset_together_are_notified_in_turns(self):
+        self.patch(iteration, "CLOSINGS_PER_ENTRY", 2)
+        protocols = [Recorder() for _ in range(5)]
+        notified_counts = []
+
+        def count_notified():
+            notified_counts.append(sum(protocol.reason is not None for protocol in protocols))
+
+        async def body():
+            port = self.reactor.listenTCP(0, Recorders(iter(protocols).__next__), interface="127.0.0.1")
+            peers = [socket.create_connection(("127.0.0.1", port.getHost().port)) for _ in protocols]
+            await until_twisted(self.reactor, lambda: all(protocol.connected for protocol in protocols))
+            for peer, protocol in zip(peers, protocols, strict=True):
+                protocol.lost.addCallback(lambda _: self.reactor.callAtTurnEnd(count_notified))
+                peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                peer.close()
+            await until_twisted(self.reactor, lambda: len(notified_counts) == len(protocols))
+            await port.stopListening()
+
+        self.drive(body)
+        self.assertLessEqual(notified_counts[0], 2)
+        for protocol in protocols:
+            self.assertEqual((protocol.events, protocol.reason.type), (["made", "lost"], ConnectionLost))
 
     def test_small_request_overtakes_peers_that_leave(self):
         protocols = [Recorder() for _ in range(4)]
