@@ -85,6 +85,7 @@ class Peer(BufferedPeer):
         "dialect",
         "fits",
         "fresh",
+        "has_answered_challenge",
         "http_headers",
         "issued_cookie",
         "key",
@@ -123,6 +124,7 @@ class Peer(BufferedPeer):
         self.key = pending.key
         self.http_headers = pending.http_headers
         self.issued_cookie = pending.issued_cookie
+        self.has_answered_challenge = False
         self.local = pending.local
         self.loose: Callable[[bytes, str | None], bool | None] | None = None
         self.apart = 0
@@ -250,9 +252,11 @@ class Peer(BufferedPeer):
         response = self._output.challenge(question)
         self.resume("auth")
         try:
-            return await response
+            answer = await response
         finally:
             self.pause("auth")
+        self.has_answered_challenge = True
+        return answer
 
     def close(self, reason: int, text: str = "") -> None:
         """Flush and close. Abort if the client has not closed within ``close_timeout_s`` or keeps sending."""

@@ -266,7 +266,7 @@ class CookieLogins:
         if identity.user:  # Whoever has logged in now, the previous user must not come back.
             self._previous_keys.pop(key, None)
         if not identity.is_from_cookie:
-            if not _may_remember(identity, hello):
+            if not _may_remember(identity, hello, peer):
                 return identity
             valid_until = min(self._hub.unix_time() + settings.lifetime_s, identity.expires_at or math.inf)
             identity = attrs.evolve(identity, token_id=TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until)
@@ -317,7 +317,7 @@ class CookieLogins:
             log.warn("the logout of {user} has not reached every node yet", user=identity.user)
 
 
-def _may_remember(identity: Identity, hello: Hello) -> bool:
+def _may_remember(identity: Identity, hello: Hello, peer: IPeer) -> bool:
     """Return whether a user has logged in with a credential that does not end by itself.
 
     A token or an application's session has a lifetime of its own, which a cookie must not escape.
@@ -328,6 +328,9 @@ def _may_remember(identity: Identity, hello: Hello) -> bool:
         return False
     if identity.source_kind == CONFIGURED_USER:
         return True  # Its ticket is a password, whatever it looks like.
+    if not identity.source_kind and identity.wamp_method != TICKET:
+        # A plugin can check a secret by a challenge, as with WAMP-CRA. A plugin's transport has no such attribute.
+        return getattr(peer, "has_answered_challenge", False) and not hello.token
     if identity.source_kind in ("http", ""):
         # Without a password, a webhook or plugin has recognized the client by a token, cookie or header.
         return identity.wamp_method == TICKET and bool(hello.password)

@@ -1,12 +1,31 @@
 """Tests that a login cookie ends with the credential from which it was derived."""
 
+from relay.config.auth import EVERYTHING
 from relay.core.auth import cookies
+from relay.core.identity import Identity
+from relay.core.permissions import Permissions
+from relay.dialects.challenge_auth import AuthChallenge, cra_signature
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, WEBHOOK
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
 from relay.test.support.samples.wamp_codes import ERROR, GOODBYE, REGISTER, REGISTERED
 
 COOKIES = {"cookie": {}}
+
+
+class ChallengingPlugin:
+    """Checks Ann's secret by WAMP-CRA, and recognizes anybody else without asking."""
+
+    name = "challenging"
+
+    async def authenticate(self, hello, peer):
+        if hello.user == "ann":
+            signature = await peer.challenge(AuthChallenge("wampcra", {"challenge": "a nonce"}))
+            if str(signature) != cra_signature("a secret", "a nonce"):
+                return None
+        return Identity(
+            realm="default", user=hello.user, permissions=Permissions(EVERYTHING, hello.user), method="plugin"
+        )
 
 
 class RememberedLoginTests(WampLoginCase):
@@ -25,6 +44,15 @@ class RememberedLoginTests(WampLoginCase):
         self.start_with_webhook()
         for method in ("ticket", "wampcra", "anonymous"):
             self.assertIsNone(self.come_back(self.log_in(method, "ann")), method)
+
+    def test_secret_that_a_plugin_checks_by_a_challenge(self):
+        self.start(COOKIES, plugins=[ChallengingPlugin()])
+        self.assertIsNotNone(self.come_back(self.log_in("wampcra", "ann", "a secret")))
+
+    def test_client_that_a_plugin_recognizes_without_a_challenge(self):
+        self.start(COOKIES, plugins=[ChallengingPlugin()])
+        for method in ("ticket", "wampcra", "anonymous"):
+            self.assertIsNone(self.come_back(self.log_in(method, "bob")), method)
 
     def test_token_that_a_procedure_checks(self):
         self.start(COOKIES, wamp_users=service_in("default"), procedures={"authenticator": "app.decide"})
