@@ -45,12 +45,18 @@ def with_encoded_info(member: Member) -> Member:
 
 
 class RemoteMembers:
-    """One channel's members on one node. ``unlisted`` counts those that are not cached individually."""
+    """One channel's members on one node.
 
-    __slots__ = ("members", "unlisted")
+    Attributes:
+        unlisted: The number of members that are not cached individually.
+        outdated: The keys of the members that are known to have moved on, and whose ``left`` is therefore not held.
+    """
+
+    __slots__ = ("members", "outdated", "unlisted")
 
     def __init__(self, reported: Members | None = None) -> None:
         self.members: dict[str, Member] = {}
+        self.outdated: set[str] = set()
         self.unlisted = 0
         if reported is not None:
             self.members = {member.key: member for member in reported.members}
@@ -115,7 +121,7 @@ class RemotePresence:
         """Return whether a channel is watched locally, by name or by pattern."""
         return (realm, name) in self._watched_names or self.is_watched_by_pattern(realm, name)
 
-    # --- updates and lookups --------------------------------------------------------------------------------------
+    # --- events ---------------------------------------------------------------------------------------------------
 
     def apply_event(self, node: NodeMask, realm: str, message: Message, moved: bool = False) -> bool:
         """Apply a member's presence event from ``node``, and return whether to pass it on to watchers.
@@ -133,25 +139,41 @@ class RemotePresence:
             return True
 
         cached = self._cache.setdefault(channel_key, {}).setdefault(node, RemoteMembers())
-        is_listed = message.kind == kinds.JOINED or member.key in cached.members
-        if message.kind == kinds.JOINED:
-            self._store_member(cached, member)
-        elif message.kind == kinds.UPDATED:
-            if is_listed:
+        if message.kind == kinds.UPDATED:
+            if member.key in cached.members:
                 cached.members[member.key] = member
             return True
-        elif is_listed:
-            del cached.members[member.key]
-            self._member_count -= 1
-        elif cached.unlisted:
-            cached.unlisted -= 1
+        if message.kind == kinds.LEFT:
+            return self._apply_left(node, channel_key, member, moved)
 
-        if moved and not is_listed:
+        cached.outdated.discard(member.key)
+        self._store_member(cached, member)
+        was_held = self._confirm_held_member(realm, message.name, member)
+        return not was_held and not self._has_migrated(node, realm, message.name, member.key)
+
+    def _apply_left(self, node: NodeMask, channel_key: ChannelKey, member: Member, moved: bool) -> bool:
+        realm, name = channel_key
+        cached = self._cache[channel_key][node]
+        is_outdated = member.key in cached.outdated
+        cached.outdated.discard(member.key)
+        if cached.members.pop(member.key, None) is not None:
+            self._member_count -= 1
+        else:
+            cached.unlisted = max(cached.unlisted - 1, 0)
+            if moved:
+                return False
+
+        if not moved:
+            self.release_member(realm, name, member.key)
+        if self._has_migrated(node, realm, name, member.key):
             return False
-        was_held = self.release_member(realm, message.name, member.key)
-        if was_held and message.kind == kinds.JOINED:
+        if moved and is_outdated:
+            # No ``joined`` will follow, so report this as an ordinary departure.
+            self._emit_event(kinds.LEFT, realm, name, member)
             return False
-        return not self._has_migrated(node, realm, message.name, member.key)
+        return True
+
+    # --- held members ---------------------------------------------------------------------------------------------
 
     def hold_member(self, realm: str, name: str, member: Member) -> bool:
         """Keep a member that no node lists at the moment. Return False if the cache cannot take it."""
@@ -162,20 +184,47 @@ class RemotePresence:
         self._wheel.call_later(HOLD_S, partial(self._end_hold, realm, name, member))
         return True
 
-    def release_member(self, realm: str, name: str, key: str) -> bool:
-        """Stop holding a member without an event, and return whether it was held."""
+    def release_member(self, realm: str, name: str, key: str) -> None:
+        """Stop holding a member without an event, and do not hold it when a node reports its earlier move."""
+        self._pop_held_member(realm, name, key)
+        for cached in self._cache.get((realm, name), {}).values():
+            if key in cached.members:
+                cached.outdated.add(key)
+
+    def end_holds(self, realm: str, name: str) -> None:
+        """Report that the held members of a channel have left."""
         held = self._cache.get((realm, name), {}).get(HELD)
-        if held is None or held.members.pop(key, None) is None:
-            return False
-        self._member_count -= 1
-        return True
+        if held is not None:
+            for member in list(held.members.values()):
+                self._end_hold(realm, name, member)
 
     def _end_hold(self, realm: str, name: str, member: Member) -> None:
         held = self._cache.get((realm, name), {}).get(HELD)
         # If the member has been released and held again, a later timer ends that hold.
         if held is not None and held.members.get(member.key) is member:
-            self.release_member(realm, name, member.key)
+            self._pop_held_member(realm, name, member.key)
             self._emit_event(kinds.LEFT, realm, name, member)
+
+    def _confirm_held_member(self, realm: str, name: str, member: Member) -> bool:
+        """Stop holding a member that a node has listed, and report how it has changed. Return whether it was held."""
+        held = self._pop_held_member(realm, name, member.key)
+        if held is None:
+            return False
+        if held.since != member.since:
+            self._emit_event(kinds.LEFT, realm, name, held)
+            self._emit_event(kinds.JOINED, realm, name, member)
+        elif not member._has_same_info(held):
+            self._emit_event(kinds.UPDATED, realm, name, member)
+        return True
+
+    def _pop_held_member(self, realm: str, name: str, key: str) -> Member | None:
+        held = self._cache.get((realm, name), {}).get(HELD)
+        if held is None or key not in held.members:
+            return None
+        self._member_count -= 1
+        return held.members.pop(key)
+
+    # --- member lists ---------------------------------------------------------------------------------------------
 
     def replace_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
         """Replace the cached members of a channel on ``node`` with the list that it returned."""
@@ -188,7 +237,7 @@ class RemotePresence:
             cached = members_by_node[node] = RemoteMembers()
             cached.unlisted = reported.count - len(reported.members)
             for member in reported.members:
-                self.release_member(realm, name, member.key)
+                self._confirm_held_member(realm, name, member)
                 self._store_member(cached, member)
 
     def current_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> Members:

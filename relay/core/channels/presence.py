@@ -417,6 +417,15 @@ class Presence:
     def _deliver_late(self, event: Message, watchers: list[Session]) -> None:
         self._hub.deliver(event, [session for session in watchers if not session.ended])
 
+    def may_report_vacancy(self, realm: Realm, name: str) -> bool:
+        """Return whether a channel has no local member, and the watcher of a pattern could therefore see it vacated."""
+        channel = realm.channels.get(name)
+        if channel is not None and len(channel.members) > channel.offline_count:
+            return False
+        watchers: dict[Session, None] = {}
+        _add_watchers(watchers, realm, name)
+        return bool(watchers)
+
     def notify_occupancy(self, realm_name: str, name: str, occupied: bool) -> None:
         """Send an ``occupied`` or ``vacated`` event that every node detects for itself."""
         self.deliver_occupancy(realm_name, name, occupied, reports_shared_events(self._hub))
@@ -434,6 +443,9 @@ class Presence:
         if realm is not None and len(realm.patterns):
             watchers: dict[Session, None] = {}
             _add_watchers(watchers, realm, name)
+            if watchers and not occupied and hub.remote_nodes is not None:
+                # Whoever returns to a vacated channel must be announced again.
+                hub.remote_nodes.end_holds(realm_name, name)
             if watchers:
                 hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), watchers)
         if hub.on_lifecycle_event is not None and to_webhooks:

@@ -174,12 +174,14 @@ class LocalNode:
             return 0, 0
         if self._is_local_member(message):
             return 0, 0
-        if target.migrated and message.kind == kinds.LEFT:
+        presence = self._router.presence
+        is_move = target.migrated and message.kind == kinds.LEFT
+        if is_move and not presence.may_report_vacancy(local_realm, message.name):
             # Race with the new node's ``joined``, which comes over another link.
             assert self._hub.remote_nodes is not None
             if self._hub.remote_nodes.hold_member(realm, message.name, read(message, Member)):
                 return 0, 0
-        self._router.presence.notify_watchers(local_realm, message)
+        presence.notify_watchers(local_realm, message)
         return 0, 0
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:

@@ -193,6 +193,11 @@ def hold_if_lists_are_late(migrations: MigrationManager, realm: str, name: str, 
 def _hold(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
     """Trust the old node about a member that this node may not know yet. Return whether that was done."""
     realm = session.realm
+    watchers = session.subscriptions[name].channel.presence_watchers or ()
+    has_settled_watchers = any(other is not session and other.migration is None for other in watchers)
+    if has_settled_watchers and (realm.name, name) not in migrations.member_list_waiters:
+        # The member may really have left, so they must not hear of it. A late list will announce it to everybody.
+        return False
     if not hold_if_lists_are_late(migrations, realm.name, name, member):
         return False
     # The late list will not announce a held member to the other watchers.

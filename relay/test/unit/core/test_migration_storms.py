@@ -2,16 +2,17 @@
 
 import random
 
+import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.remote_presence import HOLD_S
+from relay.cluster.routing.remote_presence import HOLD_S, with_encoded_info
 from relay.config import Config, Limits, Timing
 from relay.core.channels.presence import member_of
 from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationLimit, SharedRequest
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
-from relay.wire.handshake import Member, Resume, read
+from relay.wire.handshake import Member, Members, Resume, read
 
 
 def send_resume(client, node):
@@ -196,6 +197,102 @@ class LateListTests(RaceTestCase):
         self.assertTrue(self.ann.migrate_to(2).resumed)
         self.all.settle(0.1)
         self.assertEqual(self.remote_nodes.cached_members("default", "room"), [])
+
+
+def presence_events(watcher):
+    """Return the kind of each presence event that ``watcher`` has received, and the member's info if there is any."""
+    events = []
+    for event in watcher.receive(kinds.JOINED, kinds.LEFT, kinds.UPDATED, kinds.OCCUPIED, kinds.VACATED):
+        info = read(event, Member).info if event.body else None
+        events.append(f"{kinds.KINDS[event.kind]} {info}" if info else kinds.KINDS[event.kind])
+    return events
+
+
+class UnheldMemberTests(RaceTestCase):
+    """Ann moves from node 1 to node 2 while a link is stalled, and holding her would mislead a watcher."""
+
+    def watch(self, name):
+        self.ask(self.eve, kinds.SUBSCRIBE, name, {"presence": True})
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room.a", {"info": "old"})
+        self.all.settle(0.5)
+        self.eve.receive()
+
+    def move(self):
+        connection = send_resume(self.ann, 2)
+        self.all.settle(3)
+        self.assertEqual(self.resumed(connection), [True])
+        return connection
+
+    def test_member_leaves_before_the_old_node_reports_the_move(self):
+        self.watch("room.a")
+        release = self.stall_link(1, 3)
+        self.move().send(kinds.UNSUBSCRIBE, "room.a")
+        self.all.settle(0.2)
+
+        release()
+        self.all.settle(0.2)
+        self.assertEqual(presence_events(self.eve), ["left old"])
+
+    def test_member_of_a_vacated_channel_leaves_and_joins(self):
+        self.watch("room.*")
+        release = self.stall_link(2, 3)
+        self.move()
+
+        release()
+        self.all.settle(HOLD_S + 1)
+        self.assertEqual(presence_events(self.eve), ["vacated", "left old", "occupied", "joined old"])
+
+    def test_hold_ends_when_the_channel_is_vacated(self):
+        self.watch("room.*")
+        last_member = self.all.connect(3, "wes")
+        self.ask(last_member, kinds.SUBSCRIBE, "room.a")
+        release = self.stall_link(2, 3)
+        self.move()
+        self.eve.receive()
+
+        last_member.send(kinds.UNSUBSCRIBE, "room.a")
+        self.all.settle(0.2)
+        release()
+        self.all.settle(HOLD_S + 1)
+        self.assertEqual(presence_events(self.eve), ["left", "left old", "vacated", "occupied", "joined old"])
+
+    def test_stale_list_of_an_arriving_watcher_does_not_reach_the_others(self):
+        self.ask(self.eve, kinds.SUBSCRIBE, "room.a", {"info": "gone"})
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room.a", {"presence": True})
+        self.all.settle(0.5)
+        releases = [self.stall_link(3, 1), self.stall_link(3, 2)]
+        self.eve.send(kinds.UNSUBSCRIBE, "room.a")
+        self.all.settle(0.1)
+        self.bob.send(kinds.SUBSCRIBE, "room.a", {"presence": True})
+        self.all.settle(0.3)
+        self.move()
+
+        for release in releases:
+            release()
+        self.all.settle(HOLD_S + 1)
+        self.assertEqual(presence_events(self.bob), [])
+
+
+class ChangedMemberTests(RaceTestCase):
+    """A node lists a held member differently."""
+
+    def events_after_listing(self, **changes):
+        self.ask(self.eve, kinds.SUBSCRIBE, "room", {"presence": True, "updates": True})
+        self.eve.receive()
+        remote_nodes = self.all.cores[3].hub.remote_nodes
+        member = Member("a session", "wes", info="old", since=1)
+        self.assertTrue(remote_nodes.hold_member("default", "room", member))
+
+        listed = with_encoded_info(msgspec.structs.replace(member, **changes))
+        remote_nodes._presence.reconcile_members(1 << 5, "default", "room", Members(1, (listed,)))
+        self.all.settle(HOLD_S + 1)
+        return presence_events(self.eve)
+
+    def test_new_info_is_an_update(self):
+        self.assertEqual(self.events_after_listing(info="new"), ["updated new"])
+
+    def test_new_membership_is_a_leave_and_a_join(self):
+        self.assertEqual(self.events_after_listing(info="new", since=2), ["left old", "joined new"])
 
 
 class HeldMemberTests(RaceTestCase):
