@@ -31,6 +31,7 @@ from relay.core.sessions.outbox import (
 )
 from relay.core.sessions.session import message_memory_bytes
 from relay.dialects.base import DialectProtocol, SharedEncoding
+from relay.dialects.challenge_auth import is_token
 from relay.errors import Full, Unsupported
 from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
@@ -125,6 +126,7 @@ class Peer(BufferedPeer):
         self.http_headers = pending.http_headers
         self.issued_cookie = pending.issued_cookie
         self.has_answered_challenge = False
+        """Whether the client has answered the current authenticator's challenge, and not with a token."""
         self.local = pending.local
         self.loose: Callable[[bytes, str | None], bool | None] | None = None
         self.apart = 0
@@ -255,7 +257,7 @@ class Peer(BufferedPeer):
             answer = await response
         finally:
             self.pause("auth")
-        self.has_answered_challenge = True
+        self.has_answered_challenge = not is_token(str(answer))
         return answer
 
     def close(self, reason: int, text: str = "") -> None:

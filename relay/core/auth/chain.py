@@ -390,6 +390,9 @@ class AuthenticatorChain:
 
         if identity is not None:
             return self._finalize(index, identity, attempt, peer)
+        if getattr(peer, "has_answered_challenge", False):
+            # The answer has proved nothing, so it must not make the next authenticator's login a remembered one.
+            peer.has_answered_challenge = False  # type: ignore[attr-defined]  # only relay's own peers have it
         result = self._try_from(index + 1, attempt, peer)
         return result if isinstance(result, Identity) else await result
 

@@ -5,6 +5,7 @@ from relay.core.auth import cookies
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.dialects.challenge_auth import AuthChallenge, cra_signature
+from relay.test.support.fixtures import wamp_logins
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, WEBHOOK
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
@@ -14,14 +15,18 @@ COOKIES = {"cookie": {}}
 
 
 class ChallengingPlugin:
-    """Checks Ann's secret by WAMP-CRA, and recognizes anybody else without asking."""
+    """Checks one user's secret by WAMP-CRA, and recognizes anybody else without asking."""
 
     name = "challenging"
 
+    def __init__(self, challenged_user="ann", answer=None):
+        self.challenged_user = challenged_user
+        self.answer = answer or cra_signature("a secret", "a nonce")
+
     async def authenticate(self, hello, peer):
-        if hello.user == "ann":
+        if hello.user == self.challenged_user:
             signature = await peer.challenge(AuthChallenge("wampcra", {"challenge": "a nonce"}))
-            if str(signature) != cra_signature("a secret", "a nonce"):
+            if str(signature) != self.answer:
                 return None
         return Identity(
             realm="default", user=hello.user, permissions=Permissions(EVERYTHING, hello.user), method="plugin"
@@ -53,6 +58,16 @@ class RememberedLoginTests(WampLoginCase):
         self.start(COOKIES, plugins=[ChallengingPlugin()])
         for method in ("ticket", "wampcra", "anonymous"):
             self.assertIsNone(self.come_back(self.log_in(method, "bob")), method)
+
+    def test_wrong_answer_to_another_plugins_challenge(self):
+        self.start(COOKIES, plugins=[ChallengingPlugin(), ChallengingPlugin(challenged_user="")])
+        self.assertIsNone(self.come_back(self.log_in("wampcra", "ann", "wrong")))
+
+    def test_token_as_the_answer_to_a_plugins_challenge(self):
+        self.patch(wamp_logins, "cra_signature", lambda secret, challenge: secret)
+        answer = token("ann")
+        self.start(COOKIES, plugins=[ChallengingPlugin(answer=answer)])
+        self.assertIsNone(self.come_back(self.log_in("wampcra", "ann", answer)))
 
     def test_token_that_a_procedure_checks(self):
         self.start(COOKIES, wamp_users=service_in("default"), procedures={"authenticator": "app.decide"})
