@@ -45,7 +45,7 @@ SHARE_S_MAX = 0.02
 #: The fixed cost of a turn, as a number of bytes.
 TURN_BYTES = 256
 
-#: The cost of closing a connection, as a number of bytes. When thousands close together, small requests overtake them.
+#: The cost of an entry that closes connections, in bytes. When thousands close together, small requests overtake them.
 CLOSING_BYTES = 4096
 
 #: Once a new connection has waited this long, newer ones go first. In order of arrival, every handshake would start

@@ -180,7 +180,7 @@ class Stream(CoalescedOutput):
             super().resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Notify the protocol. uvloop closes the descriptor as soon as this returns."""
+        """Notify the protocol, now or in its turn. uvloop closes the descriptor as soon as this returns."""
         reason = _DONE if exc is None else _LOST
         if self.takes_turns and self.connected and monotonic() > self.turn.read_deadline():
             # Thousands of connections can be lost together. Close now, but let the application clean up in turn.
