@@ -9,7 +9,8 @@ When a node dies, this module generates the ``left`` events for its members. The
 members. Any further members are counted but not stored.
 
 A slow link can make a migrating member absent from every node's list. Such a member is *held*: it stays in the cache
-until some node lists it or reports that it has left, or for at most ``HOLD_S``.
+until some node lists it or reports that it has left, or for at most ``HOLD_S``. The report of a move can
+also come after the news that the member has left. Such a member is not held.
 """
 
 from __future__ import annotations
@@ -45,18 +46,12 @@ def with_encoded_info(member: Member) -> Member:
 
 
 class RemoteMembers:
-    """One channel's members on one node.
+    """One channel's members on one node. ``unlisted`` counts those that are not cached individually."""
 
-    Attributes:
-        unlisted: The number of members that are not cached individually.
-        outdated: The keys of the members that are known to have moved on, and whose ``left`` is therefore not held.
-    """
-
-    __slots__ = ("members", "outdated", "unlisted")
+    __slots__ = ("members", "unlisted")
 
     def __init__(self, reported: Members | None = None) -> None:
         self.members: dict[str, Member] = {}
-        self.outdated: set[str] = set()
         self.unlisted = 0
         if reported is not None:
             self.members = {member.key: member for member in reported.members}
@@ -79,6 +74,8 @@ class RemotePresence:
         self._watched_names: set[ChannelKey] = set()
         self._watched_patterns: dict[str, PatternTable[str]] = {}
         self._cache: dict[ChannelKey, dict[int, RemoteMembers]] = {}
+        self._departed: set[tuple[str, str, str, int]] = set()
+        """The realm, channel, key and ``since`` of the members that have recently left."""
 
     def __len__(self) -> int:
         return self._member_count
@@ -139,44 +136,35 @@ class RemotePresence:
             return True
 
         cached = self._cache.setdefault(channel_key, {}).setdefault(node, RemoteMembers())
+        is_listed = member.key in cached.members
         if message.kind == kinds.UPDATED:
-            if member.key in cached.members:
+            if is_listed:
                 cached.members[member.key] = member
             return True
-        if message.kind == kinds.LEFT:
-            return self._apply_left(node, channel_key, member, moved)
 
-        cached.outdated.discard(member.key)
-        self._store_member(cached, member)
-        was_held = self._confirm_held_member(realm, message.name, member)
-        return not was_held and not self._has_migrated(node, realm, message.name, member.key)
+        if message.kind == kinds.JOINED:
+            self._store_member(cached, member)
+            was_held = self._confirm_held_member(realm, message.name, member)
+            return not was_held and not self._has_migrated(node, realm, message.name, member.key)
 
-    def _apply_left(self, node: NodeMask, channel_key: ChannelKey, member: Member, moved: bool) -> bool:
-        realm, name = channel_key
-        cached = self._cache[channel_key][node]
-        is_outdated = member.key in cached.outdated
-        cached.outdated.discard(member.key)
-        if cached.members.pop(member.key, None) is not None:
+        if is_listed:
+            del cached.members[member.key]
             self._member_count -= 1
-        else:
-            cached.unlisted = max(cached.unlisted - 1, 0)
-            if moved:
-                return False
+        elif cached.unlisted:
+            cached.unlisted -= 1
 
+        if moved and not is_listed:
+            return False
         if not moved:
-            self.release_member(realm, name, member.key)
-        if self._has_migrated(node, realm, name, member.key):
-            return False
-        if moved and is_outdated:
-            # No ``joined`` will follow, so report this as an ordinary departure.
-            self._emit_event(kinds.LEFT, realm, name, member)
-            return False
-        return True
+            self.record_departure(realm, message.name, member)
+        return not self._has_migrated(node, realm, message.name, member.key)
 
     # --- held members ---------------------------------------------------------------------------------------------
 
     def hold_member(self, realm: str, name: str, member: Member) -> bool:
-        """Keep a member that no node lists at the moment. Return False if the cache cannot take it."""
+        """Keep a member that no node lists now. Return False if it has left, or the cache cannot take it."""
+        if (realm, name, member.key, member.since) in self._departed:
+            return False
         if not self.is_watched(realm, name) or self._member_count >= self._members_max:
             return False
         member = with_encoded_info(member)
@@ -184,12 +172,22 @@ class RemotePresence:
         self._wheel.call_later(HOLD_S, partial(self._end_hold, realm, name, member))
         return True
 
-    def release_member(self, realm: str, name: str, key: str) -> None:
-        """Stop holding a member without an event, and do not hold it when a node reports its earlier move."""
-        self._pop_held_member(realm, name, key)
-        for cached in self._cache.get((realm, name), {}).values():
-            if key in cached.members:
-                cached.outdated.add(key)
+    def release_member(self, realm: str, name: str, key: str) -> Member | None:
+        """Stop holding a member without an event. Return it if it was held."""
+        held = self._cache.get((realm, name), {}).get(HELD)
+        if held is None or key not in held.members:
+            return None
+        self._member_count -= 1
+        return held.members.pop(key)
+
+    def record_departure(self, realm: str, name: str, member: Member) -> None:
+        """Record that a member has really left, so that a late report of its earlier move does not start a hold."""
+        self.release_member(realm, name, member.key)
+        membership = (realm, name, member.key, member.since)
+        is_new = membership not in self._departed
+        if is_new and self.is_watched(realm, name) and len(self._departed) < self._members_max:
+            self._departed.add(membership)
+            self._wheel.call_later(HOLD_S, partial(self._departed.remove, membership))
 
     def end_holds(self, realm: str, name: str) -> None:
         """Report that the held members of a channel have left."""
@@ -202,12 +200,12 @@ class RemotePresence:
         held = self._cache.get((realm, name), {}).get(HELD)
         # If the member has been released and held again, a later timer ends that hold.
         if held is not None and held.members.get(member.key) is member:
-            self._pop_held_member(realm, name, member.key)
+            self.release_member(realm, name, member.key)
             self._emit_event(kinds.LEFT, realm, name, member)
 
     def _confirm_held_member(self, realm: str, name: str, member: Member) -> bool:
         """Stop holding a member that a node has listed, and report how it has changed. Return whether it was held."""
-        held = self._pop_held_member(realm, name, member.key)
+        held = self.release_member(realm, name, member.key)
         if held is None:
             return False
         if held.since != member.since:
@@ -216,13 +214,6 @@ class RemotePresence:
         elif not member._has_same_info(held):
             self._emit_event(kinds.UPDATED, realm, name, member)
         return True
-
-    def _pop_held_member(self, realm: str, name: str, key: str) -> Member | None:
-        held = self._cache.get((realm, name), {}).get(HELD)
-        if held is None or key not in held.members:
-            return None
-        self._member_count -= 1
-        return held.members.pop(key)
 
     # --- member lists ---------------------------------------------------------------------------------------------
 

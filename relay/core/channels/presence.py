@@ -354,6 +354,8 @@ class Presence:
         if realm is not None and notify_local:
             self.notify_watchers(realm, event, session)
         if hub.remote_nodes is not None:
+            if kind == kinds.LEFT:
+                hub.remote_nodes.record_departure(session.realm.name, name, member)
             hub.remote_nodes.send_message(session.realm.name, Target(WATCHERS), event, None, None)
 
         if hub.on_lifecycle_event is not None and kind != kinds.UPDATED:

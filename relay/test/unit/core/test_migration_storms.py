@@ -217,8 +217,8 @@ class UnheldMemberTests(RaceTestCase):
         self.all.settle(0.5)
         self.eve.receive()
 
-    def move(self):
-        connection = send_resume(self.ann, 2)
+    def move(self, to=2):
+        connection = send_resume(self.ann, to)
         self.all.settle(3)
         self.assertEqual(self.resumed(connection), [True])
         return connection
@@ -232,6 +232,28 @@ class UnheldMemberTests(RaceTestCase):
         release()
         self.all.settle(0.2)
         self.assertEqual(presence_events(self.eve), ["left old"])
+
+    def test_member_returns_and_leaves_before_the_new_node_reports_anything(self):
+        self.watch("room.a")
+        release = self.stall_link(2, 3)
+        self.move()
+        self.move(to=1).send(kinds.UNSUBSCRIBE, "room.a")
+        self.all.settle(0.2)
+
+        release()
+        self.all.settle(0.2)
+        self.assertEqual(presence_events(self.eve)[-1], "left old")
+
+    def test_member_leaves_the_watchers_node_before_the_first_move_is_reported(self):
+        self.watch("room.a")
+        release = self.stall_link(1, 3)
+        self.move()
+        self.move(to=3).send(kinds.UNSUBSCRIBE, "room.a")
+        self.all.settle(0.2)
+
+        release()
+        self.all.settle(0.2)
+        self.assertEqual(self.all.cores[3].hub.remote_nodes.cached_members("default", "room.a"), [])
 
     def test_member_of_a_vacated_channel_leaves_and_joins(self):
         self.watch("room.*")
