@@ -43,7 +43,7 @@ def issue_login_cookie(pending: PendingConnection, spec: DialectSpec, headers: H
     if cookie is None or spec.protocol != WAMP or not passes_origin_check(headers, listener.origins_with_credentials):
         return ""
 
-    pending.issued_cookie = secrets.token_hex(24)
+    pending.issued_cookie = f"{secrets.token_hex(24)}.{cookie.name}"  # It is valid only under this name.
     cookie_header = b"; ".join(value for name, value in headers if name.lower() == b"cookie")
     pending.listener_context.on_cookie_issued(listener.label, cookie, cookie_header, pending.issued_cookie)
     attributes = [f"Max-Age={math.ceil(cookie.lifetime_s)}", "Path=/", "HttpOnly", f"SameSite={cookie.same_site}"]

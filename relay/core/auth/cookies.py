@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from relay.wire.handshake import Hello, WampHello
 
 NAME: Final = "cookie"
-DEFAULT_NAME: Final = "cbtid"
 TOKEN_PREFIX: Final = "cookie:"
 LOOK_UP: Final = "cookies.look_up"
 FORGET: Final = "cookies.forget"
@@ -120,7 +119,7 @@ class CookieLogins:
         settings = self._settings_for(peer)
         if settings is None or identity.is_from_cookie:
             return False
-        return self._identities.get(_key_of(_issued_cookie(peer), peer.listener, settings)) is identity
+        return self._identities.get(_key_of(_issued_cookie(peer), peer.listener)) is identity
 
     def cookie_replaced(self, listener: str, settings: LoginCookie, cookie_header: bytes, new_cookie: str) -> None:
         """Let a cookie that has just been issued stand for the one in the request's header, if there is one."""
@@ -130,8 +129,8 @@ class CookieLogins:
         if len(self._previous_keys) >= COOKIES_MAX:
             del self._previous_keys[next(iter(self._previous_keys))]
         expires_at = self._hub.unix_time() + settings.lifetime_s
-        replaced = _Replaced(_key_of(previous, listener, settings), expires_at)
-        self._previous_keys[_key_of(new_cookie, listener, settings)] = replaced
+        replaced = _Replaced(_key_of(previous, listener), expires_at)
+        self._previous_keys[_key_of(new_cookie, listener)] = replaced
 
     def log_out(self, session: Session) -> None:
         """Revoke the login of a session that has asked for it, and close the other sessions of that login."""
@@ -207,8 +206,8 @@ class CookieLogins:
         if not cookie:
             return None
         forget_count = self._forget_count
-        new_key = _key_of(_issued_cookie(peer), peer.listener, settings)
-        identity = await self._find_login(_key_of(cookie, peer.listener, settings), new_key)
+        new_key = _key_of(_issued_cookie(peer), peer.listener)
+        identity = await self._find_login(_key_of(cookie, peer.listener), new_key)
         if identity is None:
             return None
         if self._forget_count != forget_count:
@@ -262,7 +261,7 @@ class CookieLogins:
         cookie = _issued_cookie(peer)
         if not cookie:
             return identity
-        key = _key_of(cookie, peer.listener, settings)
+        key = _key_of(cookie, peer.listener)
         if identity.user:  # Whoever has logged in now, the previous user must not come back.
             self._previous_keys.pop(key, None)
         if not identity.is_from_cookie:
@@ -354,19 +353,19 @@ def _issued_cookie(peer: IPeer) -> str:
 
 
 def _find_cookie(header: bytes, name: str) -> str:
-    """Return the value of a cookie in a Cookie header, or ""."""
+    """Return the value of a login cookie in a Cookie header, or "".
+
+    A value ends with the name under which it was issued, and is valid only under that name. Under a former name, it is
+    forwarded like any other cookie, so others may know it. The values that nodes of version 0.5 issue have no name.
+    """
     for cookie in header.decode("latin-1").split(";"):
         cookie_name, _, value = cookie.strip().partition("=")
         if cookie_name == name:
-            return value
+            _, _, issued_name = value.partition(".")
+            return value if issued_name in (name, "") else ""
     return ""
 
 
-def _key_of(cookie: str, listener: str, settings: LoginCookie) -> str:
-    """Return the key of a cookie on the client's listener. It does not reveal the cookie to other processes.
-
-    A value is valid only under the name with which it was issued. Under a former name, it is forwarded like any other
-    cookie. The default name is left out, so that the key stays the one that nodes of version 0.5 use.
-    """
-    parts = (listener, cookie) if settings.name == DEFAULT_NAME else (listener, settings.name, cookie)
-    return hashlib.sha256(repr(parts).encode()).hexdigest()
+def _key_of(cookie: str, listener: str) -> str:
+    """Return the key of a cookie on the client's listener. It does not reveal the cookie to other processes."""
+    return hashlib.sha256(repr((listener, cookie)).encode()).hexdigest()

@@ -180,3 +180,9 @@ class EndedLoginTests(WampLoginCase):
         self.reload_listener(cookie={"name": "login"})
         self.assertIsNone(self.log_in("cookie", cookie=self.ann.cookie.replace("cbtid=", "login=")))
         self.assertIsNotNone(self.come_back(self.log_in("ticket", "ann", "right")))
+
+    def test_name_in_a_value_cannot_be_changed_or_removed(self):
+        self.reload_listener(cookie={"name": "login"})
+        renamed = self.ann.cookie.replace("cbtid", "login")
+        for cookie in (renamed, renamed.removesuffix(".login")):
+            self.assertIsNone(self.log_in("cookie", cookie=cookie), cookie)
