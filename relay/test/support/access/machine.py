@@ -28,6 +28,7 @@ from relay.test.support.access.clients import (
 from relay.test.support.access.comparison import Comparison, serial_numbers
 from relay.test.support.access.model import CHANNELS, PATTERNS, REALMS, USERS, Credential, Model, Session, is_pattern
 from relay.test.support.access.nodes import last_value
+from relay.test.support.polling import wait_until
 
 MAIN_PROTOCOLS = (RelayClient, MqttClient, WampClient, CentrifugeClient)
 PROTOCOLS = (*MAIN_PROTOCOLS, TeleportClient, CableClient, JanusClient)
@@ -355,6 +356,9 @@ class AccessMachine(Comparison):
         self.note(actor, "disconnect")
         actor.client.disconnect()
         actor.is_connected = False
+        if isinstance(actor.client, MqttClient):
+            # Until the node notices, messages count as in flight, and the next login is not asked about those.
+            wait_until(lambda: not self.nodes.is_connected(actor.client.name), "the node to notice the disconnect")
 
     @precondition(resumable)
     @rule(node=draw.numbers, permissions=st.none() | draw.permissions)

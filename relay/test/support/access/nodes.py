@@ -175,6 +175,10 @@ class Nodes:
         assert status == 200, (operation, response)
         return response
 
+    def is_connected(self, device):
+        """Return whether any node has a connection for the device."""
+        return bool(self.operate("session.list", device=device, state="connected").get("sessions"))
+
     def log_out(self, realm, user):
         self.operate("token.revoke", realm, user=user, issuer_time_us=time.time_ns() // 1000)
 
