@@ -51,6 +51,10 @@ class ListenerSettings(Protocol):
     protocol_settings: dict[str, Any]
     """The current settings of each protocol plugin, as its ``Integration.settings_type``, keyed by protocol name."""
 
+    @property
+    def has_hooks(self) -> bool:
+        """Whether a plugin, an HTTP hook or an authorizer can delay a subscription."""
+
     def random_bytes(self, size: int) -> bytes:
         """Return ``size`` cryptographically random bytes."""
 

@@ -381,7 +381,7 @@ class MqttProtocol(DialectProtocol):
 _HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {
     Ack: MqttProtocol._handle_ack,
     Ping: MqttProtocol._handle_ping,
-    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity),
+    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity, has_hooks=mqtt.setting.has_hooks),
     Unsubscribe: lambda mqtt, packet: mqtt._requests.unsubscribe(packet),
     Disconnect: MqttProtocol._handle_disconnect,
     Connect: MqttProtocol._reject_second_connect,

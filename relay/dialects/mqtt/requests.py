@@ -39,13 +39,14 @@ RETAINED_OPTIONS: Final = b'{"retained":true}'
 class PendingAck:
     """A SUBACK or UNSUBACK being assembled: its reason ``codes``, and the number of responses still ``missing``."""
 
-    __slots__ = ("codes", "first", "id", "missing", "undecided")
+    __slots__ = ("awaits_every_part", "codes", "first", "id", "missing", "undecided")
 
     def __init__(self, first: int, packet_id: int) -> None:
         self.first = first
         self.id = packet_id
         self.codes: list[int] = []
         self.missing = 0
+        self.awaits_every_part = False
         self.undecided: dict[int, int] = {}
         """For each filter that is not yet accepted or refused, by index, the number of its unanswered requests."""
 
@@ -113,15 +114,19 @@ class SubscribeHandler:
         self._last_accepted: dict[str, MqttSubscription | None] = {}
         """For each filter that is being decided, the subscription to go back to if it is refused."""
 
-    def subscribe(self, packet: Subscribe, identity: Any) -> Iterator[Message]:
+    def subscribe(self, packet: Subscribe, identity: Any, *, has_hooks: bool = False) -> Iterator[Message]:
         """Yield the requests for a SUBSCRIBE packet. Raises ``MqttProtocolError`` for invalid options.
 
-        ``identity`` is the client's identity, or None if it has not been authenticated yet.
+        Args:
+            identity: The client's identity, or None if it has not been authenticated yet.
+            has_hooks: Whether a hook or authorizer can delay a request. SUBACK then waits for every part of a narrowed
+                filter, whose messages would otherwise be missed. That lets retained messages overtake it.
         """
         self.output.changed()
         ack = PendingAck(SUBACK, packet.id)
         requests = list(self._subscribe_requests(packet, ack, identity))
-        ack.missing = len(ack.undecided)
+        ack.awaits_every_part = has_hooks
+        ack.missing = sum(ack.undecided.values()) if has_hooks else len(ack.undecided)
         if not ack.missing:
             self._send_ack(ack)
 
@@ -131,13 +136,15 @@ class SubscribeHandler:
                 if packet.token:
                     body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
                 yield self._build_request(kinds.SUBSCRIBE, request, request.subscription is not None, body)
+            elif request.subscription is not None and has_hooks:
+                self._count_response(ack)  # Its filter has already failed, so the request is not made.
 
     def _subscribe_requests(self, packet: Subscribe, ack: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
 
         A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
         decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied. A filter
-        that was narrowed to the client's permissions has no main pattern, and is accepted with the first that succeeds.
+        that was narrowed to the client's permissions has no main pattern, and is accepted if any succeeds.
         """
         for index, request in enumerate(packet.requests):
             try:
@@ -200,11 +207,14 @@ class SubscribeHandler:
         if pending is None:
             return
 
-        ack = pending.ack
         if pending.subscription is not None:
-            if not self._decide_filter(pending, reply):
+            if self._decide_filter(pending, reply):
+                self._settle_subscription(pending.subscription, is_accepted=reply.kind != kinds.ERROR)
+            elif not pending.ack.awaits_every_part:
                 return
-            self._settle_subscription(pending.subscription, is_accepted=reply.kind != kinds.ERROR)
+        self._count_response(pending.ack)
+
+    def _count_response(self, ack: PendingAck) -> None:
         ack.missing -= 1
         if not ack.missing:
             self._send_ack(ack)

@@ -1,8 +1,8 @@
-"""Tests repeated MQTT subscriptions to one filter, of which some are refused."""
+"""Tests MQTT subscriptions that wait for a hook, which refuses some of them."""
 
 from relay.test.support.fixtures.channel_access import ChannelAccessCase
 from relay.test.support.fixtures.credentials import token
-from relay.test.support.fixtures.mqtt import UNSUBACK, V5, MqttNode, subscribe, unsubscribe
+from relay.test.support.fixtures.mqtt import SUBACK, UNSUBACK, V5, MqttNode, subscribe, unsubscribe
 from relay.wire import kinds
 
 TOPIC = "private/1"
@@ -47,3 +47,24 @@ class ResubscribeTests(ChannelAccessCase):
     def test_two_refusals_leave_no_subscription(self):
         self.subscribe(403, 403)
         self.assertEqual(self.client.exchange(unsubscribe(9, TOPIC, level=V5)), [(UNSUBACK, 9, NO_SUBSCRIPTION)])
+
+
+class NarrowedFilterTests(ChannelAccessCase):
+    """Ann subscribes to ``#``, of which she may read one channel at once and one with the hook's approval."""
+
+    def setUp(self):
+        super().setUp()
+        password = token("ann", {"subscribe": ["news", "private.1"]}).encode()
+        self.client = MqttNode(core=self.core).connected(level=V5, password=password)
+        self.client.send_raw(subscribe(1, "#", options=1, level=V5))
+        self.core.store()
+
+    def test_acknowledgement_waits_for_every_part(self):
+        self.assertEqual(self.client.receive(), [])
+        self.node.respond(200)
+        self.core.store()
+        self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+
+    def test_refused_part_does_not_fail_the_filter(self):
+        self.node.respond(403)
+        self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
