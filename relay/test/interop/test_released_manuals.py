@@ -14,7 +14,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.doc_samples import with_ports
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, ACL_0_6, LOGIN
 from relay.test.support.paths import DATA, ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
@@ -255,3 +255,32 @@ class Release5Tests(Release4Tests):
 
     def test_init_file_of_a_cluster_is_valid(self):
         self.output_of("relay", "config", "check", self.save_sample("cluster.yaml"))
+
+
+class Release6Tests(Release5Tests):
+    release = 6
+    acl = ACL_0_6
+
+    def test_python_keys(self):
+        self.start_without_configuration()
+        self.assertEqual(self.run_sample("keys.py"), "80\nno other process is in this block\n")
+
+    def test_plugin_of_the_readme(self):
+        self.save_sample("greeter.py")
+        self.node.config["handlers"] = {"plugins": ["greeter:Greeter"]}
+        self.node.start()
+        self.assertIn("Hello, Ann!", self.output_of("relay", "call", "lobby.greet", "Ann"))
+
+    def test_singleton_task(self):
+        self.save_sample("reports.py")
+        self.node.config["handlers"] = {"plugins": ["reports:Reports"]}
+        self.node.config["channels"] = [{"pattern": "reports", "history": {}}]
+        self.node.start()
+        self.node.wait_until(lambda: "all is well" in self.output_of("relay", "history", "reports"))
+
+    def test_component(self):
+        self.save_sample("backend.py")
+        self.node.config["components"] = [{"classname": "backend:Backend", "extra": {"greeting": "Hello"}}]
+        self.node.start()
+        command = ["relay", "call", "com.example.greet", '"Ann"', "--codec", "json"]
+        self.node.wait_until(lambda: "Hello, Ann" in self.run_command(*command).stdout)

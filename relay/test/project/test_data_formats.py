@@ -355,6 +355,16 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual(states, [(offsets["failed"], "retrying"), (offsets["with_key"], "waiting")])
         self.assertEqual(withdrawn["outcome"], "cancelled")
 
+    async def check_key_group_document_and_error(self):
+        """A key group keeps its key, application configuration its document, and a failed job its last error."""
+        async with await aio.connect(self.nodes[0].tcp, user="ops", password=PASSWORD) as ops:
+            key = (await ops.pull("$keys.orders.get", {"key": "state/17"})).value
+            document = await ops.config.get("prices", dict[str, int])
+            jobs = (await ops.pull("$admin.queue.jobs", {"queue": "reports"})).value["jobs"]
+        self.assertEqual(key, self.written["grouped_key"])
+        self.assertEqual(document.value, {"coffee": 3})
+        self.assertEqual(jobs[0]["last_error"], "no printer")
+
     async def check_membership(self):
         """The server still subscribes the user."""
         async with await aio.connect(self.nodes[0].tcp, token=token("valid", "member")) as member:
@@ -621,3 +631,41 @@ class Format5RedisStoreTests(Format4RedisStoreTests):
     async def check_state(self):
         await super().check_state()
         await self.check_changed_jobs()
+
+
+class Format6NodeTests(Format5NodeTests):
+    """A node without a cluster, written by version 0.6."""
+
+    archive = DATA / "format6" / "node.tar.xz"
+    record = DATA / "format6" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_key_group_document_and_error()
+
+
+class Format6ClusterTests(Format5ClusterTests):
+    """A cluster of three nodes, written by version 0.6."""
+
+    archive = DATA / "format6" / "cluster.tar.xz"
+    record = DATA / "format6" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_key_group_document_and_error()
+
+
+class Format6RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 0.6."""
+
+    record = DATA / "format6" / "redis.json"
+
+
+class Format6RedisStoreTests(Format5RedisStoreTests):
+    """All state in Redis, written by version 0.6."""
+
+    record = DATA / "format6" / "redis_store.json"
+
+    async def check_state(self):
+        await super().check_state()
+        await self.check_key_group_document_and_error()

@@ -183,6 +183,12 @@ class Record5Tests(Record2Tests):
     record = "public5.json"
 
 
+class Record6Tests(Record2Tests):
+    """The names of version 0.6."""
+
+    record = "public6.json"
+
+
 class RecorderTests(SynchronousTestCase):
     """What the next release's record will contain."""
 

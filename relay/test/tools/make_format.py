@@ -73,7 +73,13 @@ Written = dict[str, Any]
 def configuration(webhook: int, password: str) -> Written:
     """Return settings that make the node store everything it can."""
     history = {"kind": "durable"}
-    operator = {"call": ["$admin.**", "$raft.**"], "enqueue": ["reports"], "consume": ["reports"]}
+    operator = {
+        "call": ["$admin.**", "$raft.**", "$keys.orders.**", "$config.**"],
+        "publish": ["config.**"],
+        "subscribe": ["config.**"],
+        "enqueue": ["reports"],
+        "consume": ["reports"],
+    }
     return {
         "auth": {
             "static": [
@@ -86,6 +92,7 @@ def configuration(webhook: int, password: str) -> Written:
             "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "leeway_s": 60}],
         },
         "files": {"free_bytes_min": 0},
+        "key_groups": [{"name": "orders"}],
         "channels": [
             {"pattern": "short", "history": {**history, "messages_max": 3}},
             {"pattern": "rooms.**", "history": history},
@@ -201,6 +208,14 @@ async def keys(node: NodeProcess) -> list[Written]:
         return (await ops.pull("$raft.range", {"prefix": ""})).value["pairs"]
 
 
+async def key_group_and_document(node: NodeProcess) -> Written:
+    """Store a key in a key group and a document of application configuration, and return the key."""
+    async with await aio.connect(node.tcp, user="ops", password=PASSWORD) as ops:
+        await ops.config.put("prices", "coffee: 3", format="yaml")
+        await ops.key_group("orders").put("state/17", "closed")
+        return (await ops.pull("$keys.orders.get", {"key": "state/17"})).value
+
+
 def mqtt(node: NodeProcess, client: str, level: int = V3, **options: Any) -> MqttSocket:
     """Connect an MQTT client as the user ann."""
     return MqttSocket(node.stream, client, level, user="ann", password=PASSWORD.encode(), **options)
@@ -261,6 +276,7 @@ async def first_run(first: NodeProcess, last: NodeProcess) -> Written:
     """Store everything that precedes the graceful stop. Without a cluster, both arguments are the same node."""
     async with await aio.connect(first.tcp, user="ann", password=PASSWORD) as ann:
         found = {"node": ann.welcome.node, "channels": await channels(ann)}
+        found["grouped_key"] = await key_group_and_document(first)
         if "cluster" in first.config:
             found["cluster"] = await cluster(ann)
     if "cluster" not in first.config:
