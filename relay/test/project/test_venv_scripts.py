@@ -1,0 +1,86 @@
+"""``bin/run`` and ``bin/test`` cope with a ``.venv`` that is unfinished, or that the user has made."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.paths import ROOT
+
+INSTALLING = "pip install was called"
+
+# The real venv module runs, but not ensurepip, which takes seconds. Without python3-venv, Debian fails at that step.
+PYTHON = f"""\
+#!/bin/sh
+[ "$1 $2" = "-m venv" ] || exec "{sys.executable}" "$@"
+"{sys.executable}" -m venv --without-pip "$3"
+exit "$VENV_STATUS"
+"""
+ENSUREPIP = f"""\
+import pathlib, sysconfig
+pip = pathlib.Path(sysconfig.get_path("purelib"), "pip.py")
+pip.write_text("if __name__ == '__main__': raise SystemExit('{INSTALLING}')")
+"""
+
+
+class ScriptTests:
+    script = ""
+
+    def setUp(self):
+        self.clone = Path(tempfile.mkdtemp(prefix="relay-venv-"))
+        self.addCleanup(shutil.rmtree, self.clone)
+        shutil.copytree(ROOT / "bin", self.clone / "bin")
+        for name in ("pyproject.toml", "setup.py", "relay/wire/a.c", "relay/core/fastpath/a.c", "relay/reactor/a.c"):
+            self.write(name, "")
+        self.write("python", PYTHON).chmod(0o755)
+        self.write("ensurepip.py", ENSUREPIP)
+
+    def write(self, name, text):
+        path = self.clone / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+        return path
+
+    def run_script(self, venv_status=0):
+        variables = {"PYTHON": str(self.clone / "python"), "VENV_STATUS": str(venv_status), "TMPDIR": str(self.clone)}
+        result = subprocess.run(
+            [self.clone / "bin" / self.script], env=os.environ | variables, capture_output=True, text=True, timeout=120
+        )
+        return result.stdout + result.stderr
+
+    def make_venv_without_pip(self):
+        subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.clone / ".venv"], check=True)
+
+    def test_failed_creation_is_finished_by_the_next_run(self):
+        self.assertIn("install python3-venv", self.run_script(venv_status=1))
+        output = self.run_script()
+        self.assertIn("creating .venv", output)
+        self.assertIn(INSTALLING, output)
+
+    def test_users_environment_gets_pip_and_is_not_created_again(self):
+        self.make_venv_without_pip()
+        output = self.run_script()
+        self.assertNotIn("creating .venv", output)
+        self.assertIn(INSTALLING, output)
+
+    def test_environment_that_cannot_get_pip_names_the_remedy(self):
+        self.make_venv_without_pip()
+        self.write("ensurepip.py", "raise SystemExit(1)")
+        self.assertIn("uv pip install pip", self.run_script())
+
+    def test_users_files_survive_a_failed_creation(self):
+        package = self.write(".venv/lib/mine.py", "")
+        self.run_script(venv_status=1)
+        self.assertTrue(package.exists())
+
+
+class RunTests(ScriptTests, SynchronousTestCase):
+    script = "run"
+
+
+class TestCommandTests(ScriptTests, SynchronousTestCase):
+    script = "test"
