@@ -37,12 +37,12 @@ from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from relay.errors import ConfigError, Refused, RelayError
+from relay.hosting.call_timing import CallTimer
+from relay.hosting.error_log import ErrorKind, ErrorLog
+from relay.hosting.plugin_runner import EAGER, PluginRunner, asyncio_advice, runner_for
+from relay.hosting.start_gate import NO_GATES, StartGate, StartGates
 from relay.interfaces import INode, IPeer
-from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
-from relay.util.error_log import ErrorKind, ErrorLog
-from relay.util.plugin_runner import EAGER, PluginRunner, asyncio_advice, runner_for
-from relay.util.start_gate import NO_GATES, StartGate, StartGates
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import matches

@@ -50,13 +50,13 @@ from relay.app.settings import Secret as Secret
 from relay.app.tasks import singleton as singleton
 from relay.config import Handlers
 from relay.errors import Cancelled, ConfigError, InternalError, NoProvider, RelayError, Unavailable
+from relay.hosting.call_timing import CallTimer
+from relay.hosting.error_log import ErrorKind, ErrorLog
+from relay.hosting.plugin_runner import EAGER, PluginRunner, runner_for
+from relay.hosting.plugin_runner import use_asyncio as use_asyncio
+from relay.hosting.start_gate import NO_GATES, StartGate, StartGates
 from relay.interfaces import IDirectProvider, ILocalProvider, INode, IResponder
-from relay.util.call_timing import CallTimer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
-from relay.util.error_log import ErrorKind, ErrorLog
-from relay.util.plugin_runner import EAGER, PluginRunner, runner_for
-from relay.util.plugin_runner import use_asyncio as use_asyncio
-from relay.util.start_gate import NO_GATES, StartGate, StartGates
 from relay.wire import kinds
 from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
 from relay.wire.message import Message

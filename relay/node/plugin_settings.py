@@ -11,11 +11,11 @@ from twisted.logger import Logger
 
 from relay.app.settings import PluginSettings, change_listeners
 from relay.config import Config
+from relay.hosting.error_log import ErrorKind, ErrorLog
+from relay.hosting.plugin_runner import PluginRunner, asyncio_advice, runner_for
 from relay.node.application_secrets import SecretMasker
 from relay.node.checks.plugin_settings import convert_settings, declaration_of
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
-from relay.util.error_log import ErrorKind, ErrorLog
-from relay.util.plugin_runner import PluginRunner, asyncio_advice, runner_for
 
 log = Logger()
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 from twisted.logger import Logger
 
-from relay.util.error_log import ErrorEntry, ErrorKind, ErrorLog
+from relay.hosting.error_log import ErrorEntry, ErrorKind, ErrorLog
 
 log = Logger()
 

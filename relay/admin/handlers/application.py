@@ -20,7 +20,7 @@ from relay.admin.schema.application import (
     PartShown,
 )
 from relay.core.authorization import is_allowed
-from relay.util.error_log import ErrorEntry, ErrorLog
+from relay.hosting.error_log import ErrorEntry, ErrorLog
 
 
 class ApplicationOperations:

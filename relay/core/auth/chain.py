@@ -54,13 +54,13 @@ from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated, Unavailable
+from relay.hosting.error_log import ErrorKind, ErrorLog
+from relay.hosting.plugin_runner import asyncio_advice, runner_for, uses_asyncio
+from relay.hosting.start_gate import NO_GATES, StartGate, StartGates
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
-from relay.util.error_log import ErrorKind, ErrorLog
 from relay.util.log_throttle import LogThrottle
-from relay.util.plugin_runner import asyncio_advice, runner_for, uses_asyncio
 from relay.util.reactor_interface import IReactor
-from relay.util.start_gate import NO_GATES, StartGate, StartGates
 from relay.wire._http_hooks import HookFormat
 from relay.wire.handshake import Hello
 

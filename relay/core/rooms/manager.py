@@ -21,8 +21,8 @@ from relay.core.rooms.matchmaking import Matchmaker
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment
 from relay.core.rooms.transport import RoomTransport
+from relay.hosting.call_timing import CallTimer
 from relay.interfaces import IConnectableNode, IRooms
-from relay.util.call_timing import CallTimer
 from relay.util.coroutines import shield
 from relay.util.node_ids import NodeMask
 from relay.wire import internode, rooms

@@ -15,6 +15,7 @@ from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.source_overlap import source_overlaps
 from relay.errors import ConfigError, RelayError
+from relay.hosting.plugin_runner import CLEANUP_S_MAX
 from relay.interfaces.problems import Problem
 from relay.node.checks.config_sources import code_overlaps
 from relay.node.config_sources.directory import MARKER, DirectorySource
@@ -26,7 +27,6 @@ from relay.node.data_layout import has_other_nodes
 from relay.node.service import NodeService, NodeServices
 from relay.node.singletons.elections import StrictElections
 from relay.util.log_throttle import LogThrottle
-from relay.util.plugin_runner import CLEANUP_S_MAX
 
 DIRECTORY_POLL_S: Final = 1.0
 SETTLE_S: Final = 0.2

@@ -19,13 +19,13 @@ from relay.config.auth import Permit
 from relay.config.components import TRUSTED_ROLE, Component
 from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
 from relay.errors import ConfigError
+from relay.hosting.error_log import ErrorKind
 from relay.node.admission import AdmissionService
 from relay.node.checks.components import find_component_role
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.in_process.component_session import ComponentConnection, import_component
 from relay.node.service import NodeService, NodeServices, wait_while
-from relay.util.error_log import ErrorKind
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IDelayedCall

@@ -18,13 +18,13 @@ from relay.client.transports.adapter import TransportAdapter
 from relay.client.tx import TwistedRuntime, _StreamProtocol
 from relay.core.sessions.in_process import IN_PROCESS
 from relay.dialects.relay_v1 import BinaryStream
+from relay.hosting.error_log import ErrorKind, ErrorLog, describe_exception
 from relay.protocols.in_process import connect_in_process
-from relay.util.error_log import ErrorKind, ErrorLog, describe_exception
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity
     from relay.core.sessions.admission import ConnectionAdmission
-    from relay.util.plugin_runner import PluginRunner
+    from relay.hosting.plugin_runner import PluginRunner
     from relay.util.reactor_interface import IReactor
 
 ADDRESS: Final = Address(IN_PROCESS, "", 0, "")

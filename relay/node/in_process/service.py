@@ -21,11 +21,11 @@ from twisted.logger import Logger
 from relay.config.auth import Permit
 from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
 from relay.errors import ConfigError, LimitExceeded, Unavailable
+from relay.hosting.plugin_runner import current_runner
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.service import NodeService, NodeServices
-from relay.util.plugin_runner import current_runner
 
 if TYPE_CHECKING:
     from relay.client.api import Client

@@ -24,10 +24,10 @@ from relay.client.options import ClientOptions
 from relay.client.runtime import OneShotEvent
 from relay.client.tx import TwistedRuntime
 from relay.errors import RelayError
+from relay.hosting.error_log import ErrorKind, ErrorLog, describe_exception
+from relay.hosting.plugin_runner import CLEANUP_S_MAX, asyncio_advice, runner_for
 from relay.node.singletons.elections import Elections
 from relay.util.backoff import Backoff
-from relay.util.error_log import ErrorKind, ErrorLog, describe_exception
-from relay.util.plugin_runner import CLEANUP_S_MAX, asyncio_advice, runner_for
 from relay.util.reactor_interface import IReactor
 from relay.wire.names import to_segment
 

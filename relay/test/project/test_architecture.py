@@ -47,6 +47,7 @@ LAYERS = {
     "relay.util.backoff": 1,
     "relay.util.node_ids": 1,
     "relay.util": 2,
+    "relay.hosting": 2,
     "relay.core": 3,
     "relay.app": 3,
     "relay.hooks": 3,

@@ -15,10 +15,10 @@ from relay.config import Auth, Handlers
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import ApplicationError, Cancelled, ConfigError, Denied, InternalError, Unauthenticated, Unavailable
 from relay.hooks import Hooks
+from relay.hosting.plugin_runner import CLEANUP_S_MAX, EAGER, current_runner, runner_for, uses_asyncio
 from relay.test.support.asyncio_clock import LoopClock
 from relay.test.support.fakes_app import FakePeer, identity
 from relay.test.support.fixtures.app import AppTestCase
-from relay.util.plugin_runner import CLEANUP_S_MAX, EAGER, current_runner, runner_for, uses_asyncio
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 from relay.wire.message import Message

@@ -4,11 +4,11 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
 from relay.app import use_asyncio
 from relay.errors import AuthUnavailable, Unavailable
+from relay.hosting.start_gate import HOLD_S_MAX
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.test.support.fakes_app import FakePeer
 from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
-from relay.util.start_gate import HOLD_S_MAX
 from relay.wire.handshake import Hello
 
 

@@ -13,11 +13,11 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.errors import ConfigError
-from relay.util import asyncio_tasks
+from relay.hosting import asyncio_tasks
 from relay.util.coroutines import run_eagerly
 
 if TYPE_CHECKING:
-    from relay.util.call_timing import CallTimer
+    from relay.hosting.call_timing import CallTimer
 
 T = TypeVar("T")
 PluginClass = TypeVar("PluginClass", bound=type)

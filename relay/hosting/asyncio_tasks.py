@@ -21,7 +21,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 if TYPE_CHECKING:
-    from relay.util.call_timing import CallTimer
+    from relay.hosting.call_timing import CallTimer
 
 T = TypeVar("T")
 

@@ -23,8 +23,8 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.hosting.plugin_runner import asyncio_advice
 from relay.util.log_throttle import LogThrottle
-from relay.util.plugin_runner import asyncio_advice
 
 WATCH_S_MIN: Final = 0.01
 

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from relay.errors import Unavailable
-from relay.util.plugin_runner import uses_asyncio
+from relay.hosting.plugin_runner import uses_asyncio
 
 HOLD_S_MAX: Final = 10.0
 

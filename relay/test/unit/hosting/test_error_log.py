@@ -7,8 +7,8 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.util import error_log
-from relay.util.error_log import ErrorKind, ErrorLog
+from relay.hosting import error_log
+from relay.hosting.error_log import ErrorKind, ErrorLog
 
 
 def raised(error):
