@@ -44,6 +44,7 @@ from relay.util import platforms
 from relay.util.client_tls import TlsContext
 from relay.util.dialer import dialer_for
 from relay.util.monotonic_clock import make_steady
+from relay.util.name_resolution import resolver_for
 from relay.util.reactor_interface import IReactor
 
 __all__ = ["Client", "ClientOptions", "connect"]
@@ -242,7 +243,7 @@ class TwistedRuntime:
 
     async def resolve(self, host: str) -> list[str]:
         receiver = _AddressReceiver()
-        self._reactor.nameResolver.resolveHostName(receiver, host, transportSemantics="UDP")
+        resolver_for(self._reactor).resolveHostName(receiver, host, transportSemantics="UDP")
         try:
             return in_turn(await receiver.result)
         except DNSLookupError as error:
@@ -278,7 +279,7 @@ class TwistedRuntime:
             ip = address.at
             if not ip:
                 receiver = _AddressReceiver()
-                self._reactor.nameResolver.resolveHostName(
+                resolver_for(self._reactor).resolveHostName(
                     receiver, address.host, address.port, transportSemantics="UDP"
                 )
                 ips = in_turn(await receiver.result)

@@ -23,6 +23,7 @@ ProblemKind = Literal[
     "postgres",
     "redis",
     "removed",
+    "threads",
 ]
 """The kinds of problem. They are used as metric labels and in alert rules, so they must not be renamed."""
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)

@@ -11,6 +11,7 @@ Modules:
     storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     command_line: Applies the options that override the configuration.
+    threads: The service that looks after relay's own thread pools.
     charts: The service that keeps the past of the console's charts.
     _outages: Finds unreachable Raft members and interrupted bridges, for ``health``.
     portal: Authenticates clients with a ``twisted.cred`` portal.

@@ -22,6 +22,7 @@ from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
 from relay.node.service import NodeService
 from relay.node.singletons.service import SingletonService
+from relay.node.threads import ThreadService
 
 
 def service_classes(config: Config, deployment: Deployment | None = None) -> Iterator[type[NodeService]]:
@@ -34,6 +35,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
         deployment: The default is that of ``config``, in a single process.
     """
     deployment = deployment or choose_deployment(config)
+    yield ThreadService
     # Optional services are imported only if they are configured.
     if config.log.syslog is not None or config.log.otlp is not None:
         from relay.node.bridges.log_export import LogExportService

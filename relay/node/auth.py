@@ -26,11 +26,13 @@ from relay.core.auth.revocations import Revocations, may_be_revoked
 from relay.core.identity import Identity
 from relay.errors import Unauthenticated
 from relay.interfaces import IPeer
+from relay.interfaces.problems import Problem
 from relay.node.checks.warnings import anonymous_name_warnings
 from relay.node.checks.wide_access import plugin_beside_guests_warnings
 from relay.node.core import CoreService
 from relay.node.hook_formats import hook_format
 from relay.node.service import NodeService, NodeServices
+from relay.util.threads import FULL_AFTER_S
 from relay.wire.handshake import Hello
 
 if TYPE_CHECKING:
@@ -55,6 +57,7 @@ class AuthService(NodeService):
         self._node = node
         self._threads = ThreadPool(0, max(1, config.auth.scrypt_threads_max), "relay-scrypt")
         self._passwords = PasswordCheckPool(node.reactor, self._threads, config.auth.scrypt_threads_max)
+        self._backlog_since_s = math.inf
 
         # Tokens expire by the hub's clock, which in a cluster may differ from the system's. Revocations must too.
         in_thread = partial(deferToThreadPool, node.reactor, self._threads)
@@ -153,6 +156,17 @@ class AuthService(NodeService):
         """Maintain the lists of revocations and cookies."""
         self.revocation_sync.poll(now_s)
         self.cookies.remove_expired(now_s)
+        self._backlog_since_s = min(self._backlog_since_s, now_s) if self._passwords.has_backlog else math.inf
+
+    def problems(self) -> list[Problem]:
+        """Report that logins have been waiting for the threads that check passwords."""
+        if not self._passwords.has_backlog or self._node.reactor.seconds() - self._backlog_since_s < FULL_AFTER_S:
+            return []
+        message = (
+            f"all {self._threads.max} threads that check passwords are busy, and more logins are waiting; "
+            "raise auth.scrypt_threads_max, or use tokens"
+        )
+        return [Problem("threads", message)]
 
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""

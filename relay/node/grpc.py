@@ -7,13 +7,13 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from twisted.internet.defer import Deferred
-from twisted.internet.threads import deferToThreadPool
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.node.admin import AdminService
 from relay.node.core import CoreService
 from relay.node.health import HealthService
 from relay.node.service import NodeServices
+from relay.util.threads import PARSING
 
 if TYPE_CHECKING:
     from relay.compat.base import GrpcHandler
@@ -34,7 +34,7 @@ class LazyGrpcService:
         if self._methods is None:
             # Build in a thread: it takes a tenth of a second, during which the reactor would serve no clients.
             reactor = self._node.reactor
-            self._methods = deferToThreadPool(reactor, reactor.getThreadPool(), self._build_methods)
+            self._methods = PARSING.run(reactor, self._build_methods)
 
         result: Deferred[GrpcMethods] = Deferred()
         self._methods.addCallbacks(partial(_pass_result, result.callback), partial(_pass_result, result.errback))

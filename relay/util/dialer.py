@@ -23,7 +23,6 @@ from twisted.internet.interfaces import (
     IHostResolution,
     IProtocol,
     IProtocolFactory,
-    IReactorPluggableNameResolver,
     IResolutionReceiver,
     IStreamClientEndpoint,
 )
@@ -33,6 +32,7 @@ from zope.interface import implementer
 from relay.config._server_address import ServerAddress, parse_endpoint
 from relay.util.address_families import ATTEMPT_DELAY_S, alternate_families
 from relay.util.client_tls import TlsContext
+from relay.util.name_resolution import resolver_for
 from relay.util.reactor_interface import IReactor
 
 LOOKUP_TIMEOUT_S: Final = 30
@@ -140,8 +140,7 @@ class _Lookup:
         except ValueError:
             self._finish(DNSLookupError(f"{host!r} is not a host name"))
         else:
-            resolver = cast(IReactorPluggableNameResolver, self._reactor).nameResolver
-            resolver.resolveHostName(self, name)
+            resolver_for(self._reactor).resolveHostName(self, name)
         return result
 
     def _finish(self, error: Exception | None) -> None:

@@ -17,14 +17,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from twisted.internet.threads import deferToThreadPool
-
 from relay.bridges.logs.exporter import LogRecord
 from relay.config.addresses import host_and_port
 from relay.config.log_export import Syslog
 from relay.errors import ConfigError, Unavailable
 from relay.util.reactor_interface import IReactor
 from relay.util.stdlib_tls import create_tls_context
+from relay.util.threads import BLOCKING_CLIENTS
 
 FACILITIES: Final = {"user": 1, "daemon": 3} | {f"local{number}": 16 + number for number in range(8)}
 SEVERITIES: Final = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
@@ -57,7 +56,7 @@ class SyslogSink:
 
     async def send(self, batch: list[LogRecord]) -> None:
         """Send records, removing each from ``batch`` once it is written. Raises ``Unavailable``."""
-        await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._write, batch)
+        await BLOCKING_CLIENTS.run(self._reactor, self._write, batch)
 
     async def close(self) -> None:
         """Close the socket, which interrupts any blocked write."""

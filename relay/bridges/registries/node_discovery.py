@@ -11,7 +11,6 @@ from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from twisted.internet.task import deferLater
-from twisted.internet.threads import deferToThreadPool
 from zope.interface import implementer
 
 from relay.bridges.registries.base import Instance, Poller, ServiceCatalog, servers_of
@@ -20,6 +19,7 @@ from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.interfaces import IRegistry
 from relay.util.reactor_interface import IReactor
+from relay.util.threads import LOOKUPS
 
 RENEWALS: Final = 4
 """The number of renewals per ``ttl_s``. There are several, so that one failure does not end the registration."""
@@ -88,7 +88,7 @@ class CatalogNodeDiscovery:
         self._renew_at_s = reactor.seconds() + section.ttl_s / RENEWALS
         if not self._host:
             server = servers_of(section, os.environ)[0]
-            self._host = await deferToThreadPool(reactor, reactor.getThreadPool(), find_local_address, server)
+            self._host = await LOOKUPS.run(reactor, find_local_address, server)
         self._entry = self._describe(port)
         await self._catalog.register(self._service, self._entry)
 

@@ -13,13 +13,13 @@ from kazoo.exceptions import KazooException, NoNodeError
 from kazoo.retry import KazooRetry
 from kazoo.security import make_acl, make_digest_acl
 from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults
-from twisted.internet.threads import deferToThreadPool
 from twisted.python.failure import Failure
 
 from relay.bridges.registries.base import Instance, Record, record_of, to_instances
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.reactor_interface import IReactor
+from relay.util.threads import BLOCKING_CLIENTS
 
 
 class ZooKeeper:
@@ -95,7 +95,7 @@ class ZooKeeper:
     async def close(self) -> None:
         """End the ZooKeeper session."""
         if self._connected_event is not None:
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._close_in_thread)
+            await BLOCKING_CLIENTS.run(self._reactor, self._close_in_thread)
 
     def _close_in_thread(self) -> None:
         self._client.stop()
@@ -108,8 +108,7 @@ class ZooKeeper:
         """
         if self._connected_event is None:
             self._connected_event = self._client.start_async()
-            pool = self._reactor.getThreadPool()
-            await deferToThreadPool(self._reactor, pool, self._connected_event.wait, self._section.timeout_s)
+            await BLOCKING_CLIENTS.run(self._reactor, self._connected_event.wait, self._section.timeout_s)
         if not self._client.connected:
             raise Unavailable(f"no connection to ZooKeeper at {', '.join(self._section.addresses)}")
         return self._client

@@ -26,6 +26,7 @@ from zope.interface import implementer
 from relay.config.addresses import format_host_port
 from relay.interfaces import IRegistry
 from relay.util.log_throttle import LogThrottle
+from relay.util.name_resolution import resolver_for
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.cluster.discovery")
@@ -202,7 +203,7 @@ class DnsDiscovery:
                 self._resolving.add(name)
                 hostname, _ = name
                 receiver = _AddressCollector(partial(self._resolved, name))
-                self._reactor.nameResolver.resolveHostName(receiver, hostname)
+                resolver_for(self._reactor).resolveHostName(receiver, hostname)
 
     def _resolved(self, name: tuple[str, int], hosts: list[str]) -> None:
         self._resolving.discard(name)

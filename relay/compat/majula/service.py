@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, DeferredList
-from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
-from twisted.python.threadpool import ThreadPool
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import RouterRequester
@@ -27,12 +25,15 @@ from relay.compat.majula.outbound_streams import OutboundStreams
 from relay.config import Config, Kcp, Listener
 from relay.dialects.registry import MAJULA
 from relay.errors import ConfigError, RelayError
+from relay.interfaces.problems import Problem
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
 from relay.node.service import NodeService, NodeServices
+from relay.node.threads import thread_problems
 from relay.protocols.listener_context import ListenerContext
+from relay.util.threads import OwnThreadPool
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -64,8 +65,10 @@ class MajulaService(NodeService):
         listener = Listener(name=MAJULA, address=MAJULA, protocols=(MAJULA,), realm=options.realm)
         self._listener_context = self._create_context(listener)
 
-        self._threads = ThreadPool(0, THREADS_MAX, "relay-majula")
-        in_thread = partial(deferToThreadPool, node.reactor, self._threads)
+        self._threads = OwnThreadPool(
+            "relay-majula", THREADS_MAX, "read and write Majula's files", "check the disk that holds them"
+        )
+        in_thread = partial(self._threads.run, node.reactor)
         self._adapter = CoreAdapter(options, core.hub, self._listener_context, self._find_tunnel, in_thread)
         self.network = self._adapter.network
         self.outbound_streams = OutboundStreams(self._adapter, node.reactor, core.hub.wheel)
@@ -164,6 +167,10 @@ class MajulaService(NodeService):
         for stub in list(self.network.streams.stubs.values()):
             # Do not send a close, which the other node would treat as the end of a complete file.
             stub.reset("the node is stopping", notify_peer=False)
+
+    def problems(self) -> list[Problem]:
+        """Report a disk that cannot keep up."""
+        return thread_problems(self._threads)
 
     def stopService(self) -> Deferred[Any]:
         """Drain, then wait for pending disk I/O."""

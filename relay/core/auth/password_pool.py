@@ -79,6 +79,11 @@ class PasswordCheckPool:
         self._known_wrong: OrderedDict[bytes, None] = OrderedDict()
         self._abandoned_positions: OrderedDict[bytes, int] = OrderedDict()
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a check is waiting for a thread."""
+        return bool(self._by_network)
+
     def is_verified(self, stored: CheckableHash, password: str, address: str) -> bool:
         """Return True if ``password`` is known to be correct. False means that it has to be checked.
 

@@ -17,7 +17,6 @@ from twisted.internet.endpoints import connectProtocol
 from twisted.internet.error import ConnectError, ConnectionClosed
 from twisted.internet.interfaces import IHandshakeListener
 from twisted.internet.protocol import Protocol, connectionDone
-from twisted.internet.threads import deferToThreadPool
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -34,6 +33,7 @@ from relay.node.checks.findings import Findings
 from relay.util.client_tls import CertificateRefused, TlsContext
 from relay.util.http_agent import DEFAULT_PORTS, HttpDialers
 from relay.util.reactor_interface import IReactor
+from relay.util.threads import BLOCKING_CLIENTS
 
 NODE_ID_BYTES: Final = 6
 HANDSHAKE_TIMEOUT_S: Final = 10.0
@@ -92,7 +92,7 @@ async def _try_redis(config: Config, reactor: IReactor) -> Findings:
 async def _try_postgres(bridge: Bridge, reactor: IReactor) -> Findings:
     from relay.bridges.brokers.postgres_check import check_postgres  # psycopg is optional
 
-    return Findings(await deferToThreadPool(reactor, reactor.getThreadPool(), check_postgres, bridge))
+    return Findings(await BLOCKING_CLIENTS.run(reactor, check_postgres, bridge))
 
 
 async def _try_broker(broker: Broker, reactor: IReactor) -> Findings:

@@ -10,7 +10,6 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
-from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -61,6 +60,7 @@ from relay.node.data_layout import is_replicated
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.util.node_ids import NodeId
+from relay.util.threads import BULK_FILES, PARSING
 from relay.wire import key_groups
 
 log = Logger(namespace="relay.parts")
@@ -279,14 +279,14 @@ class ClusterNodeService(NodeService):
         )
         self._key_groups.start()
 
-        in_thread = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
+        in_thread = partial(PARSING.run, self._reactor)
         self._core.application.add(AppConfig(self._coordination.keys, in_thread, self._config.config_sources), own=True)
         self._backups = BackupProcedures(
             self._config,
             self._coordination.keys,
             self._tables.local_rows,
             self._store_paths,
-            in_thread,
+            partial(BULK_FILES.run, self._reactor),
             self._core.hub.unix_time,
             self._key_groups.all_clients,
         )

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from twisted.internet import defer
-from twisted.internet.threads import deferToThreadPool
 
 from relay.node.config_sources.documents import DOCUMENTS_MAX, FORMATS, Document, DocumentError, SourceError
 from relay.util.atomic_write import atomic_write, sync_directory
 from relay.util.reactor_interface import IReactor
+from relay.util.threads import BULK_FILES
 
 T = TypeVar("T")
 
@@ -75,7 +75,7 @@ class DirectorySource:
                 self._is_busy = False
 
         self._is_busy = True
-        running = deferToThreadPool(self._reactor, self._reactor.getThreadPool(), run)
+        running = BULK_FILES.run(self._reactor, run)
         try:
             return await running.addTimeout(TIMEOUT_S, self._reactor)
         except defer.TimeoutError:

@@ -8,7 +8,6 @@ from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.task import deferLater
-from twisted.internet.threads import deferToThreadPool
 
 from relay.client.coordination.leases import LeaseLost
 from relay.cluster.kv.commands import Compare, Put, Txn
@@ -27,6 +26,7 @@ from relay.node.data_layout import has_other_nodes
 from relay.node.service import NodeService, NodeServices
 from relay.node.singletons.elections import StrictElections
 from relay.util.log_throttle import LogThrottle
+from relay.util.threads import PARSING
 
 DIRECTORY_POLL_S: Final = 1.0
 SETTLE_S: Final = 0.2
@@ -154,7 +154,7 @@ class _SourceTask:
     async def _mirror_while_leading(self) -> None:
         keys = self._node.key_store()
         assert keys is not None, "the election is held in this store"
-        in_thread = partial(deferToThreadPool, self._reactor, self._reactor.getThreadPool())
+        in_thread = partial(PARSING.run, self._reactor)
         self._mirror = Mirror(self._section, self._source, keys, in_thread)
         log.info("this node now mirrors {source}", source=self._label)
         try:

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.task import deferLater
-from twisted.internet.threads import deferToThreadPool
 from zope.interface import implementer
 
 from relay.cluster.kv.machine import KeyValueMachine
@@ -17,6 +16,7 @@ from relay.errors import RelayError, Unavailable, Unsupported
 from relay.interfaces import IRaftGroup
 from relay.store.key_log import KeyLogFile, Row
 from relay.util.reactor_interface import IReactor
+from relay.util.threads import KEY_WRITES
 
 TERM: Final = 1
 SNAPSHOT_LOG_BYTES: Final = 1_048_576
@@ -86,7 +86,7 @@ class LocalCommandLog:
         commands = [(position, data) for position, (data, _) in enumerate(proposals, self.applied + 1)]
 
         try:
-            await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), self._file.append, commands, snapshot)
+            await KEY_WRITES.run(self._reactor, self._file.append, commands, snapshot)
         except sqlite3.Error as error:
             for _, done in proposals:
                 done(None, Unavailable(f"the key-value store cannot be written: {error}", outcome="unknown"))

@@ -6,7 +6,6 @@ from functools import partial
 from pathlib import Path
 
 from twisted.internet.defer import Deferred
-from twisted.internet.threads import deferToThreadPool
 
 from relay.cluster.coordination.key_group import KeyGroupReplica
 from relay.cluster.coordination.kv_client import KeyValueClient
@@ -20,6 +19,7 @@ from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices
 from relay.store.key_log import KeyLogFile, keys_path_for
+from relay.util.threads import PARSING
 from relay.wire.key_groups import DEFAULT_GROUP
 
 
@@ -38,7 +38,7 @@ class LocalKeyValueStore:
         core = node[CoreService]
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
-        in_thread = partial(deferToThreadPool, node.reactor, node.reactor.getThreadPool())
+        in_thread = partial(PARSING.run, node.reactor)
         core.provide(AppConfig(client, in_thread, node.config.config_sources))
         self.client = client
 

@@ -11,9 +11,7 @@ import msgspec
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
-from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
-from twisted.python.threadpool import ThreadPool
 
 from relay import errors
 from relay.config import Config
@@ -21,10 +19,13 @@ from relay.core.authorization import consult_authorizer
 from relay.core.identity import Identity
 from relay.core.sessions.internal_session import InternalSession
 from relay.http.site import Route
+from relay.interfaces.problems import Problem
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
+from relay.node.threads import thread_problems
 from relay.protocols.http.streaming import checked_cors_headers
+from relay.util.threads import OwnThreadPool
 from relay.wire import kinds
 from relay.wire.files import STORE
 from relay.wire.message import Message
@@ -52,7 +53,9 @@ class FileService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
-        self._threads = ThreadPool(0, THREADS_MAX, "relay-files")
+        self._threads = OwnThreadPool(
+            "relay-files", THREADS_MAX, "read and write uploaded files", "check the disk that holds files.directory"
+        )
         self._sweeping = False
         self.repository: FileRepository | None = None
         core = node[CoreService]
@@ -64,7 +67,7 @@ class FileService(NodeService):
         from relay.nat.files.shared_store import SharedFileRepository
         from relay.nat.files.store import FileRepository
 
-        in_thread = partial(deferToThreadPool, node.reactor, self._threads)
+        in_thread = partial(self._threads.run, node.reactor)
         directory = Path(config.files.directory or Path(config.data, DIRECTORY)).absolute()
         arguments = config.files, directory, in_thread, core.hub.unix_time, self._notify_recipient
         requests = node.collaborators().peer_requests
@@ -98,6 +101,10 @@ class FileService(NodeService):
             except OSError as error:
                 raise errors.ConfigError(f"files: {error.filename}: {error.strerror}") from None
             self._threads.start()
+
+    def problems(self) -> list[Problem]:
+        """Report a disk that cannot keep up."""
+        return thread_problems(self._threads)
 
     def stopService(self) -> None:
         """Wait for pending disk I/O."""

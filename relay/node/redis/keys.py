@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from twisted.internet.threads import deferToThreadPool
-
 from relay.cluster.coordination.key_group import KeyGroupReplica
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
@@ -26,6 +24,7 @@ from relay.node.service import NodeServices
 from relay.redis.state.command_log import RedisCommandLog
 from relay.redis.state.key_group_log import KeyGroupLog
 from relay.redis.state.roster import Roster
+from relay.util.threads import PARSING
 from relay.wire import key_groups
 
 
@@ -63,7 +62,7 @@ class RedisKeyValueStore:
             core.hub.system_procedure_guards[prefix] = create_guard(core.hub, prefix, config.api)
         core.provide(KeyValueProcedures(self.client))
         core.provide(ClusterProcedures(self.client, self._describe))
-        in_thread = partial(deferToThreadPool, reactor, reactor.getThreadPool())
+        in_thread = partial(PARSING.run, reactor)
         core.provide(AppConfig(self.client, in_thread, node.config.config_sources))
 
         self.logs = [self.log]

@@ -4,7 +4,7 @@ import math
 from types import SimpleNamespace
 
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, succeed
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -12,6 +12,7 @@ from relay.admin.auth import hash_of
 from relay.config import Config, Listener
 from relay.config.api import Api, ApiKey
 from relay.config.auth import Auth, Permit
+from relay.core.auth.passwords import hash_password
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
@@ -282,3 +283,28 @@ class LocalAdminTests(AssembledNodeCase):
 
     def test_permission_that_names_the_operations_suffices(self):
         self.assertTrue(self.may_issue_tokens(token=token("ops", {"call": ["$admin.**"]}, exp=2**33)))
+
+
+class PasswordBacklogTests(AssembledNodeCase):
+    """The pool has not been started, so no check ends."""
+
+    def problems_after(self, guesses, seconds):
+        stored = hash_password("right", bytes(16)).line()
+        node = self.build(scrypt_threads_max=1, static=[{"name": "ann", "password_scrypt": stored}])
+        for guess in guesses:
+            ensureDeferred(node[AuthService].identify(Hello(user="ann", password=guess), FakePeer()))
+        self.patch(node[AuthService].revocation_sync, "poll", lambda now_s: None)  # It needs a started node.
+        node[AuthService].tick(node.reactor.seconds())
+        node.reactor.rightNow += seconds
+        return node[AuthService].problems()
+
+    def test_waiting_logins_are_a_problem(self):
+        (problem,) = self.problems_after(["one", "two"], 2)
+        self.assertEqual(problem.kind, "threads")
+        self.assertIn("auth.scrypt_threads_max", problem.message)
+
+    def test_short_wait_is_no_problem(self):
+        self.assertEqual(self.problems_after(["one", "two"], 1), [])
+
+    def test_busy_thread_is_no_problem(self):
+        self.assertEqual(self.problems_after(["one"], 2), [])
