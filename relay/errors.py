@@ -50,8 +50,12 @@ def _is_created_by_relay() -> bool:
     frame = sys._getframe(1)
     while frame.f_globals is globals() and frame.f_back is not None:
         frame = frame.f_back
-    module: str = frame.f_globals.get("__name__", "")
-    return module.startswith("relay.") and not module.startswith("relay.test.")
+    return is_own_module(frame.f_globals.get("__name__", ""))
+
+
+def is_own_module(name: str) -> bool:
+    """Return whether a module is relay's own code. Those that applications add to ``relay.plugins`` are not."""
+    return name.startswith("relay.") and not name.startswith(("relay.plugins.", "relay.test."))
 
 
 class InternalError(RelayError):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, Self, TypeVar, overload
+from typing import Any, ClassVar, Generic, Self, TypeVar, overload
+from weakref import WeakSet
 
 import msgspec
 
@@ -32,11 +33,19 @@ class PluginSettings(Generic[SettingsT]):
         struct: The ``msgspec.Struct`` that describes the plugin's entry in ``plugin_settings``.
     """
 
+    # The node warns about the instances that no plugin has.
+    _instances: ClassVar[WeakSet[PluginSettings[Any]]] = WeakSet()
+    _owner: type | None = None
+
     def __init__(self, struct: type[SettingsT]) -> None:
         if not (isinstance(struct, type) and issubclass(struct, msgspec.Struct)):
             raise TypeError(f"PluginSettings takes a subclass of msgspec.Struct, not {struct!r}")
         self.struct = struct
         self._listeners: list[Callable[..., Any]] = []
+        self._instances.add(self)
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._owner = owner
 
     def changed(self, method: F) -> F:
         """Decorate a method to call with the previous settings after a reload has changed them. It may be async."""

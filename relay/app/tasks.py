@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar, overload
+from typing import Any, ClassVar, TypeVar, overload
+from weakref import WeakSet
 
 F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
 class SingletonMethod:
-    """Stands in a plugin's class for a method with ``@singleton``. The method can still be called directly."""
+    """Stands in a plugin's class for a method with ``@singleton``. The method can still be called directly.
+
+    Attributes:
+        instances: All that exist, so that the node can warn about those that no plugin has.
+        owner: The class of which this is the attribute ``name``. It is None if another decorator has wrapped it.
+    """
+
+    instances: ClassVar[WeakSet[SingletonMethod]] = WeakSet()
+    owner: type | None = None
+    name = ""
 
     def __init__(self, function: Callable[..., Awaitable[Any]], light: bool) -> None:
         if not inspect.iscoroutinefunction(function):
@@ -24,6 +34,11 @@ class SingletonMethod:
         self.function = function
         self.is_light = light
         self.takes_token = parameter_count == 2
+        self.instances.add(self)
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self.owner = owner
+        self.name = name
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
         return self.function.__get__(instance, owner)

@@ -5,6 +5,7 @@ It validates the file, looks for conflicting settings, and checks the resources 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -20,6 +21,7 @@ from relay.errors import ConfigError
 from relay.node.checks.components import is_classname
 from relay.node.checks.config import problems
 from relay.node.checks.config_sources import code_overlaps
+from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.singletons import singleton_problems
@@ -39,6 +41,7 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
         return str(error).splitlines(), []
 
     check_errors = problems(config)
+    earlier_modules = set(sys.modules)
     plugins, plugin_errors = _import_plugins(config, file)
     check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *_import_components(config)]
     check_errors += code_overlaps(config)
@@ -57,6 +60,7 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
 
     warnings = [*file_notes(file), *variable_notes(environ)]
     warnings += [message for message, _ in notes(config)]
+    warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
     warnings += [*directory_warnings, *check_ports(config)]
     if not connect:
         return [], warnings

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
@@ -29,6 +30,7 @@ from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
+from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.warnings import log_guard_warnings
 from relay.node.command_line import CommandLineOverrides
@@ -93,6 +95,7 @@ class RelayService(MultiService):
         self._ticker: LoopingCall | None = None
         self._early_log: deque[LogEvent] = deque(maxlen=config.api.log_lines_max)
         self._plugins: list[object] = []
+        self._declaration_warnings: list[str] = []
         self._on_fatal = on_fatal
         self._open_connections: OpenConnections | None = OpenConnections()
         self._failed = False
@@ -232,6 +235,8 @@ class RelayService(MultiService):
         parts = self._build()
         MultiService.startService(self)
         self._log_startup_warnings()
+        for text in self._declaration_warnings:
+            log.warn("{text}", text=text)
         ticker = self._ticker = LoopingCall(lambda: parts.tick(self.reactor.seconds()))
         ticker.clock = parts.reactor
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the node's tick failed", failure))
@@ -289,6 +294,7 @@ class RelayService(MultiService):
     def _build(self) -> NodeServices:
         if self.parts is None:
             deployment = choose_deployment(self.config, self._worker_identity())
+            earlier_modules = set(sys.modules)
             parts = NodeServices(
                 self.config,
                 self.reactor,
@@ -305,6 +311,8 @@ class RelayService(MultiService):
             )
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
             self.parts = parts
+            loaded_modules = sys.modules.keys() - earlier_modules
+            self._declaration_warnings = declaration_warnings(parts[CoreService].plugins, loaded_modules)
             while self._early_log:
                 self.observe_log(self._early_log.popleft())
         return self.parts
