@@ -2,6 +2,8 @@
 
 Exceptions are stored as masked text, so that the log keeps neither frames nor secrets alive. Repeats of an error share
 one entry, and each plugin or component has its own limit. A noisy error therefore does not push out the others.
+
+``ErrorLog.report`` also passes an exception to Python's ``logging``, for error trackers.
 """
 
 from __future__ import annotations
@@ -13,8 +15,11 @@ from enum import StrEnum
 from typing import Final
 
 import msgspec
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from relay.hosting.error_records import emit_error_record
+from relay.hosting.masked_exceptions import format_message, mask_exception
 from relay.util.redaction import mask_values, redact
 
 ENTRIES_PER_OWNER_MAX: Final = 50
@@ -23,6 +28,8 @@ MESSAGE_CHARS_MAX: Final = 1000
 TRACEBACK_CHARS_MAX: Final = 8000
 REFRESH_S: Final = 1.0
 """Formatting is slow, so repeats within this time are only counted."""
+
+log = Logger(namespace="relay.core.operations")
 
 
 class ErrorKind(StrEnum):
@@ -71,6 +78,7 @@ class ErrorLog:
         self._numbers = itertools.count(1)
         self._entries: dict[str, dict[Hashable, ErrorEntry]] = {}  # by owner, the least recent first
         self._totals: dict[str, int] = {}
+        self._is_logging_broken = False
 
     def __iter__(self) -> Iterator[ErrorEntry]:
         return (entry for entries in self._entries.values() for entry in entries.values())
@@ -98,6 +106,26 @@ class ErrorLog:
         entry.last_at = now
         self._store(key, entry, 1)
 
+    def report(self, owner: str, kind: ErrorKind, source: str, error: BaseException | Failure, *secrets: str) -> None:
+        """Remember an unexpected exception, as ``record`` does, and emit a masked record of it to ``logging``.
+
+        Call this once for each exception, in the context of the code that raised it. The record is not throttled, and
+        does not appear in the node's log.
+        """
+        self.record(owner, kind, source, error, *secrets)
+
+        def mask(text: str) -> str:
+            return self.clean(mask_values(text, *secrets), TRACEBACK_CHARS_MAX)
+
+        try:
+            emit_error_record(owner, kind.value, mask(source[:MESSAGE_CHARS_MAX]), mask_exception(error, mask))
+        except Exception as problem:  # noqa: BLE001 - the application's handlers and filters may raise anything
+            if not self._is_logging_broken:
+                log.error("a handler or filter of logging failed: {error}", error=mask(describe_exception(problem)))
+            self._is_logging_broken = True
+        else:
+            self._is_logging_broken = False
+
     def restore(self, entry: ErrorEntry) -> None:
         """Add an entry that an earlier process has recorded."""
         entry.number = next(self._numbers)
@@ -122,10 +150,7 @@ class ErrorLog:
 
 def describe_exception(error: BaseException) -> str:
     """Return an exception's type and message, even if its ``__str__`` fails."""
-    try:
-        text = str(error)
-    except Exception:  # noqa: BLE001 - the application's exception may raise anything
-        text = "(its message cannot be formatted)"
+    text = format_message(error)
     return f"{type(error).__name__}: {text}" if text else type(error).__name__
 
 
