@@ -1,8 +1,9 @@
-"""Formats the message of a log event for operators."""
+"""Formats the message and the traceback of a log event for operators."""
 
 from __future__ import annotations
 
 from twisted.logger import LogEvent, formatEvent
+from twisted.python.failure import Failure
 
 from relay.util.redaction import redact
 
@@ -17,3 +18,15 @@ def format_log_message(event: LogEvent) -> str:
         except Exception:  # noqa: BLE001 - Twisted evaluates "{call()}", or describes what is wrong
             return redact(formatEvent(event))
     return redact(formatEvent(event))
+
+
+def format_log_traceback(event: LogEvent) -> str:
+    """Return the event's traceback with credentials masked, or "" if it has none.
+
+    An event from Python's ``logging`` brings it as text, which includes chained exceptions and groups.
+    """
+    text = event.get("log_traceback")
+    if text:
+        return redact(text)
+    failure = event.get("log_failure")
+    return redact(failure.getTraceback()) if isinstance(failure, Failure) else ""

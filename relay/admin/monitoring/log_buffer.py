@@ -7,12 +7,10 @@ from collections.abc import Callable
 from typing import Final
 
 from twisted.logger import ILogObserver, LogEvent
-from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.admin.schema.node import LineShown
-from relay.util.log_text import format_log_message
-from relay.util.redaction import redact
+from relay.util.log_text import format_log_message, format_log_traceback
 
 LINE_CHARS_MAX: Final = 4096
 """The maximum length of an entry, including its traceback. A thousand entries then take a few MB at most."""
@@ -38,21 +36,21 @@ class LogBuffer:
             self._lines = deque(self._lines, maxlen=count_max)
 
     def __call__(self, event: LogEvent) -> None:
-        """Format and store a log event."""
+        """Format and store a log event. This may be called from any thread."""
         if not self._predicate(event):
             return
 
-        self.count += 1
         level = event.get("log_level")
-        failure = event.get("log_failure")
+        traceback = format_log_traceback(event)
         text = format_log_message(event)
-        if isinstance(failure, Failure):
-            text = f"{text}\n{redact(failure.getTraceback())}"
+        if traceback:
+            text = f"{text}\n{traceback}"
         text = self._mask(text)
         if len(text) > LINE_CHARS_MAX:
             # Cut out the middle, because the end of a traceback names the error.
             text = f"{text[: LINE_CHARS_MAX // 2]}\n…\n{text[-LINE_CHARS_MAX // 2 :]}"
 
+        self.count += 1
         self._lines.append(
             LineShown(
                 number=self.count,
@@ -73,7 +71,7 @@ class LogBuffer:
         search = search.casefold()
 
         matches: deque[LineShown] = deque()
-        for line in reversed(self._lines):
+        for line in reversed(self._lines.copy()):  # Another thread may log meanwhile.
             if line.number <= after or len(matches) == limit:
                 break
             if line.level in levels and (not search or search in f"{line.logger}: {line.text}".casefold()):

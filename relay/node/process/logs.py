@@ -14,7 +14,7 @@ import io
 import os
 import stat
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,7 +22,6 @@ from typing import Any, Final, TextIO
 
 import msgspec
 from twisted.logger import ILogFilterPredicate, ILogObserver, LogEvent, LogLevel, PredicateResult
-from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.config import Log
@@ -30,7 +29,7 @@ from relay.config.types import WHOLE_MAX
 from relay.core.observers import CURRENT_TRACE
 from relay.errors import ConfigError
 from relay.util import platforms
-from relay.util.log_text import format_log_message
+from relay.util.log_text import format_log_message, format_log_traceback
 from relay.util.redaction import redact
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
@@ -73,7 +72,12 @@ class LogLevelFilter:
         self._level: LogLevelConstant = LogLevel.info
         self.overrides: dict[str, LevelOverride] = {}
         """Run-time overrides of the configured levels, by name prefix. The key "" overrides the default level."""
+        self._watchers: list[Callable[[], None]] = []
         self.configure(log)
+
+    def watch(self, on_change: Callable[[], None]) -> None:
+        """Call ``on_change`` after each change of the levels."""
+        self._watchers.append(on_change)
 
     def configure(self, log: Log) -> None:
         """Apply the configured levels in ``log``. Run-time overrides still take precedence."""
@@ -87,6 +91,8 @@ class LogLevelFilter:
         self._cache = {}
         for name in known_names:
             self.level(name)
+        for on_change in self._watchers:
+            on_change()
 
     def change(self, name: str, level: str, until_s: float | None = None) -> None:
         """Override the level for the prefix ``name``, or remove the override if ``level`` is empty."""
@@ -109,14 +115,24 @@ class LogLevelFilter:
         """Return the logger names of recent events, including filtered ones."""
         return sorted(filter(None, self._cache))
 
+    def named_levels(self) -> Mapping[str, LogLevelConstant]:
+        """Return the levels that are configured or overridden for a prefix, without the default level."""
+        return self._levels
+
+    def is_named(self, name: str) -> bool:
+        """Return whether the logger ``name`` has a level of its own, or one of its parents has."""
+        return bool(self._longest_prefix(name))
+
+    def _longest_prefix(self, name: str) -> str:
+        while name and name not in self._levels:
+            name = name.rpartition(".")[0]
+        return name
+
     def level(self, name: str) -> LogLevelConstant:
         """Return the minimum level that is written for the logger ``name``."""
         level = self._cache.get(name)
         if level is None:
-            prefix = name
-            while prefix and prefix not in self._levels:
-                prefix = prefix.rpartition(".")[0]
-            level = self._levels.get(prefix, self._level)
+            level = self._levels.get(self._longest_prefix(name), self._level)
             if len(self._cache) >= CACHED_NAMES_MAX:
                 self._cache.clear()
             self._cache[name] = level
@@ -125,9 +141,13 @@ class LogLevelFilter:
     def __call__(self, event: LogEvent) -> LogLevelConstant:
         """Return ``PredicateResult.no`` for an event below its logger's level, and otherwise ``maybe``."""
         level = event.get("log_level")
-        if level is not None and level < self.level(event.get("log_namespace") or ""):
-            return PredicateResult.no
-        return PredicateResult.maybe
+        name = event.get("log_namespace") or ""
+        if level is None or level >= self.level(name):
+            return PredicateResult.maybe
+        # The default level does not hide the debug records that an application's own ``logging`` set-up asks for.
+        if "log_is_requested" in event and self._level is LogLevel.info and not self.is_named(name):
+            return PredicateResult.maybe
+        return PredicateResult.no
 
 
 def text_line(event: LogEvent) -> str:
@@ -137,7 +157,7 @@ def text_line(event: LogEvent) -> str:
     trace = CURRENT_TRACE.get()[TRACE_ID]
     suffix = f" [trace {trace}]" if trace else ""
     lines = [f"{_format_time(event)} {level:<5} {name}: {_escape_controls(format_log_message(event))}{suffix}"]
-    traceback = _format_traceback(event)
+    traceback = format_log_traceback(event)
     if traceback:
         lines += [f"    {line.translate(_ESCAPES)}" for line in traceback.splitlines()]
     return "\n".join(lines) + "\n"
@@ -167,7 +187,7 @@ def json_entry(event: LogEvent) -> dict[str, Any]:
     }
     if fields:
         entry["fields"] = fields
-    traceback = _format_traceback(event)
+    traceback = format_log_traceback(event)
     if traceback:
         entry["traceback"] = traceback
     return dict(_escape_surrogates(entry))
@@ -332,11 +352,6 @@ def _format_time(event: LogEvent) -> str:
 def _level(event: LogEvent) -> str:
     level = event.get("log_level")
     return "info" if level is None else str(level.name)
-
-
-def _format_traceback(event: LogEvent) -> str:
-    failure = event.get("log_failure")
-    return redact(failure.getTraceback()) if isinstance(failure, Failure) else ""
 
 
 def _json_scalar(value: object) -> object:

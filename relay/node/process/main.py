@@ -44,6 +44,7 @@ from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
 from relay.node.process.restart import Launch, RestartState
 from relay.node.process.signals import STOPPING, Signals, exit_with_error
+from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.reloading import reject_emptied_file
 from relay.node.service import NodeServices
 from relay.util.gil import shorten_switch_interval
@@ -128,6 +129,7 @@ class Node(RelayService):
     def privilegedStartService(self) -> None:
         """Create the services and open the ports, before twistd drops root privileges."""
         globalLogPublisher.addObserver(cast(ILogObserver, self.observe_log))
+        LoggingBridge(self._levels).install(self.reactor)
         make_steady(self.reactor)
         tune_malloc()
         shorten_switch_interval()

@@ -33,6 +33,7 @@ from relay.node.process.logs import LogLevelFilter, LogWriter, create_log_observ
 from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.reactor import choose_reactor
 from relay.node.process.signals import exit_with_error
+from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.service import TICK_S, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_from_fd, receive, send
 from relay.node.workers.identity import WorkerIdentity
@@ -185,6 +186,7 @@ def main() -> None:
     levels = LogLevelFilter(config.log)
     writer = create_log_observer(config.log, levels)
     globalLogBeginner.beginLoggingTo([writer])
+    LoggingBridge(levels).install(reactor)
     make_steady(reactor)
     raise_fd_limit(0)
     tune_malloc()
