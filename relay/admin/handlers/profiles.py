@@ -9,8 +9,10 @@ import cProfile
 import gzip
 import marshal
 import sys
+from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from threading import get_ident
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
@@ -69,4 +71,34 @@ def _start_profiler() -> cProfile.Profile:
         profiler.enable()
     except ValueError:  # From Python 3.12 on, ``getprofile`` does not show cProfile.
         raise in_use from None
+    if sys.version_info >= (3, 12):
+        _limit_to_this_thread(profiler)
     return profiler
+
+
+def _limit_to_this_thread(profiler: cProfile.Profile) -> None:
+    """Keep the events of other threads from a profiler that has just been enabled.
+
+    From Python 3.12 on, cProfile listens to ``sys.monitoring``, which reports the calls of all threads. It keeps only
+    one stack for them, so an idle thread would be given the time that the reactor's thread has used.
+    """
+    monitoring: Any = vars(sys)["monitoring"]  # mypy checks this code for Python 3.11.
+    tool = monitoring.PROFILER_ID
+    events = monitoring.get_events(tool)
+    monitoring.set_events(tool, monitoring.events.NO_EVENTS)
+    for event in filter(None, vars(monitoring.events).values()):
+        callback = monitoring.register_callback(tool, event, None)
+        if callback is not None:
+            monitoring.register_callback(tool, event, _in_this_thread_only(callback))
+    profiler.clear()  # Another thread may have run since it was enabled.
+    monitoring.set_events(tool, events)
+
+
+def _in_this_thread_only(callback: Callable[..., object]) -> Callable[..., None]:
+    thread = get_ident()
+
+    def filtered(*args: object) -> None:
+        if get_ident() == thread:
+            callback(*args)
+
+    return filtered

@@ -4,6 +4,8 @@ import cProfile
 import gzip
 import marshal
 import sys
+import threading
+import time
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -18,6 +20,17 @@ from relay.errors import BadBody, Conflict, Denied
 
 def busy_function():
     pass
+
+
+def blocking_function():
+    end = time.perf_counter() + 0.1
+    while time.perf_counter() < end:
+        for _ in range(100_000):
+            pass
+
+
+def idle_function():
+    time.sleep(0.001)
 
 
 class ProfileTests(SynchronousTestCase):
@@ -39,6 +52,26 @@ class ProfileTests(SynchronousTestCase):
         (profile,) = self.successResultOf(profiling).profiles
         calls = {name: row[0] for (_, _, name), row in marshal.loads(gzip.decompress(profile.data)).items()}
         self.assertEqual((calls["busy_function"], profile.seconds, sys.getprofile()), (1, 5, None))
+
+    def test_time_of_the_event_loop_is_not_given_to_an_idle_thread(self):
+        finished = threading.Event()
+
+        def idle():
+            while not finished.is_set():
+                idle_function()
+
+        thread = threading.Thread(target=idle)
+        thread.start()
+        self.addCleanup(thread.join)
+        self.addCleanup(finished.set)
+        profiling = self.profile()
+        blocking_function()
+        self.clock.advance(5)
+
+        (profile,) = self.successResultOf(profiling).profiles
+        total_s = {name: row[3] for (_, _, name), row in marshal.loads(gzip.decompress(profile.data)).items()}
+        self.assertNotIn("idle_function", total_s)
+        self.assertGreaterEqual(total_s["blocking_function"], 0.1)
 
     def test_one_profile_runs_at_a_time(self):
         first = self.profile()
