@@ -3,15 +3,22 @@
 Twisted detects SIGCHLD through the interpreter's wake-up descriptor (``signal.set_wakeup_fd``), but uvloop replaces
 that descriptor with its own while it runs. This module uses a Python handler instead, which uvloop runs as soon as the
 signal arrives.
+
+That handler is lost as soon as the program starts a subprocess through asyncio, because libuv installs its own and
+never restores the earlier one. So ``watch_child`` also watches each of Twisted's children without any signal.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
-from typing import Any
+from typing import Any, Final
 
 from twisted.internet import process
+
+CHILD_POLL_S: Final = 0.25
+"""How often a child is checked on a system that has no descriptors for processes."""
 
 
 class Signals:
@@ -43,3 +50,35 @@ class Signals:
 
     def _child_ended(self, signum: int, frame: object) -> None:
         self._loop.call_soon_threadsafe(process.reapAllProcesses)
+
+
+def watch_child(child: process.Process | process.PTYProcess, loop: asyncio.AbstractEventLoop) -> None:
+    """Reap ``child`` when it exits, even if no SIGCHLD arrives."""
+    if child.pid is None:
+        return  # It has been reaped already.
+    try:
+        descriptor = os.pidfd_open(child.pid)
+    except (AttributeError, OSError):  # Only Linux has this call, and a sandbox may forbid it.
+        _poll_child(child, loop)
+        return
+
+    def exited() -> None:
+        loop.remove_reader(descriptor)
+        os.close(descriptor)
+        _reap(child)
+
+    loop.add_reader(descriptor, exited)
+
+
+def _poll_child(child: process.Process | process.PTYProcess, loop: asyncio.AbstractEventLoop) -> None:
+    def check() -> None:
+        _reap(child)
+        if child.pid is not None:
+            _poll_child(child, loop)
+
+    loop.call_later(CHILD_POLL_S, check)
+
+
+def _reap(child: process.Process | process.PTYProcess) -> None:
+    if child.pid is not None:
+        child.reapProcess()

@@ -47,7 +47,7 @@ from relay.reactor.datagram import MulticastPort, NativeDatagrams, UdpPort
 from relay.reactor.iteration import IReactorTurn, IterationClock, LazyLogContext, LoopIteration
 from relay.reactor.port import AdoptedUnixPort, NativePort, TcpPort, UnixPort
 from relay.reactor.read_queue import Priority
-from relay.reactor.signals import Signals
+from relay.reactor.signals import Signals, watch_child
 from relay.reactor.stream import PendingTransport, Stream, hand_over
 from relay.reactor.tcp import TcpServer
 from relay.reactor.tls import ContextFactory
@@ -299,6 +299,14 @@ class UvReactor(AsyncioSelectorReactor):
 
     def _signalsFactory(self) -> Signals:
         return Signals(ReactorBase._signalsFactory(self), self.turn.loop)
+
+    # IReactorProcess
+
+    def spawnProcess(self, *args: Any, **kwargs: Any) -> Any:
+        """Start a child process. Its exit is noticed even if asyncio's subprocesses have taken over SIGCHLD."""
+        child = super().spawnProcess(*args, **kwargs)
+        watch_child(child, self.turn.loop)
+        return child
 
     # IReactorTime. The base class reads the clock and sorts new calls every time, but only the earliest matters.
 
