@@ -60,7 +60,7 @@ class Driver:
         self._timer_at = float("inf")
         self._closed_event = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
-        self._cleanups: deque[Callable[[], None]] = deque()
+        self._cleanups: deque[Callable[[], object]] = deque()
         self._endless_calls: weakref.WeakSet[Replies] = weakref.WeakSet()
         self._check_caller = runtime._check_caller if isinstance(runtime, _ThreadAware) else lambda: None
         """Raises an error in the wrong thread or event loop. Public methods call it before they change anything."""
@@ -162,7 +162,7 @@ class Driver:
         finalizer = weakref.finalize(target, self._schedule_cleanup, cleanup)
         finalizer.atexit = False
 
-    def _schedule_cleanup(self, cleanup: Callable[[], None]) -> None:
+    def _schedule_cleanup(self, cleanup: Callable[[], object]) -> None:
         # A finalizer can run in any thread, and in the middle of a call into the core.
         if self.closed is None:
             self._cleanups.append(cleanup)

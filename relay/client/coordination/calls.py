@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from relay.client.driver import Driver
 from relay.client.events import Event, compose
+from relay.client.runtime import OneShotEvent
 from relay.client.subscriptions import Replies
 from relay.errors import DeadlineExceeded, RelayError, Unavailable
 from relay.wire import kinds
@@ -17,6 +19,8 @@ T = TypeVar("T")
 
 RETRY_S: Final = 0.2
 """The delay before a retry. It is roughly the shortest time that a Raft election takes."""
+CALL_S_MIN: Final = 2.0
+"""How long a call may take even if the caller's deadline is nearer, so that ``wait_s=0`` can take a free lock."""
 
 
 class StoreCalls:
@@ -28,11 +32,25 @@ class StoreCalls:
         group: The key group in which keys, leases and elections are used.
     """
 
-    def __init__(self, driver: Driver, group: str = DEFAULT_GROUP) -> None:
+    def __init__(self, driver: Driver, group: str = DEFAULT_GROUP, deadline: float = math.inf) -> None:
         self.group = group
+        self._deadline = deadline
         self._key_prefix = procedure_prefix(group)
         self.driver = driver
         self.runtime = driver.runtime
+
+    def with_deadline(self, deadline: float) -> StoreCalls:
+        """Return a copy whose calls end at ``deadline``, or after ``CALL_S_MIN`` if that is later."""
+        return StoreCalls(self.driver, self.group, deadline)
+
+    @property
+    def session(self) -> str:
+        """The ID of the client's current or last session. While it stays the same, so does the store."""
+        welcome = self.driver.core.link.welcome
+        return "" if welcome is None else welcome.session
+
+    def _limit_timeout(self, timeout_s: float) -> float:
+        return min(timeout_s, max(self._deadline - self.runtime.now(), CALL_S_MIN))
 
     def key_procedure(self, operation: str) -> str:
         """Return the name of the procedure for ``operation``, such as ``put``, in the key group."""
@@ -49,9 +67,28 @@ class StoreCalls:
     ) -> T:
         """Call a procedure with the arguments that are not None, and decode its reply."""
         message = compose(kinds.PULL, name, _without_none(arguments), {})
-        requests = self.driver.core.requests
-        reply = await self.driver.wait(lambda waiter, now: requests.ask(message, waiter, now, timeout_s=timeout_s))
+        core = self.driver.core
+        limit_s = self._limit_timeout(core.options.request_timeout_s if timeout_s is None else timeout_s)
+        reply = await self.driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, timeout_s=limit_s))
         return decode_reply(Event(reply), reply_type)
+
+    def start_keys_call(self, operation: str, arguments: dict[str, Any], timeout_s: float) -> OneShotEvent:
+        """Send a call at once, and return an event that fires when it has succeeded or failed.
+
+        The call goes on whether or not anybody waits for it, and a closing client lets it finish.
+        """
+        message = compose(kinds.PULL, self.key_procedure(operation), arguments, {})
+        requests = self.driver.core.requests
+        ended = OneShotEvent(self.runtime)
+
+        def answered(_result: object, now: float) -> None:
+            self.runtime.call_at(now, ended.happen)  # On Twisted, a waiter would otherwise resume inside the core.
+
+        try:
+            self.driver.run(lambda now: requests.ask(message, None, now, timeout_s=timeout_s, answer=answered))
+        except RelayError:
+            ended.happen()
+        return ended
 
     def open_stream(self, name: str, arguments: dict[str, Any], timeout_s: float) -> Replies:
         """Call a procedure that streams without end. Closing the client, or dropping the result, cancels the call."""
@@ -59,7 +96,8 @@ class StoreCalls:
         driver = self.driver
         driver._check_caller()
         replies = Replies(driver, name)
-        driver.run(lambda now: driver.core.requests.ask(message, replies, now, timeout_s=timeout_s, stream=True))
+        limit_s = self._limit_timeout(timeout_s)
+        driver.run(lambda now: driver.core.requests.ask(message, replies, now, timeout_s=limit_s, stream=True))
         driver._endless_calls.add(replies)
 
         handle = replies._create_handle()

@@ -62,6 +62,12 @@ class CancelScope:
             self._twisted_status.waitingOn.cancel()
 
 
+def is_cancellation(error: BaseException | None) -> bool:
+    """Return whether ``error`` is the cancellation of an asyncio task or of a Deferred."""
+    defer = sys.modules.get("twisted.internet.defer")  # A client on asyncio does not import Twisted.
+    return isinstance(error, asyncio.CancelledError) or (defer is not None and isinstance(error, defer.CancelledError))
+
+
 def _current_asyncio_task() -> asyncio.Task[Any] | None:
     loop = asyncio._get_running_loop()
     return None if loop is None else asyncio.current_task(loop)

@@ -7,7 +7,7 @@ from typing import Any, Generic, Literal, TypeVar, overload
 import msgspec
 
 from relay.client.coordination.calls import StoreCalls, decode_reply
-from relay.client.coordination.watch import CALL_S, RETRY_FOR_S, Watch
+from relay.client.coordination.watch import RETRY_FOR_S, Watch
 from relay.client.events import Event
 from relay.client.subscriptions import Replies
 from relay.errors import BadBody
@@ -113,7 +113,7 @@ class _ConfigWatch(Watch[ConfigEntry[Any] | None]):
         self._delivered: ConfigEntry[Any] | None = None
 
     async def _call(self) -> Replies:
-        return self._calls.open_stream("$config.watch", {"name": self._name}, CALL_S)
+        return self._open_stream("$config.watch", {"name": self._name})
 
     def _accept(self, reply: Event) -> None:
         self._newest = decode_reply(reply, ConfigEntry[Any])

@@ -15,11 +15,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from relay.client.coordination.calls import StoreCalls
-from relay.client.coordination.keys import Keys
+from relay.client.coordination.keys import Entries, Keys
 from relay.client.coordination.leases import TTL_S, Lease
 from relay.client.coordination.watch import RETRY_FOR_S
 from relay.client.runtime import OneShotEvent
-from relay.errors import BadName, Conflict, DeadlineExceeded, Full, Gone, NotFound, RelayError
+from relay.errors import BadName, Conflict, DeadlineExceeded, Full, Gone, NotFound, RelayError, Unavailable
 from relay.wire.names import check_name
 
 CANDIDATE_NAME_BYTES: Final = 8
@@ -99,7 +99,7 @@ class Election:
         keys = Keys(self._calls)
         key = f"$election/{self.name}/duty"
         while True:
-            entries = await keys.range(key, _LeaderRecord)
+            entries = await self._read_leader(key, retry_for_s)
             yield entries[0].value.to_leader() if entries else None
 
             watch = keys.watch(key, _LeaderRecord, revision=entries.revision + 1, retry_for_s=retry_for_s)
@@ -111,6 +111,21 @@ class Election:
             finally:
                 watch.stop()
             return
+
+    async def _read_leader(self, key: str, retry_for_s: float) -> Entries[_LeaderRecord]:
+        runtime = self._calls.runtime
+        deadline = runtime.now() + retry_for_s
+        keys = Keys(self._calls.with_deadline(deadline))
+        while True:
+            try:
+                return await keys.range(key, _LeaderRecord)
+            except RelayError as error:
+                if not self._calls.can_retry(error):
+                    raise
+                if runtime.now() >= deadline:
+                    text = f"the leader could not be read within {retry_for_s:g} s (retry_for_s): {error}"
+                    raise Unavailable(text) from error
+                await self._calls.prepare_retry(error)
 
 
 class Lock(Lease):
@@ -147,7 +162,7 @@ class Lock(Lease):
         deadline = runtime.now() + self._wait_s
         while True:
             try:
-                await self._join()
+                await self._join(self._calls.with_deadline(deadline))
                 await self._wait_for_turn(deadline)
             except NotFound:
                 pass  # The lease expired before the candidate had joined.
@@ -164,11 +179,11 @@ class Lock(Lease):
                 raise DeadlineExceeded(f"{self._subject} was not acquired within {self._wait_s:g} s (wait_s)")
             await self._release()
 
-    async def _join(self) -> None:
+    async def _join(self, calls: StoreCalls) -> None:
         self._token = None
         self._candidate = self._calls.runtime.random_bytes(CANDIDATE_NAME_BYTES).hex()
         self._wait_ended = OneShotEvent(self._calls.runtime)
-        await self._grant()
+        await self._grant(calls)
 
         arguments = {
             "election": self._election.name,
@@ -176,7 +191,7 @@ class Lock(Lease):
             "lease": self.id,
             "value": self._value,
         }
-        reply = await self._calls.call_keys("campaign", arguments, _ElectionReply)
+        reply = await calls.call_keys("campaign", arguments, _ElectionReply)
         self._leader_changed(reply.to_leader())
         self._run_in_background(self._follow_leader())
 

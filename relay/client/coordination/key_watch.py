@@ -10,7 +10,7 @@ import msgspec
 
 from relay.client.coordination.calls import StoreCalls, decode_reply
 from relay.client.coordination.values import StoredPair
-from relay.client.coordination.watch import CALL_S, Watch
+from relay.client.coordination.watch import Watch
 from relay.client.events import Event
 from relay.client.subscriptions import Replies
 from relay.errors import Gone
@@ -63,21 +63,27 @@ class KeyWatch(Watch[T]):
         self._received_of_revision = 0
         self._repeats_expected = 0
         self._has_started = False
+        self._awaits_first_reply = False
+        self._checked_session = ""
+        """The session in which the store was last known not to be behind."""
         self._changes: deque[StoredPair] = deque()
 
     async def _call(self) -> Replies:
-        if self._has_started and self._failing_since is not None:
+        session = self._calls.session
+        if self._has_started and (self._failing_since is not None or session != self._checked_session):
             await self._check_store_is_not_behind()
+        self._checked_session = session
+        self._awaits_first_reply = True
         self._repeats_expected = self._received_of_revision
-        return self._open_stream(self.next_revision)
+        return self._watch_from(self.next_revision)
 
-    def _open_stream(self, revision: int) -> Replies:
+    def _watch_from(self, revision: int) -> Replies:
         arguments = {"prefix": self._prefix, "revision": revision, "require_leader": True}
-        return self._calls.open_stream(self._calls.key_procedure("watch"), arguments, CALL_S)
+        return self._open_stream(self._calls.key_procedure("watch"), arguments)
 
     async def _check_store_is_not_behind(self) -> None:
         """Raise ``Gone`` if the store's revisions have started again. The node would silently wait for ours."""
-        async with self._open_stream(0) as replies:
+        async with self._watch_from(0) as replies:
             store_revision = decode_reply(await anext(replies), _WatchReply).revision - 1
         if store_revision + 1 < self.next_revision:
             raise Gone(
@@ -97,6 +103,12 @@ class KeyWatch(Watch[T]):
             self._received_of_revision = 0
         self._received_of_revision += sum(change.revision == batch.revision for change in changes)
         self._has_started = True
+
+        is_first_reply = self._awaits_first_reply
+        self._awaits_first_reply = False
+        if is_first_reply and self._calls.session != self._checked_session:
+            # The call has waited for a new session, which may be with another store. The next call checks that.
+            self._end_call()
 
     def _has_item(self) -> bool:
         return bool(self._changes)

@@ -7,15 +7,15 @@ The store starts a lease's time when it receives a grant or renewal. The client 
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Self
 
 import msgspec
 
 from relay.client.coordination.calls import StoreCalls
-from relay.client.coordination.cancel_scope import CancelScope
-from relay.client.runtime import Task
-from relay.errors import ConfigError, RelayError, Unavailable
+from relay.client.coordination.cancel_scope import CancelScope, is_cancellation
+from relay.client.runtime import OneShotEvent, Task
+from relay.errors import ConfigError, DeadlineExceeded, RelayError, Unavailable
 from relay.util.monotonic_clock import suspended_s
 
 TTL_S: Final = 10.0
@@ -25,6 +25,8 @@ MARGIN: Final = 0.1
 POLL_INTERVAL_S: Final = 0.25
 """The interval for checking the deadline. Polling is needed because timers stop while the host is suspended."""
 REVOKE_TIMEOUT_S: Final = 2.0
+HURRIED_RELEASE_S: Final = 0.05
+"""How long a cancelled block waits for its revocation. It may be inside another block, whose lease is about to end."""
 
 
 class LeaseLost(Unavailable):
@@ -98,7 +100,14 @@ class Lease:
 
     async def _leave(self, raised: BaseException | None) -> None:
         try:
-            if not isinstance(raised, GeneratorExit):  # A coroutine that is being destroyed cannot wait.
+            if isinstance(raised, GeneratorExit):
+                # A coroutine that is being destroyed cannot wait, and the garbage collector may have interrupted the
+                # client's own code.
+                self._calls.driver._schedule_cleanup(partial(self._revoke, self.id))
+                self.id = 0
+            elif is_cancellation(raised) or isinstance(raised, LeaseLost | DeadlineExceeded):
+                await self._release(HURRIED_RELEASE_S)
+            else:
                 await self._release()
         finally:
             self._stop_background()
@@ -106,32 +115,38 @@ class Lease:
 
     async def _acquire(self) -> None:
         """Obtain whatever the block holds."""
-        await self._grant()
+        await self._grant(self._calls)
 
-    async def _grant(self) -> None:
+    async def _grant(self, calls: StoreCalls) -> None:
         sent_at = self._now()
-        reply = await self._calls.call_keys("lease_grant", {"ttl_s": self._ttl_s}, _GrantReply)
+        reply = await calls.call_keys("lease_grant", {"ttl_s": self._ttl_s}, _GrantReply)
         self.id = reply.lease
         self._loss = ""
         self._extend(sent_at)
         self._check_deadline()
         self._run_in_background(self._keep_renewing())
 
-    async def _release(self) -> None:
-        """Revoke the lease, so that others need not wait for it to expire."""
+    async def _release(self, wait_s: float = REVOKE_TIMEOUT_S) -> None:
+        """Revoke the lease, so that others need not wait for it to expire. Wait up to ``wait_s`` for the reply."""
         self._stop_background()
         lease = self.id
         self.id = 0
-        if not lease:
-            return
-        if self._is_valid():
-            await self._revoke(lease)
-        else:
-            self._calls.runtime.spawn(self._revoke(lease))  # The store is probably out of reach.
+        revoked = self._revoke(lease)
+        if revoked is None or not self._is_valid():
+            return  # After a loss, the store is probably out of reach.
 
-    async def _revoke(self, lease: int) -> None:
-        with suppress(RelayError):  # The lease then expires by itself.
-            await self._calls.call_keys("lease_revoke", {"lease": lease}, dict, REVOKE_TIMEOUT_S)
+        runtime = self._calls.runtime
+        timer = runtime.call_at(runtime.now() + wait_s, revoked.happen)
+        try:
+            await revoked.wait()
+        finally:
+            timer.cancel()
+
+    def _revoke(self, lease: int) -> OneShotEvent | None:
+        """Send a revocation that no cancellation withdraws. If it fails, the lease expires by itself."""
+        if not lease:
+            return None
+        return self._calls.start_keys_call("lease_revoke", {"lease": lease}, REVOKE_TIMEOUT_S)
 
     async def _keep_renewing(self) -> None:
         while not self._loss:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from relay.client.coordination.calls import StoreCalls
 from relay.client.events import Event
@@ -78,6 +78,13 @@ class Watch(ABC, Generic[Item]):
     @abstractmethod
     def _take_item(self) -> Item:
         """Remove and decode the next item."""
+
+    def _open_stream(self, name: str, arguments: dict[str, Any]) -> Replies:
+        """Start a call. While the watch is failing, the call ends with ``retry_for_s`` at the latest."""
+        calls = self._calls
+        if self._failing_since is not None:
+            calls = calls.with_deadline(self._failing_since + self._retry_for_s)
+        return calls.open_stream(name, arguments, CALL_S)
 
     async def _receive(self) -> None:
         """Wait for one reply, or for the end of the call."""

@@ -196,6 +196,21 @@ class WatchTests(CoordinationCase):
         self.connection.abort()
         self.assertRaises(Gone, self.result_of, following)
 
+    def test_raises_gone_if_the_call_has_ended_during_the_outage(self):
+        self.put("w/1", "w/2")
+        following = self.follow(self.client.keys.watch("w/"))
+        self.pass_time(CALL_S - 0.2)
+        self.serve(2, FakeCluster(self.clock).keys[2])
+        self.connection.abort()
+        for _ in range(10):
+            self.clock.advance(0.1)  # No frames are carried, so the client cannot reconnect yet.
+        self.assertRaises(Gone, self.result_of, following, within_s=1)
+
+    def test_retry_for_s_limits_the_last_call(self):
+        following = self.follow(self.client.keys.watch("w/", retry_for_s=1))
+        self.connection.frozen = True
+        self.assertRaises(Unavailable, self.result_of, following, within_s=SILENT_S_MAX + 3)
+
     def test_other_keys_do_not_push_a_live_watch_out_of_the_history(self):
         self.follow(self.client.keys.watch("w/"))
         self.put(*["other"] * 10, "w/1")

@@ -1,13 +1,14 @@
 """Tests for the client's locks, leases and elections, on both event loops."""
 
 import asyncio
+from contextlib import aclosing
 
 from twisted.internet.defer import CancelledError, maybeDeferred
 
 from relay.client import LeaseLost
 from relay.client.coordination import leases
 from relay.config.auth import Permit
-from relay.errors import BadName, ConfigError, Conflict, Denied
+from relay.errors import BadName, ConfigError, Conflict, DeadlineExceeded, Denied, Unavailable
 from relay.test.support.fixtures.coordination import CoordinationCase, OnAsyncio
 from relay.util.coroutines import run_eagerly
 
@@ -189,6 +190,62 @@ class LockTests(LockCase):
         self.hold("a", self.other.election("job").campaign("the other"))
         error = self.assertRaises(Conflict, self.result_of, self.hold("b", self.lock(wait_s=1)))
         self.assertIn("still held by the other", str(error))
+
+    def test_wait_s_applies_while_the_node_is_silent(self):
+        self.connection.frozen = True
+        self.assertRaises(DeadlineExceeded, self.result_of, self.hold("a", self.lock(wait_s=3)), within_s=3)
+
+    def test_wait_s_applies_if_the_node_falls_silent_after_the_grant(self):
+        lock = self.client.lock("job", ttl_s=60, wait_s=3)
+        self.patch(
+            lock, "_extend", lambda at, extend=lock._extend: (extend(at), setattr(self.connection, "frozen", True))
+        )
+        self.assertRaises(DeadlineExceeded, self.result_of, self.hold("a", lock), within_s=3)
+
+    def test_retry_for_s_applies_to_the_first_read_of_an_observer(self):
+        self.connection.frozen = True
+        leaders = self.client.election("job").observe(retry_for_s=3)
+        self.assertIn("retry_for_s", str(self.assertRaises(Unavailable, self.wait, anext(leaders), within_s=3.1)))
+
+    def test_inner_lock_does_not_delay_a_cut_off_outer_block(self):
+        async def run():
+            async with self.lock():
+                try:
+                    async with self.client.lock("inner", ttl_s=60):
+                        await self.sleep(1000)
+                finally:
+                    self.record("a out")
+
+        running = self.start(run())
+        self.pass_time(0.2)
+        self.hold("b", self.lock(self.other))
+        self.cluster.cut.add(2)
+        self.connection.frozen = True
+        self.assertRaises(LeaseLost, self.result_of, running)
+        self.until(lambda: "b in" in self.events)
+        self.assertEqual(self.events, ["a out", "b in"])
+
+    def test_cancellation_during_the_release_does_not_withdraw_it(self):
+        holding = self.hold("a", self.client.lock("job", ttl_s=60), 0.3)
+        self.cluster.cut.add(2)
+        self.until(lambda: "a out" in self.events)
+        holding.cancel()
+        self.assertRaises((CancelledError, asyncio.CancelledError), self.result_of, holding)
+        self.cluster.cut.clear()
+        self.pass_time(1)
+        self.assertIsNone(self.wait(self.other.election("job").leader()))
+
+    def test_closing_a_generator_releases_its_lock_even_if_the_client_closes_next(self):
+        async def rows():
+            async with self.client.lock("job", ttl_s=60):
+                yield 1
+
+        async def run():
+            async with self.client, aclosing(rows()) as generator:
+                await anext(generator)
+
+        self.wait(run())
+        self.assertIsNone(self.wait(self.other.election("job").leader()))
 
     def test_closing_the_client_cancels_the_body(self):
         holding = self.hold("a", self.lock())
