@@ -67,22 +67,48 @@ Loop = Callable[[], asyncio.AbstractEventLoop]
 
 def run(name: str, options: Options) -> int:
     """Run the named command and return its exit status."""
-    return run_command(_COMMANDS[name], options, endless=name in ("sub", "serve"))
+    return run_command(_COMMANDS[name], options, endless=name in ("sub", "serve"), has_children=name == "serve")
 
 
-def run_command(command: Command, options: Options, endless: bool = False, loop: Loop | None = None) -> int:
+def run_command(
+    command: Command, options: Options, endless: bool = False, loop: Loop | None = None, has_children: bool = False
+) -> int:
     """Connect, run ``command``, disconnect and return the exit status.
 
-    ``endless`` means that the command runs until it is interrupted, so Ctrl-C counts as success.
+    ``endless`` means that the command runs until it is interrupted, so Ctrl-C counts as success. ``has_children``
+    means that it starts processes that get none of the terminal's signals. It is then cancelled, so that it ends them,
+    before any signal may end this process.
     """
     # The command reports the end of a subscription itself.
     logging.getLogger("relay.client").addFilter(lambda record: "has ended" not in record.getMessage())
+    postponed: list[int] = []
+    if has_children:
+        command = partial(_postpone_fatal_signals, command, postponed)
     try:
         with asyncio.Runner(loop_factory=loop) as runner:
             return runner.run(_run_with_signals(command, options, endless))
     except BrokenPipeError:
         discard_stdout()
         return 0
+    finally:
+        if postponed:
+            signal.raise_signal(postponed[0])  # Closing the loop has restored the default action.
+
+
+async def _postpone_fatal_signals(command: Command, postponed: list[int], client: Client, options: Options) -> int:
+    """Run ``command``. Until the loop is closed, a fatal signal cancels it, and is added to ``postponed``."""
+    task = asyncio.current_task()
+    assert task is not None
+
+    def postpone(number: int) -> None:
+        # A hangup comes from both the terminal and the shell, and the second must not cut the clean-up short.
+        if not postponed:
+            postponed.append(number)
+            task.cancel()
+
+    for number in platforms.fatal_signals():
+        platforms.add_signal_handler(number, partial(postpone, number))
+    return await command(client, options)
 
 
 async def _run_with_signals(command: Command, options: Options, endless: bool) -> int:

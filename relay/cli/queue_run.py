@@ -35,7 +35,7 @@ DELAYED_SEARCH_MAX: Final = 1000
 
 def run(name: str, options: Options) -> int:
     """Run the named command and return its exit status."""
-    return run_command(COMMANDS[name], options, endless=name == "consume")
+    return run_command(COMMANDS[name], options, endless=name == "consume", has_children=name == "consume")
 
 
 async def _enqueue(client: Client, options: Options) -> int:

@@ -54,7 +54,7 @@ def lock(**options: Any) -> None:
     from relay.cli.client_run import run_command
     from relay.cli.raft_locks_run import run_under_lock
 
-    raise SystemExit(run_command(run_under_lock, {**options, "operates": True}))
+    raise SystemExit(run_command(run_under_lock, {**options, "operates": True}, has_children=True))
 
 
 @click.command()

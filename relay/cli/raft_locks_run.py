@@ -36,10 +36,16 @@ async def run_under_lock(client: Client, options: Options) -> int:
     try:
         election = client.key_group(options["group"]).election(options["name"])
         async with election.campaign(owner, ttl_s=options["ttl_s"], wait_s=wait_s) as lock:
-            return await _run_process(options["command"], lock, options["ttl_s"])
+            # A suspended holder could not renew the lock, and its command would go on.
+            with platforms.refusing_suspension(_explain_refusal):
+                return await _run_process(options["command"], lock, options["ttl_s"])
     except LeaseLost as error:
         show_error(error, options["as_json"])
         return UNKNOWN
+
+
+def _explain_refusal() -> None:
+    print("relay: cannot be suspended while it holds a lock; press Ctrl-C to end the command", file=sys.stderr)
 
 
 async def _run_process(command: tuple[str, ...], lock: Lock, ttl_s: float) -> int:

@@ -360,6 +360,43 @@ def add_signal_handler(number: int, callback: Callable[[], object]) -> None:
         signal.signal(number, lambda number, frame: loop.call_soon_threadsafe(callback))
 
 
+def fatal_signals() -> list[int]:
+    """Return the signals that would end this process if another one sent them, and that it can catch.
+
+    Those that it ignores, as under ``nohup``, or handles already are left out. So are those that report a fault of the
+    processor, after which a program cannot go on.
+    """
+    if not IS_POSIX:
+        return []
+    harmless = ("SIGCHLD", "SIGCONT", "SIGURG", "SIGWINCH", "SIGINFO", "SIGTSTP", "SIGTTIN", "SIGTTOU")
+    uncatchable = ("SIGKILL", "SIGSTOP", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
+    excluded = {getattr(signal, name, None) for name in (*harmless, *uncatchable)}
+    return [number for number in signal.valid_signals() - excluded if signal.getsignal(number) == signal.SIG_DFL]
+
+
+@contextmanager
+def refusing_suspension(on_refusal: Callable[[], object]) -> Iterator[None]:
+    """Keep the terminal from suspending this process, and call ``on_refusal`` in the event loop for each Ctrl-Z."""
+    if not IS_POSIX:
+        yield
+        return
+
+    loop = asyncio.get_running_loop()
+    numbers = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+    previous = {number: signal.getsignal(number) for number in numbers}
+    if previous[signal.SIGTSTP] == signal.SIG_DFL:
+        signal.signal(signal.SIGTSTP, lambda number, frame: loop.call_soon_threadsafe(on_refusal))
+    # With a handler for these, a write to the terminal would be interrupted and repeated without end. That a child
+    # inherits the setting does no harm if it has a session of its own, because it then has no terminal.
+    signal.signal(signal.SIGTTIN, signal.SIG_IGN)
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+
 def runnable_seconds() -> float:
     """Return how long this thread has been running or waiting for a processor. Only Linux reports the waiting."""
     try:

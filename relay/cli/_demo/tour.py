@@ -27,7 +27,8 @@ async def run_until_stopped() -> None:
     """Run the demo until a signal or an error ends it, and clean up."""
     stop_requested = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
+        if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            asyncio.get_running_loop().add_signal_handler(number, stop_requested.set)
 
     with ExitStack() as resources:
         cluster = Cluster(resources)

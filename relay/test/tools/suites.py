@@ -25,6 +25,7 @@ EXTENDED_MODULES = frozenset(
         "test_cli_queue",
         "test_cli_raft",
         "test_cli_run",
+        "test_cli_signals",
         "test_client_aio",
         "test_client_dialing",
         "test_client_tx",
