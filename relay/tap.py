@@ -158,6 +158,7 @@ def makeService(options: Options) -> Node:
         origins=options.origins,
     )
     if parent is not None:
+        node.twistd = parent
         node.user = parent.get("uid")
         node.group = parent.get("gid")
     return node

@@ -15,6 +15,7 @@ x-node: &node
 
 x-cluster: &cluster
   RELAY_LISTENERS__0__PROXIES__TRUSTED: "[${NETWORK_PREFIX:-172.30.82}.1]"
+  RELAY_TIMING__STOP_MAX_S: "55"                # a little less than stop_grace_period
   RELAY_CLUSTER__LISTEN: tcp:7400
   RELAY_CLUSTER__API: permitted
   RELAY_CLUSTER__SECRET: "{env: CLUSTER_SECRET}"

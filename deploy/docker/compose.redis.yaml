@@ -17,6 +17,7 @@ x-node: &node
 
 x-store: &store
   RELAY_LISTENERS__0__PROXIES__TRUSTED: "[${NETWORK_PREFIX:-172.30.81}.1]"
+  RELAY_TIMING__STOP_MAX_S: "55"                # a little less than stop_grace_period
   RELAY_STORE__KIND: redis
   RELAY_REDIS__ADDRESS: tcp:redis:6379
   RELAY_REDIS__API: permitted

@@ -12,6 +12,7 @@ services:
       - {path: secrets.env, format: raw}        # raw, because the hashes contain "$"
     environment:
       RELAY_LISTENERS__0__PROXIES__TRUSTED: "[${NETWORK_PREFIX:-172.30.80}.1]"
+      RELAY_TIMING__STOP_MAX_S: "55"            # a little less than stop_grace_period
     ports:
       - 127.0.0.1:8080:8080
       - 127.0.0.1:8000:8000
@@ -20,7 +21,7 @@ services:
       - ./relay.yaml:/etc/relay/relay.yaml:ro
       - data:/var/lib/relay
     ulimits: {nofile: 1048576}
-    stop_grace_period: 60s                      # time for the running calls to finish
+    stop_grace_period: 60s                      # time for the running calls and jobs to finish
     restart: unless-stopped
 
 # A proxy on the host reaches the published ports from the gateway's address, which the web listener trusts.

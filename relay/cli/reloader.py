@@ -29,15 +29,19 @@ from types import FrameType, ModuleType
 from typing import Final
 
 from relay.node.process.early_signals import request_restart
+from relay.node.process.reload_supervisor import follow_stop_deadline
 
 SOCKET_VARIABLE: Final = "_RELAY_RELOADER_FD"
 UNCHECKED_VARIABLE: Final = "_RELAY_RESTART_UNCHECKED"
 """Makes the child restart even if it will then fail, so that no outdated code keeps running."""
 STARTED: Final = ""
 """The path in the report with which a child says that it has started, and can restart in place."""
+STOP_TIME: Final = "\0stop"
+"""The path in the report with which a child says how long it may take to stop."""
 POLL_S: Final = 0.2
 STOP_S_MAX: Final = 15.0
-"""How long the node may take to stop before it is killed."""
+"""How long the node may take to stop before it is killed, unless ``timing.stop_max_s`` needs longer."""
+STOP_MARGIN_S: Final = 5.0
 
 FileState = list[int] | None
 """A file's modification time, size and inode, or None if it does not exist."""
@@ -94,10 +98,10 @@ class Supervisor:
             return False
         child.can_restart = False
         child.request_restart()
-        deadline = time.monotonic() + STOP_S_MAX
+        deadline = time.monotonic() + child.stop_s_max
         while not child.can_restart and child.process.poll() is None and not self._stop_requests:
             if time.monotonic() >= deadline:
-                _say(f"the node did not stop within {STOP_S_MAX:g} s; killing it")
+                _say(f"the node did not stop within {child.stop_s_max:g} s; killing it")
                 child.kill()
             child.receive(POLL_S)
         return child.can_restart
@@ -125,10 +129,10 @@ class Supervisor:
     def _stop(self, child: _Child) -> None:
         """Let the child stop gracefully, unless it takes too long or the user insists."""
         child.process.terminate()
-        deadline = time.monotonic() + STOP_S_MAX
+        deadline = time.monotonic() + child.stop_s_max
         while child.process.poll() is None and self._stop_requests < 2:
             if time.monotonic() >= deadline:
-                _say(f"the node did not stop within {STOP_S_MAX:g} s; killing it")
+                _say(f"the node did not stop within {child.stop_s_max:g} s; killing it")
                 break
             child.read_reports(POLL_S)  # Otherwise, an import during shutdown could block.
         child.kill()
@@ -155,6 +159,7 @@ class _Child:
         self._unread = b""
         self._reports: list[tuple[str, FileState]] = []
         self.can_restart = False
+        self.stop_s_max = STOP_S_MAX
         self._is_reporting = True
         self._is_killed = False
         with child_end:
@@ -183,6 +188,8 @@ class _Child:
             if path == STARTED:
                 self.can_restart = True
                 self._reports.clear()
+            elif path == STOP_TIME:
+                self.stop_s_max = state
             else:
                 self._reports.append((path, state))
 
@@ -241,7 +248,9 @@ def connect_to_supervisor(can_restart: bool = False) -> None:
         _end_leftover_processes()
         supervisor.sendall(json.dumps([STARTED, None]).encode() + b"\n")
     sys.meta_path.insert(0, _ImportReporter(supervisor))
-    threading.Thread(target=_follow_supervisor, args=[supervisor], name="reloader", daemon=True).start()
+    follower = _SupervisorFollower(supervisor)
+    follow_stop_deadline(follower.report_stop_time)
+    threading.Thread(target=follower.run, name="reloader", daemon=True).start()
 
 
 def _end_leftover_processes() -> None:
@@ -251,14 +260,25 @@ def _end_leftover_processes() -> None:
     signal.signal(signal.SIGTERM, handler)
 
 
-def _follow_supervisor(supervisor: socket.socket) -> None:
-    """Restart for each byte from the supervisor, and stop when its socket closes."""
-    with suppress(ConnectionError):  # The supervisor has left reports unread.
-        while supervisor.recv(1):
-            request_restart()
-    os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(STOP_S_MAX)
-    os.killpg(0, signal.SIGKILL)
+class _SupervisorFollower:
+    """Restarts for each byte from the supervisor, and stops when its socket closes."""
+
+    def __init__(self, supervisor: socket.socket) -> None:
+        self._supervisor = supervisor
+        self._stop_s_max = STOP_S_MAX
+
+    def report_stop_time(self, stop_max_s: float | None) -> None:
+        self._stop_s_max = STOP_S_MAX if stop_max_s is None else max(STOP_S_MAX, stop_max_s + STOP_MARGIN_S)
+        with suppress(ConnectionError):  # The supervisor has died, which ``run`` deals with.
+            self._supervisor.sendall(json.dumps([STOP_TIME, self._stop_s_max]).encode() + b"\n")
+
+    def run(self) -> None:
+        with suppress(ConnectionError):  # The supervisor has left reports unread.
+            while self._supervisor.recv(1):
+                request_restart()
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(self._stop_s_max)
+        os.killpg(0, signal.SIGKILL)
 
 
 class _ImportReporter:
@@ -283,5 +303,5 @@ class _ImportReporter:
         is_installed = "site-packages" in file.parts or "dist-packages" in file.parts
         if is_installed or any(map(file.is_relative_to, self._ignored_directories)):
             return
-        with suppress(ConnectionError):  # The supervisor has died, which ``_stop_when_closed`` deals with.
+        with suppress(ConnectionError):  # The supervisor has died, which ``_SupervisorFollower`` deals with.
             self._supervisor.sendall(json.dumps([str(file), file_state(str(file))]).encode() + b"\n")

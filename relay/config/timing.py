@@ -59,9 +59,16 @@ class Timing(Section, frozen=True, kw_only=True):
         Seconds,
         Meta(
             description="longest wait of a stopping node for calls to finish and sessions to migrate, from the first "
-            "goodbye frame (or `handover_s` from the last); keep it below the service manager's stop timeout"
+            "goodbye frame (or `handover_s` from the last)"
         ),
     ] = 20.0
+    stop_max_s: Annotated[
+        PositiveSeconds | None,
+        Meta(
+            description="deadline of a stop or restart, from the signal to the end of the process; set it a few "
+            "seconds below the service manager's stop timeout; null: none, but jobs get only 6 seconds"
+        ),
+    ] = None
     unready_s: Annotated[
         Seconds,
         Meta(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from relay.config import Config
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.start_errors import StartErrorFile
+from relay.node.stop_deadline import StopStep
 
 log = Logger(namespace="relay.parts")
 
@@ -20,7 +22,10 @@ log = Logger(namespace="relay.parts")
 class HandlerService(NodeService):
     """Starts and stops plugins and handlers. While the node runs, the core calls them directly."""
 
+    is_always_awaited = True  # It spans several steps of a stop, and keeps their limits by itself.
+
     def __init__(self, node: NodeServices) -> None:
+        self._node = node
         self._core = node[CoreService]
         self._stop_node = node.plugin_failed
         self._plugins_started: Deferred[None] = Deferred()
@@ -47,15 +52,24 @@ class HandlerService(NodeService):
         """Give the plugins their new settings."""
         self._core.plugin_settings.apply(config)
 
-    def stopService(self) -> Deferred[None] | None:
+    def stopService(self) -> Deferred[None]:
         """Fail the calls that are still in flight, and stop the plugins."""
-        was_running = self.running
+        was_running = bool(self.running)
         super().stopService()
-        self._core.application.stop(keep_built_in=True)  # A plugin's ``stop`` may still use keys and locks.
-        self._core.plugin_settings.stop()
-        if not was_running:  # start-up failed before the plugins were started
-            return None
-        return Deferred.fromCoroutine(self._core.hooks.stop())
+        return Deferred.fromCoroutine(self._stop(was_running))
+
+    async def _stop(self, was_running: bool) -> None:
+        deadline = self._node.stop_deadline
+        try:
+            self._core.application.stop(keep_built_in=True)  # A plugin's ``stop`` may still use keys and locks.
+            self._core.plugin_settings.stop()
+            deadline.advance(StopStep.STOP_HOOKS)
+            if was_running:  # Otherwise start-up failed before the plugins were started.
+                stopped = Deferred.fromCoroutine(self._core.hooks.stop())
+                await deadline.wait_for("the plugins to stop", stopped, math.inf)
+        finally:
+            deadline.advance(StopStep.SERVICES)
+        await self._node.process.wait_for_others(self._node)
 
     def _plugin_start_succeeded(self, _: None) -> None:
         self._start_errors.delete()

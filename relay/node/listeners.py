@@ -104,6 +104,7 @@ class ListenersService(NodeService, MultiService):
             not {"http", ADMIN, GRPC}.isdisjoint(listener.protocols) for listener in self._node.config.listeners
         )
         wait_s = self._node.config.timing.unready_s if has_probes else 0.0
+        wait_s = max(0.0, min(wait_s, self._node.stop_deadline.remaining_s() / 2))  # The clients need the other half.
         refuse = self._turn_away_new_connections if self._node.is_restarting else self.stop_accepting
         return deferLater(self._node.reactor, wait_s, refuse)
 

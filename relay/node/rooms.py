@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections import Counter
 from collections.abc import Iterator
@@ -29,6 +30,7 @@ class RoomService(NodeService):
         core = node[CoreService]
         gate = node[AdmissionService].admission
         classes = RoomTypes(import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
+        self._stop_deadline = node.stop_deadline
         self._is_standalone = not has_other_nodes(node.config)
         self.manager = RoomManager(
             core.hub,
@@ -64,7 +66,9 @@ class RoomService(NodeService):
 
     async def _drain(self) -> None:
         if not self._is_standalone:
-            await self.manager.move()
+            moved = self.manager.move()
+            if await self._stop_deadline.wait_for("rooms to migrate", moved, math.inf):
+                await moved
         self.manager.host.end()
 
 

@@ -4,8 +4,7 @@ Services are created, started and reconfigured in the order of ``relay.node.asse
 earlier service by its class, as in ``node[CoreService]``. If a service rejects a new configuration, the earlier
 services are rolled back to the old one.
 
-At shutdown, the services are first drained, which lets them finish their outstanding work, and then stopped. Both steps
-go through the services one at a time, in reverse order.
+``relay.node.stop_sequence`` describes how they stop.
 """
 
 from __future__ import annotations
@@ -24,7 +23,8 @@ from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.interfaces.problems import Problem
 from relay.node.process.logs import LogLevelFilter
-from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.node.stop_deadline import StopDeadline
+from relay.node.stop_sequence import StopSequence
 from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
@@ -63,6 +63,8 @@ class NodeService(Service):
     """The name for ``getServiceNamed``. The default is derived from the name of the class."""
     collectors: tuple[Collector, ...] = ()
     """The Prometheus collectors that this service adds to ``/metrics``."""
+    is_always_awaited = False
+    """Whether a stop waits for ``stopService`` even after its deadline, as it must for a service that stores data."""
 
     def __init__(self, node: NodeServices) -> None:
         """Create the service. ``node`` provides the configuration, the reactor and the earlier services."""
@@ -111,8 +113,17 @@ class NodeService(Service):
         """Open and return a configured key group, if the service is the one that has them. Raises ``RelayError``."""
         return None
 
+    def wind_down(self) -> Deferred[None] | None:
+        """Take on no more work, as soon as a stop begins. A returned Deferred is awaited while the services drain."""
+
     def drain(self) -> Deferred[None] | None:
-        """Finish outstanding work before shutdown. If this returns a Deferred, shutdown waits until it fires."""
+        """Finish outstanding work before shutdown. A returned Deferred is awaited, within ``timing.stop_max_s``."""
+
+    def end_sessions(self) -> Deferred[None] | None:
+        """Deal with the end of the last connections, now that no more work is awaited."""
+
+    def hand_over(self) -> Deferred[None] | None:
+        """Pass state on to other nodes, after the clients have left and before the plugins stop."""
 
 
 ServiceClasses = tuple[type[NodeService], ...]
@@ -139,6 +150,7 @@ class NodeServices(MultiService):
             error ends the process.
         open_connections: Tracks the listeners' connections, if the process outlives the node.
         restart: Begins to restart the node, or raises ``RelayError``. It is None in a secondary worker.
+        stop_deadline: Limits and logs the waits of a stop.
     """
 
     def __init__(
@@ -180,6 +192,8 @@ class NodeServices(MultiService):
         """Whether the node drains in order to start again, with its listening sockets kept open."""
 
         self._services: list[NodeService] = []
+        self.stop_deadline = StopDeadline(reactor, lambda: self.config.timing.stop_max_s)
+        self._stop_sequence = StopSequence(self._services, self.stop_deadline)
         self._by_class: dict[type, NodeService] = {}
         for service_class in service_classes:
             service = service_class(self)
@@ -269,25 +283,15 @@ class NodeServices(MultiService):
             service.tick(now_s)
 
     def drain(self) -> Deferred[None]:
-        """Drain the services in reverse order, and return a Deferred that fires when all have finished."""
+        """Let the services finish their work, and return a Deferred that fires when they are ready to stop."""
         self.is_draining = True
         return Deferred.fromCoroutine(self._drain())
 
     async def _drain(self) -> None:
-        await self._call_in_reverse("drain")
-        self.has_drained = True
+        await self._stop_sequence.drain()
+        self.has_drained = not self.stop_deadline.is_hurried
 
     def stopService(self) -> Deferred[None]:
         """Stop the services in reverse order, and return a Deferred that fires when all have stopped."""
         Service.stopService(self)
-        return Deferred.fromCoroutine(self._call_in_reverse("stopService"))
-
-    async def _call_in_reverse(self, method: str) -> None:
-        """Call ``method`` on each service in reverse order, waiting for each. Log failures and continue."""
-        for service in reversed(self._services):
-            try:
-                waiting = getattr(service, method)()
-                if waiting is not None:
-                    await waiting
-            except APPLICATION_EXCEPTIONS:
-                log.failure("{method} of {name} failed", method=method, name=type(service).__name__)
+        return Deferred.fromCoroutine(self._stop_sequence.stop_services())

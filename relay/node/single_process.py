@@ -17,6 +17,8 @@ from relay.node.storage import StorageService
 from relay.protocols.listener_context import ListenerContext
 
 if TYPE_CHECKING:
+    from subprocess import Popen
+
     from relay.node.workers.identity import WorkerIdentity
 
 
@@ -104,6 +106,13 @@ class SingleProcess:
     def ask_others(self, node: NodeServices, question: str) -> Deferred[list[int]]:
         """Return the answers of the node's other processes, leaving out those that cannot be reached."""
         return succeed([])
+
+    def child_processes(self, node: NodeServices) -> list[Popen[bytes]]:
+        """Return the processes that this one has started, and must outlive."""
+        return []
+
+    async def wait_for_others(self, node: NodeServices) -> None:
+        """Wait until those processes have stopped their services, which need this one's stores."""
 
     def reopen_other_logs(self, node: NodeServices) -> None:
         """Make the processes that this one has started reopen the log file."""

@@ -28,6 +28,8 @@ class StorageService(NodeService):
     The stores that the configuration needs are opened at start-up, so that errors are reported early.
     """
 
+    is_always_awaited = True
+
     def __init__(self, node: NodeServices) -> None:
         config = node.config
         check_data_directory(config)

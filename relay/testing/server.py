@@ -16,11 +16,12 @@ from typing import Any, Final, Self
 from relay.backend import Backend
 from relay.config.loader.parsers import read_file
 from relay.testing import _process, watchdog
-from relay.testing.settings import environment, for_test
+from relay.testing.settings import environment, for_test, stop_deadline_s
 from relay.util import platforms
 from relay.util.ports import free_port
 
 STOP_TIMEOUT_S: Final = 10.0
+"""How long the node may take to stop, beyond any ``timing.stop_max_s``, before it is killed."""
 LOG_TAIL_BYTES: Final = 16_384
 """The number of bytes from the end of the node's log that are shown when a test fails."""
 
@@ -88,6 +89,7 @@ class RelayServer:
         # The node can import whatever the test can, such as a plugin in the application's source tree.
         self._environment = {**environment(file, tree), "PYTHONPATH": os.pathsep.join(sys.path), **(env or {})}
         self._start_timeout_s = start_timeout_s
+        self._stop_timeout_s = STOP_TIMEOUT_S + stop_deadline_s(tree, self._environment)
         self._owner_pid = os.getpid()
         self._watchdog: subprocess.Popen[bytes] | None = None
         self._node: subprocess.Popen[bytes] | None = None
@@ -148,7 +150,7 @@ class RelayServer:
         """Stop the node gracefully but keep its data, for example to test how an application handles an outage."""
         self.backend.close()
         if self._node is not None:
-            _process.terminate(self._node, STOP_TIMEOUT_S)
+            _process.terminate(self._node, self._stop_timeout_s)
 
     def close(self) -> None:
         """Stop the node and all processes that it started, and delete its files."""

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.config import Config
+from relay.config.loader.coercion import coerce_to_type
 from relay.config.loader.env import LEVEL, PREFIX
 from relay.errors import ConfigError
 
@@ -114,6 +115,14 @@ def environment(file: Settings, settings: Settings) -> dict[str, str]:
             text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False, default=os.fspath)
             variables[PREFIX + name.upper()] = text
     return variables
+
+
+def stop_deadline_s(settings: Settings, variables: Mapping[str, str]) -> float:
+    """Return ``timing.stop_max_s``, or 0 if it is not set. The node itself reports an invalid value."""
+    written = variables.get(f"{PREFIX}TIMING{LEVEL}STOP_MAX_S", (settings.get("timing") or {}).get("stop_max_s"))
+    coerced: Any = coerce_to_type({"timing": {"stop_max_s": written}})
+    value = coerced["timing"]["stop_max_s"]
+    return value if isinstance(value, int | float) else 0.0
 
 
 def _overrides_setting(variable: str) -> bool:

@@ -346,6 +346,13 @@ def available_signals(*names: str) -> tuple[signal.Signals, ...]:
     return tuple(signal.Signals[name] for name in names if name in signal.Signals.__members__)
 
 
+def signal_main_thread(number: int) -> None:
+    """Send a signal to the main thread, which interrupts the system call that it is in. POSIX only."""
+    ident = threading.main_thread().ident
+    assert ident is not None
+    signal.pthread_kill(ident, number)
+
+
 def primary_group(uid: int) -> int:
     """Return the ID of a user's primary group. Raises ``KeyError`` if there is no such user. POSIX only."""
     return pwd.getpwuid(uid).pw_gid

@@ -82,7 +82,7 @@ resources:                              # buffers get a quarter of the memory li
   requests: {cpu: 500m, memory: 512Mi}
 
 readinessPath: ""                       # empty: /readyz, or /readyz?exclude=disk outside a cluster
-terminationGracePeriodSeconds: 60       # time for the sessions to migrate
+terminationGracePeriodSeconds: 60       # time for a stop; the chart derives timing.stop_max_s from it
 
 podAnnotations: {}
 nodeSelector: {}

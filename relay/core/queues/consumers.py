@@ -113,7 +113,7 @@ class Consumer:
 class SessionConsumer(Consumer):
     """A consumer that delivers to a client session. ``name`` is the queue name that the session uses."""
 
-    __slots__ = ("_congested", "name", "request", "session")
+    __slots__ = ("_congested", "is_suspended", "name", "request", "session")
 
     def __init__(self, queue: Queue, session: Session, name: str, credits: int, lease_s: float) -> None:
         super().__init__(queue, credits, lease_s)
@@ -124,11 +124,13 @@ class SessionConsumer(Consumer):
 
         After a leader change, the reply waits until the messages that the consumer already holds have been loaded.
         """
+        self.is_suspended = False
+        """Whether the consumer gets no more messages because its node is stopping."""
         self._congested = False
 
     def can_accept(self) -> bool:
         """Return whether the consumer can take another message. It cannot while its connection is congested."""
-        return not self._congested and Consumer.can_accept(self)
+        return not self._congested and not self.is_suspended and Consumer.can_accept(self)
 
     def is_reachable(self) -> bool:
         """Return False while the session is disconnected and waiting to be resumed."""

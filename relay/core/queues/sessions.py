@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -18,7 +21,7 @@ from relay.wire.handshake import read, write
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Container, Sequence
 
     from relay.core.hub import Hub
     from relay.core.permissions import Action
@@ -72,6 +75,34 @@ class QueueSessions:
         self._registry = registry
         self.sessions: dict[Session, dict[str, SessionConsumer]] = {}
         """Each session's consumers, by the queue name that the session uses."""
+        self._is_stopping = False
+        self._unanswered: Counter[Session] = Counter()
+        """For each session, the acks and nacks that wait for the store. They are counted only during a stop."""
+
+    # --- stopping -----------------------------------------------------------------------------------------------------
+
+    def stop_delivering(self) -> None:
+        """Deliver no more jobs, because the node is stopping. Inboxes are served as before."""
+        self._is_stopping = True
+        for consumers in self.sessions.values():
+            for name, consumer in consumers.items():
+                consumer.is_suspended = name != INBOX
+
+    def holds_jobs(self, session: Session) -> bool:
+        """Return whether a connected session has a job whose lease has not expired, or is settling one."""
+        if session.peer is None:
+            return False
+        consumers = self.sessions.get(session, _NO_CONSUMERS)
+        entries = (entry for name, consumer in consumers.items() if name != INBOX for entry in consumer.held.values())
+        return session in self._unanswered or any(entry is not None for entry in entries)
+
+    def has_running_jobs(self, ignored: Container[Session] = ()) -> bool:
+        """Return whether any session that is not ``ignored`` holds jobs."""
+        sessions = chain(self._unanswered, self.sessions)
+        return any(session not in ignored and self.holds_jobs(session) for session in sessions)
+
+    def _settlement_answered(self, session: Session) -> None:
+        self._unanswered -= Counter([session])
 
     # --- session lifecycle --------------------------------------------------------------------------------------------
 
@@ -200,6 +231,7 @@ class QueueSessions:
 
         if consumer is None:
             consumer = consumers[name] = SessionConsumer(queue, session, name, credits, lease_s)
+            consumer.is_suspended = self._is_stopping and name != INBOX
         else:
             consumer.free_expired_credits()
             consumer.credits = credits
@@ -293,6 +325,9 @@ class QueueSessions:
             raise errors.BadBody(f"delay_ms must be 0 to {int(queue.rule.delay_s_max * 1000)}")
 
         reply = _SettlementReply(self._hub, session, message, len(offsets))
+        if self._is_stopping and consumer.name != INBOX:
+            self._unanswered[session] += 1
+            reply.on_finished = partial(self._settlement_answered, session)
         for number in offsets:
             try:
                 if message.kind == kinds.ACK:
@@ -311,7 +346,7 @@ class QueueSessions:
 class _SettlementReply:
     """Replies to an ack or nack once the result has been stored for every message that it lists."""
 
-    __slots__ = ("_error", "_hub", "_message", "_remaining", "_session", "_size", "missing")
+    __slots__ = ("_error", "_hub", "_message", "_remaining", "_session", "_size", "missing", "on_finished")
 
     def __init__(self, hub: Hub, session: Session, message: Message, size: int) -> None:
         self._hub = hub
@@ -321,6 +356,7 @@ class _SettlementReply:
         self._remaining = size
         self._error: errors.RelayError | None = None
         self.missing: list[int] = []
+        self.on_finished: Callable[[], None] | None = None
 
     def settled(self, error: errors.RelayError | None) -> None:
         """Record the result for one message. Send the reply if it was the last message."""
@@ -330,6 +366,8 @@ class _SettlementReply:
         if self._remaining:
             return
 
+        if self.on_finished is not None:
+            self.on_finished()
         only_missing = isinstance(self._error, errors.NotFound)
         if self._error is not None and not (only_missing and self._size > 1):
             self._hub.send_error(self._session, self._message, self._error)

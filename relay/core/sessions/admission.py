@@ -318,7 +318,7 @@ class ConnectionAdmission:
     def drain(self, calls: CallDrain | None = None) -> Deferred[None]:
         """Stop admitting connections and close the open ones gradually, each when its running calls are answered.
 
-        The result fires when all connections have closed, or when the timeout expires.
+        The result fires when all connections have closed except those that are kept for jobs, or at the timeout.
         """
         clock = self.hub.clock
         self._is_stopping = True
@@ -334,7 +334,8 @@ class ConnectionAdmission:
             if calls.is_holding:
                 last_goodbye_s = max(last_goodbye_s, now_s)
                 calls.close_released()
-            if not self.connections or now_s >= last_goodbye_s + self.hub.config.timing.close_timeout_s:
+            has_closed_all = all(map(calls.keeps, self.connections))
+            if has_closed_all or now_s >= last_goodbye_s + self.hub.config.timing.close_timeout_s:
                 done.callback(None)
             else:
                 clock.callLater(POLL_S, poll)
@@ -361,6 +362,11 @@ class ConnectionAdmission:
             migration_s = 0.0 if migrations is None else timing.handover_max_s - timing.handover_s
             longest_s = max(GOODBYES_S_MAX, migration_s)
             duration_s = min(len(self.connections) / GOODBYES_PER_S, longest_s)
+
+        # The last clients too must get their turn, and time to migrate, before the deadline of the stop.
+        available_s = max(calls.within_s / 2, calls.within_s - timing.handover_s, 0.0)
+        duration_s = min(duration_s, available_s)
+        longest_s = min(longest_s, available_s)
 
         def disconnect(connection: Connection, remaining_s: float) -> None:
             after_s = remaining_s if migrations is None else 0.0

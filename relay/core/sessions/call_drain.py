@@ -1,4 +1,4 @@
-"""Lets the running calls finish before a stopping node closes its connections.
+"""Lets the running calls and jobs finish before a stopping node closes its connections.
 
 Each connection has its turn (``relay.core.sessions.drain``), and is served as usual until then. If it has no running
 call at its turn, it is closed at once. Otherwise it is held:
@@ -12,10 +12,15 @@ held session may still call while it is answering a call. A *withdrawn* session 
 traffic cannot keep it busy.
 
 A stream does not count as running, because nothing shows whether it will ever end.
+
+A connection that no call needs any longer is *kept* if it has running jobs, or provides procedures that a job may call.
+Kept connections do not count as held, so the later steps of the drain run alongside the jobs. A session that migrates
+takes its jobs along.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import chain
@@ -42,6 +47,7 @@ STOPPING: Final = "the node is stopping"
 PAUSE_REASON: Final = "stopping"
 WRITES_S_MAX: Final = 1.0
 """How long a connection without calls stays for the acknowledgements of its writes to a store."""
+POLL_S: Final = 0.02
 
 
 @attrs.define(eq=False)
@@ -69,6 +75,8 @@ class CallDrain:
         has_other_nodes: False if the other processes are only this node's workers, which are stopping too.
         is_streaming: Returns whether the handler for a name streams its replies, even if it has sent none yet.
         are_others_busy: Returns whether another worker still awaits calls, which may need this one's providers.
+        are_jobs_running: Returns whether the node waits for any job, in any of its workers.
+        within_s: The time that the deadline of the stop leaves for calls.
     """
 
     def __init__(
@@ -77,6 +85,8 @@ class CallDrain:
         has_other_nodes: bool = True,
         is_streaming: Callable[[str], bool] = lambda name: False,
         are_others_busy: Callable[[], bool] = lambda: False,
+        are_jobs_running: Callable[[], bool] = lambda: False,
+        within_s: float = math.inf,
     ) -> None:
         self._admission = admission
         self._hub = admission.hub
@@ -84,11 +94,17 @@ class CallDrain:
         self._has_other_nodes = has_other_nodes
         self._is_streaming = is_streaming
         self._are_others_busy = are_others_busy
+        self._find_running_jobs = are_jobs_running
+        self._had_running_jobs = False
+        self._jobs_checked_s = -math.inf
+        self._kept: dict[Connection, _HeldConnection] = {}
+        self._is_polling_kept = False
+        self.within_s = within_s
         self._awaited: deque[PendingCall] = deque()
         self._held: dict[Connection, _HeldConnection] = {}
         self._refused_callers: set[Session] = set()
         self._route_call = self._router.handlers[kinds.PULL]
-        self.deadline_s = self._hub.clock.seconds() + self._hub.config.timing.handover_max_s
+        self.deadline_s = self._hub.clock.seconds() + min(self._hub.config.timing.handover_max_s, within_s)
 
     # --- calls ----------------------------------------------------------------------------------------------------
 
@@ -121,9 +137,12 @@ class CallDrain:
 
     def _route_unless_refused(self, session: Session, message: Message) -> None:
         is_new = message.seq not in session.outgoing_calls
-        if is_new and session in self._refused_callers and not self._running(session.incoming_calls.values()):
+        if is_new and session in self._refused_callers and not self._is_working(session):
             raise errors.Unavailable(STOPPING, outcome="not_done")
         self._route_call(session, message)
+
+    def _is_working(self, session: Session) -> bool:
+        return bool(self._running(session.incoming_calls.values())) or self._router.queues.sessions.holds_jobs(session)
 
     def _refuse_new_calls(self, session: Session) -> None:
         if not self._refused_callers:
@@ -175,21 +194,37 @@ class CallDrain:
 
     def _close_if_released(self, held: _HeldConnection) -> bool:
         """Close the connection unless it must stay, and return whether it is closed."""
-        session = held.session
         if not held.connection.is_closed:
             # A migration needs time of its own, in which the session's calls can still finish.
             deadline_s = self.deadline_s - (self._hub.config.timing.handover_s if held.migrates else 0.0)
-            if self._hub.clock.seconds() < deadline_s and (self._must_stay(held) or self._finishes_writes(held)):
+            has_time = self._hub.clock.seconds() < deadline_s
+            if has_time and self._must_stay(held):
                 return False
+            if not held.migrates and self._serves_jobs(held.session):
+                self._keep(held)
+                return False
+            if has_time and self._finishes_writes(held):
+                return False
+        self._close(held)
+        return True
+
+    def _close(self, held: _HeldConnection) -> None:
+        session = held.session
+        if not held.connection.is_closed:
             if not held.migrates and self._running(session.outgoing_calls.values()):
                 log.warn("{session!r} is closed with unanswered calls (timing.handover_max_s)", session=session)
             held.close()
 
-        del self._held[held.connection]
+        self._held.pop(held.connection, None)
+        self._kept.pop(held.connection, None)
         if session in self._router.procedures.withdrawn_sessions and self._hub.migrations is not None:
             # If another process resumed it, its client would not know that its registrations are gone.
             self._admission.sessions.close(session, kinds.DRAIN, STOPPING)
-        return True
+
+    def close_all(self) -> None:
+        """Close the held and kept connections, because their time is up."""
+        for held in [*self._held.values(), *self._kept.values()]:
+            self._close(held)
 
     def _must_stay(self, held: _HeldConnection) -> bool:
         """Return whether the connection is still needed. If so, keep it from getting more work."""
@@ -205,13 +240,16 @@ class CallDrain:
         if not is_needed_provider and not self._calls_of(session):
             return False
 
+        self._serve_only_running_work(held)
+        if not may_be_called and not self._are_jobs_running():
+            self._router.procedures.withdraw(session)
+        return True
+
+    def _serve_only_running_work(self, held: _HeldConnection) -> None:
         if held.paused_s is not None:  # It has become needed again, so its replies must be read.
             held.paused_s = None
             held.connection.peer.resume(PAUSE_REASON)
-        self._refuse_new_calls(session)
-        if not may_be_called:
-            self._router.procedures.withdraw(session)
-        return True
+        self._refuse_new_calls(held.session)
 
     def _finishes_writes(self, held: _HeldConnection) -> bool:
         """Return whether the session's writes to a store are about to be acknowledged. If so, read no more of them."""
@@ -222,3 +260,49 @@ class CallDrain:
             held.paused_s = now_s
             held.connection.peer.pause(PAUSE_REASON)
         return now_s < held.paused_s + WRITES_S_MAX
+
+    # --- jobs -----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_keeping(self) -> bool:
+        """Whether any connection is still open because of jobs."""
+        return bool(self._kept)
+
+    def keeps(self, connection: Connection) -> bool:
+        """Return whether ``connection`` is still open only because of jobs."""
+        return connection in self._kept
+
+    def _are_jobs_running(self) -> bool:
+        # Finding out takes a look at every consumer, which is too slow to repeat for every provider.
+        now_s = self._hub.clock.seconds()
+        if now_s >= self._jobs_checked_s + POLL_S:
+            self._jobs_checked_s = now_s
+            self._had_running_jobs = self._find_running_jobs()
+        return self._had_running_jobs
+
+    def _serves_jobs(self, session: Session) -> bool:
+        if self._router.queues.sessions.holds_jobs(session):
+            return True
+        return bool(session.registrations) and self._are_jobs_running()
+
+    def _keep(self, held: _HeldConnection) -> None:
+        self._kept[held.connection] = self._held.pop(held.connection)
+        self._serve_only_running_work(held)
+        if not self._is_polling_kept:
+            self._is_polling_kept = True
+            self._hub.wheel.call_later(POLL_S, self._close_kept)
+
+    def _close_kept(self) -> None:
+        """Close the kept connections that are no longer needed, and check the others again later."""
+        has_time = self._hub.clock.seconds() < self.deadline_s
+        for held in list(self._kept.values()):
+            if held.connection.is_closed:
+                self._close(held)
+            elif self._serves_jobs(held.session):
+                self._serve_only_running_work(held)
+            elif not (has_time and (self._must_stay(held) or self._finishes_writes(held))):
+                self._close(held)
+
+        self._is_polling_kept = bool(self._kept)
+        if self._kept:
+            self._hub.wheel.call_later(POLL_S, self._close_kept)

@@ -37,14 +37,14 @@ class WebhookHandoverService(NodeService):
         self._requests = requests
         requests.register(TAKE_OVER, tuple[str, str, list[PendingEvent]], self._take_over)
 
-    def drain(self) -> Deferred[None]:
+    def hand_over(self) -> Deferred[None]:
         """Hand over the events that cannot be delivered promptly."""
-        return Deferred.fromCoroutine(self._drain())
+        return Deferred.fromCoroutine(self._deliver_or_hand_over())
 
     def _senders(self) -> list[WebhookSender]:
         return list(self._node[WebhookService].webhooks or ())
 
-    async def _drain(self) -> None:
+    async def _deliver_or_hand_over(self) -> None:
         reactor = self._node.reactor
         deadline_s = reactor.seconds() + DELIVERY_S
         while reactor.seconds() < deadline_s and any(sender.counts.waiting for sender in self._senders()):

@@ -86,6 +86,8 @@ Anything that is not handed over in time is released when the node's lease expir
 class ClusterNodeService(NodeService):
     """Connects the core to the cluster. Runs when the ``cluster`` section is configured."""
 
+    is_always_awaited = True
+
     name = "cluster"
 
     def __init__(self, node: NodeServices) -> None:
@@ -414,7 +416,7 @@ class ClusterNodeService(NodeService):
             raise Unavailable(NOT_STARTED)
         return self._service.groups.groups[KV_GROUP]
 
-    def drain(self) -> Deferred[None]:
+    def hand_over(self) -> Deferred[None]:
         """Hand this node's sessions, leases and in-memory histories over to the other nodes."""
         self._was_drained = True
         self._core.router.last_values.submit()

@@ -122,6 +122,6 @@ class ClusterSecondaryStateService(SecondaryStateService):
             self._sessions.start()
         super().startService()
 
-    def drain(self) -> Deferred[None] | None:
+    def hand_over(self) -> Deferred[None] | None:
         """Wait until this worker's session changes have reached the cluster."""
         return None if self._sessions is None else self._sessions.when_stored().addTimeout(SETTLE_S, self._node.reactor)

@@ -62,14 +62,14 @@ class ConfigSourceService(NodeService):
             if task.problem:
                 yield Problem("config-source", task.problem)
 
-    def drain(self) -> Deferred[None]:
+    def wind_down(self) -> Deferred[None]:
         """Resign, so that other nodes take over at once."""
         return gatherResults([task.stop() for task in self._tasks]).addCallback(lambda _: None)
 
     def stopService(self) -> Deferred[None]:
         """Stop the mirrors, in case the node has not drained."""
         super().stopService()
-        return self.drain()
+        return self.wind_down()
 
 
 class _SourceTask:

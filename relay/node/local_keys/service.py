@@ -37,6 +37,8 @@ NOT_SHARED: Final = "these nodes share no key-value store; use store.kind: redis
 class LocalKeyValueService(NodeService):
     """Creates a store at the first permitted call, so that it costs nothing on the many nodes that never use it."""
 
+    is_always_awaited = True
+
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._stores: dict[str, LocalKeyValueStore | LocalKeyGroup] = {}

@@ -9,8 +9,10 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.application.service import MultiService
@@ -36,14 +38,16 @@ from relay.node.plugins import add_config_directory_to_path
 from relay.node.process import systemd_notify
 from relay.node.process.banner import banner
 from relay.node.process.early_signals import defer_signals
+from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.garbage_collection import CollectionScheduler
 from relay.node.process.kept_sockets import KeptListener, close_kept
 from relay.node.process.logs import LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
+from relay.node.process.reload_supervisor import announce_stop_deadline
 from relay.node.process.restart import Launch, RestartState
-from relay.node.process.signals import STOPPING, Signals, exit_with_error
+from relay.node.process.signals import STOPPING, Signals
 from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.reloading import reject_emptied_file
 from relay.node.service import NodeServices
@@ -99,6 +103,8 @@ class Node(RelayService):
         self.user: int | None = None
         self.group: int | None = None
         """The user and group that twistd switches to after starting as root."""
+        self.twistd: Any = None
+        """twistd's options, if it runs the node."""
         self._shows_banner = banner
         self._is_daemon = daemon
         self._logfile = logfile
@@ -161,7 +167,11 @@ class Node(RelayService):
         return self.path is None
 
     def _plugin_failed(self) -> None:
-        exit_with_error(self.reactor)
+        self._ending.fail()
+
+    @cached_property
+    def _ending(self) -> ProcessEnding:
+        return ProcessEnding(self._build(), self._writer, self.twistd)
 
     def _worker_identity(self) -> WorkerIdentity | None:
         """Return the identity of the primary worker, or None if the node has a single process."""
@@ -178,10 +188,18 @@ class Node(RelayService):
         with self._exit_on_config_error():
             super().startService()
 
-        reactor = self.reactor
-        self._signals = Signals(reactor, self._drain, self._reload, self._reopen_log, self._restart_on_signal)
-        reactor.callWhenRunning(self._signals.install)
-        reactor.callWhenRunning(self._finish_startup)
+        announce_stop_deadline(self.config.timing.stop_max_s)
+        self.reactor.addSystemEventTrigger("before", "shutdown", self._ending.before_stopping_services)
+        self.reactor.callWhenRunning(self._install_signal_handlers)
+        self.reactor.callWhenRunning(self._finish_startup)
+
+    def _install_signal_handlers(self) -> None:
+        ending = self._ending
+        self._signals = Signals(
+            self.reactor, self._drain, self._reload, self._reopen_log, self._restart_on_signal, ending.count_signal
+        )
+        self._signals.install()
+        ending.watch_signals()
 
     @contextmanager
     def _exit_on_config_error(self) -> Iterator[None]:
@@ -204,10 +222,13 @@ class Node(RelayService):
     def _abort_startup(self, parts: NodeServices) -> None:
         """Stop the services after a failed start. The reactor will never run, so this method iterates it manually."""
         reactor = parts.reactor
+        if self.twistd is not None:  # Any other caller may catch the error, and go on.
+            self._ending.before_stopping_services()
         stopped = parts.stopService()
         deadline = reactor.seconds() + ABORT_TIMEOUT_S
         while not stopped.called and reactor.seconds() < deadline:
             reactor.iterate(0.01)
+        self._ending.after_stopping_services(status=1)
 
     def _log_startup_warnings(self) -> None:
         """Leave the warnings to ``_finish_startup``, which logs them with the other notes on the configuration."""
@@ -252,16 +273,15 @@ class Node(RelayService):
         systemd_notify.notify_service_manager(systemd_notify.STOPPING)
         state = self._restart_state
         if state is None:
-            self._drain_and_stop()
+            self._ending.stop()
             return
+        self._cancel_restart(state)
+
+    def _cancel_restart(self, state: RestartState) -> None:
         log.info("the node stops instead of restarting")
         self._restart_state = None
+        self._ending.cancel_restart()
         close_kept(state.listeners, remove_files=True)
-
-    def _drain_and_stop(self) -> None:
-        assert self.parts is not None and self._signals is not None
-        signals = self._signals
-        self.parts.drain().addBoth(lambda _: signals.stop())
 
     def _reopen_log(self) -> None:
         if self._writer is not None:
@@ -275,10 +295,19 @@ class Node(RelayService):
         if self._restart_state is not None:
             log.info("SIGHUP ignored: the node is restarting, and will read the configuration then")
             return
+        if self._build().stop_deadline.has_started:
+            log.info("SIGHUP ignored: the node is stopping")
+            return
         try:
             self.reload()
         except ConfigError as error:
             log.error("the configuration has an error; the node keeps the old one: {error}", error=str(error))
+
+    def reload(self) -> tuple[list[str], list[str]]:
+        """Apply the configuration file, as ``RelayService.reload`` does."""
+        changes = super().reload()
+        announce_stop_deadline(self.config.timing.stop_max_s)
+        return changes
 
     # --- restarting -----------------------------------------------------------------------------------------------
 
@@ -311,8 +340,7 @@ class Node(RelayService):
         log.info("restarting: draining")
         systemd_notify.notify_service_manager(systemd_notify.RESTARTING)
         parts.is_restarting = True
-        self.reactor.addSystemEventTrigger("after", "shutdown", self._start_again)
-        self._drain_and_stop()
+        self._ending.restart(self._start_again)
 
     def _describe_state(self, listeners: Iterable[KeptListener]) -> RestartState:
         options = self._command_line
@@ -324,19 +352,22 @@ class Node(RelayService):
             reject_emptied_file(self.path, self.config, self._command_line.apply_to(load(self.path, os.environ)))
 
     def _start_again(self) -> None:
-        assert self._signals is not None
-        # From here on, a signal to stop ends the process at once. A handler's note would be lost in ``exec``.
-        for number in STOPPING:
-            signal.signal(number, signal.SIG_DFL)
-        if self._restart_state is not None and not self._signals.is_stop_requested:
+        if threading.current_thread() is threading.main_thread():
+            # From here on, a signal to stop ends the process at once. A handler's note would be lost in ``exec``.
+            for number in STOPPING:
+                signal.signal(number, signal.SIG_DFL)
+        state = self._restart_state
+        if state is not None and self._ending.is_stop_requested:
+            self._cancel_restart(state)
+        elif state is not None:
             log.info("restarting: starting the installed code")
-            self._launch.execute(self._restart_state)
+            self._launch.execute(state)
 
     # --- the end ------------------------------------------------------------------------------------------------------
 
     def stopService(self) -> Any:
         """Stop all services. The reactor calls this at shutdown."""
-        if self._signals is not None and self._restart_state is None:
-            self._signals.remove()
         globalLogPublisher.removeObserver(cast(ILogObserver, self.observe_log))
-        return self._stop()
+        if self._signals is not None and not self._ending.is_ending:  # The process outlives the node.
+            self._signals.remove()
+        return self._stop().addCallback(lambda _: self._ending.after_stopping_services())

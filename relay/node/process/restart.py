@@ -11,7 +11,6 @@ user that it has switched to.
 
 from __future__ import annotations
 
-import atexit
 import os
 import subprocess
 import sys
@@ -137,7 +136,7 @@ class Launch:
         return result.stderr.decode(errors="replace").strip() or f"the check ended with status {result.returncode}"
 
     def execute(self, state: RestartState) -> NoReturn:
-        """Replace this process's program. Call this in the main thread, once all services have stopped."""
+        """Replace this process's program. Call this from any thread, when nothing is left to clean up."""
         block_signals()
         environment = {**self.environment, STATE_VARIABLE: msgspec.json.encode(state).decode()}
         descriptors = [descriptor for listener in state.listeners for descriptor in listener.descriptors]
@@ -147,11 +146,7 @@ class Launch:
         if activated:
             environment |= {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": str(len(activated))}
 
-        atexit._run_exitfuncs()  # For libraries and plugins, this is the end of the process.
         try:
-            for stream in (sys.__stdout__, sys.__stderr__):
-                if stream is not None and not stream.closed:
-                    stream.flush()
             for descriptor in (*descriptors, *activated):
                 os.set_inheritable(descriptor, True)
             os.chdir(self.directory)

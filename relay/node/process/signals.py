@@ -7,12 +7,11 @@
 
 twistd re-raises the signal that stopped its reactor, so the process would exit with status 143 instead of 0. The node
 therefore installs its own handlers. These handlers only schedule a call in the reactor, where the actual work is done.
+``relay.node.process.ending`` ends the process even if the reactor never makes that call.
 """
 
 from __future__ import annotations
 
-import atexit
-import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
@@ -40,9 +39,7 @@ class Signals:
         reload: Reloads the configuration.
         reopen: Reopens the log file.
         restart: Starts a restart.
-
-    Attributes:
-        is_stop_requested: Whether a signal to stop has arrived, even if the reactor has not handled it yet.
+        count_stop: Is told of each signal to stop. Unlike the others, it runs at once, inside the handler.
     """
 
     def __init__(
@@ -52,13 +49,14 @@ class Signals:
         reload: Callable[[], None],
         reopen: Callable[[], None] = lambda: None,
         restart: Callable[[], None] = lambda: None,
+        count_stop: Callable[[], None] = lambda: None,
     ) -> None:
         self._reactor = reactor
         self._drain = drain
         self._reload = reload
         self._reopen = reopen
         self._restart = restart
-        self.is_stop_requested = False
+        self._count_stop = count_stop
         self._draining = False
         self._previous_handlers: dict[int, Any] = {}
 
@@ -82,7 +80,8 @@ class Signals:
             self._reactor.stop()
 
     def _caught(self, number: int, frame: FrameType | None = None) -> None:
-        self.is_stop_requested |= number in STOPPING
+        if number in STOPPING:
+            self._count_stop()
         self._reactor.callFromThread(self._handle, number)
 
     def _handle(self, number: int) -> None:
@@ -103,10 +102,3 @@ class Signals:
             self._draining = True
             log.info("{name}: draining", name=name)
             self._drain()
-
-
-def exit_with_error(reactor: IReactor) -> None:
-    """Stop the reactor, and end the process with exit status 1."""
-    # twistd offers no way to set the exit status. This handler runs after twistd's own cleanup.
-    atexit.register(os._exit, 1)
-    reactor.callWhenRunning(reactor.stop)

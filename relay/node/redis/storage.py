@@ -37,6 +37,8 @@ log = Logger(namespace="relay.node.redis")
 class RedisClientService(NodeService):
     """Connects to the Redis server or cluster. Unless ``writes`` is true, that may be a read-only replica."""
 
+    is_always_awaited = True
+
     name = "redis-storage"
 
     def __init__(self, node: NodeServices, writes: bool = False) -> None:

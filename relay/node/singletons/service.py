@@ -21,9 +21,6 @@ class SingletonService(NodeService):
     """Enters the node in one election for each singleton.
 
     Only the node's first worker is a candidate. The other workers cannot outlive it, so they could never take over.
-
-    The service comes late in the order of services, so that a stopping node hands its tasks over before it spends time
-    on its clients.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -47,7 +44,7 @@ class SingletonService(NodeService):
         """Return what this process knows about each task. The list is empty except in the first worker."""
         return [task.state for task in self._tasks]
 
-    def drain(self) -> Deferred[None]:
+    def wind_down(self) -> Deferred[None]:
         """Cancel the tasks, and resign once they have ended."""
         stopped = [Deferred.fromCoroutine(task.stop()) for task in self._tasks]
         return gatherResults(stopped).addCallback(lambda _: None)
@@ -55,7 +52,7 @@ class SingletonService(NodeService):
     def stopService(self) -> Deferred[None]:
         """Stop the tasks, in case the node has not drained."""
         super().stopService()
-        return self.drain()
+        return self.wind_down()
 
     def _start_tasks(self) -> None:
         # Imported lazily: they load the client, which adds to start-up time.

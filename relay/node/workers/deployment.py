@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from socket import socket
+from subprocess import Popen
 from typing import Any
 
 from twisted.internet.defer import Deferred, gatherResults
@@ -106,6 +107,12 @@ class PrimaryWorker(_Worker):
 
     def is_waiting_for_workers(self) -> bool:
         return not self.worker.complete
+
+    def child_processes(self, node: NodeServices) -> list[Popen[bytes]]:
+        return [worker.process for worker in node[WorkerSupervisor].workers if worker.process is not None]
+
+    async def wait_for_others(self, node: NodeServices) -> None:
+        await node[WorkerSupervisor].wait_until_stopped()
 
     def reopen_other_logs(self, node: NodeServices) -> None:
         node[WorkerSupervisor].reopen()

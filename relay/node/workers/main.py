@@ -12,13 +12,14 @@ from relay.node.process.garbage_collection import CollectionScheduler, postpone_
 if __name__ == "__main__":
     postpone_collections()  # This must precede the other imports, which create most of the objects.
 
+import os
 import signal
 import socket
 import sys
 from typing import Any, Final
 
 import msgspec
-from twisted.internet.error import ReactorNotRunning
+from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger, globalLogBeginner, globalLogPublisher
 
@@ -28,11 +29,11 @@ from relay.errors import ConfigError
 from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.plugins import add_config_directory_to_path
+from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogLevelFilter, LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.reactor import choose_reactor
-from relay.node.process.signals import exit_with_error
 from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.service import TICK_S, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_from_fd, receive, send
@@ -76,8 +77,9 @@ class WorkerProcess:
             service_classes(config, deployment),
             deployment=deployment,
             levels=levels,
-            plugin_failed=lambda: exit_with_error(reactor),
+            plugin_failed=lambda: self._ending.fail(),
         )
+        self._ending: ProcessEnding = ProcessEnding(self.services, writer)
 
     def start(self) -> None:
         """Start the services. May raise ``ConfigError``."""
@@ -90,14 +92,19 @@ class WorkerProcess:
         ticker = LoopingCall(lambda: parts.tick(reactor.seconds()))
         ticker.clock = reactor
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the worker's tick failed", failure))
-        reactor.addSystemEventTrigger("before", "shutdown", parts.stopService)
+        reactor.addSystemEventTrigger("before", "shutdown", self._stop_services)
         reactor.callWhenRunning(self._finish_startup)
 
     def _finish_startup(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda *_: self._reactor.callFromThread(self._drain))
+            signal.signal(number, self._signal_caught)
+        self._ending.watch_signals()
         self.services[SharedStateService].ready.addCallback(self._serve)
         CollectionScheduler(self._reactor).start()
+
+    def _signal_caught(self, *_: object) -> None:
+        self._ending.count_signal()
+        self._reactor.callFromThread(self._drain)
 
     def _serve(self, _: None) -> None:
         if self._draining:
@@ -120,7 +127,7 @@ class WorkerProcess:
             self.services.is_restarting = message.what == "restart"
             self._drain()
         elif message.what == "stop":
-            self._stop()
+            self._ending.stop_without_draining()
         elif message.what == "reopen":
             self._writer.close()
         elif not self._draining:
@@ -134,17 +141,20 @@ class WorkerProcess:
         self._draining = True
         # The listeners close only their own copies. These would keep the ports, and queue connections, until the exit.
         self._reactor.callLater(self._config.timing.unready_s, self._worker.sockets.replace, {})
-        self.services.drain().addBoth(lambda _: self._stop())
+        self._ending.stop()
 
     def _primary_lost(self) -> None:
         """Stop, because worker 0 has exited and this worker depends on it."""
-        self._stop()
+        self._ending.stop_without_draining()
 
-    def _stop(self) -> None:
-        try:
-            self._reactor.stop()
-        except ReactorNotRunning:
-            self._reactor.callWhenRunning(self._reactor.stop)
+    def _stop_services(self) -> Deferred[None]:
+        def report_stopped(_: None) -> None:
+            self._channel.send(ControlMessage("stopped"))
+            self._ending.after_stopping_services()
+
+        self._ending.before_stopping_services()
+        self._channel.send(ControlMessage("stopping"))
+        return self.services.stopService().addCallback(report_stopped)
 
 
 def unpack_config(message: ControlMessage, files: list[int], sockets: SharedSockets) -> Config:
@@ -170,6 +180,7 @@ def unpack_config(message: ControlMessage, files: list[int], sockets: SharedSock
 def main() -> None:
     """Run a secondary worker until worker 0 stops it."""
     end = socket.socket(fileno=int(sys.argv[1]))
+    os.dup(end.fileno())  # Worker 0 kills a worker whose channel has closed, so it must stay open until the exit.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     signal.signal(signal.SIGUSR2, signal.SIG_IGN)

@@ -7,9 +7,11 @@ shutting down.
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
+from enum import IntEnum
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -19,6 +21,7 @@ from twisted.logger import Logger
 from relay.config import Config
 from relay.errors import ConfigError
 from relay.node.service import NodeService, NodeServices
+from relay.node.stop_deadline import StopStep
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_to_fd, create_socket_pair
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.shared_state import SharedStateService
@@ -29,14 +32,21 @@ log = Logger(namespace="relay.workers")
 STABLE_S: Final = 5.0
 RESTART_S: Final = 1.0
 RESTART_S_MAX: Final = 10.0
-STOP_S: Final = 15.0
-"""How long to wait for a worker to exit before killing it. A worker needs less than this to disconnect its clients."""
+DRAIN_S: Final = 15.0
 HANDED_OVER_S: Final = 5.0
-"""Extra time for a worker to exit after the deadline for migrating its sessions to other nodes.
-
-A worker is killed at the end of this extra time or after ``STOP_S`` seconds, whichever is later.
-"""
+"""Without ``timing.stop_max_s``, a worker counts as hung, and is killed, if it is still draining both ``DRAIN_S`` after
+worker 0 has drained and ``HANDED_OVER_S`` after ``timing.handover_max_s``."""
+LONE_EXIT_S: Final = 5.0
+"""How long a worker that has stopped by itself may take to exit, and thereby delay its replacement."""
 POLL_S: Final = 0.02
+
+
+class Progress(IntEnum):
+    """How far a worker has come with stopping its services, which follows its drain."""
+
+    NOT_BEGUN = 0
+    STOPPING = 1
+    STOPPED = 2
 
 
 class Worker:
@@ -46,6 +56,7 @@ class Worker:
         self.number = number
         self.up = False
         self.process: subprocess.Popen[bytes] | None = None
+        self._progress = Progress.NOT_BEGUN
         self._supervisor = supervisor
         self._channel: ControlChannel | None = None
         self._started_at_s = 0.0
@@ -70,6 +81,7 @@ class Worker:
     def _spawn(self) -> None:
         supervisor = self._supervisor
         self._started_at_s = supervisor.reactor.seconds()
+        self._progress = Progress.NOT_BEGUN
         parent_end, child_end = create_socket_pair()
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
         try:
@@ -129,10 +141,21 @@ class Worker:
             self._restart_timer.cancel()
             self._restart_timer = None
 
+    def has_reached(self, progress: Progress) -> bool:
+        """Return whether the worker has come this far, or has exited."""
+        return self._progress >= progress or self.process is None or self.process.poll() is not None
+
     def _message_received(self, message: ControlMessage, files: list[int]) -> None:
         if message.what == "up":
             self.up = True
             self._supervisor.worker_started()
+        elif message.what == "stopping":
+            self._progress = Progress.STOPPING
+        elif message.what == "stopped":
+            self._progress = Progress.STOPPED
+            self.up = False
+            assert self._channel is not None
+            self._supervisor.reactor.callLater(LONE_EXIT_S, self._channel.close)
         else:
             log.error("worker {number} cannot start: {error}", number=self.number, error=message.text)
 
@@ -208,7 +231,7 @@ class WorkerSupervisor(NodeService):
         for worker in self.workers:
             worker.send_control("reopen")
 
-    def drain(self) -> None:
+    def wind_down(self) -> None:
         """Have the workers drain their clients while this process drains its own."""
         self.stopping = True
         self._handing_over_until_s = self.reactor.seconds() + self.config.timing.handover_max_s
@@ -219,28 +242,34 @@ class WorkerSupervisor(NodeService):
             worker.send_control("restart" if self._node.is_restarting else "drain")
 
     def stopService(self) -> Deferred[None]:
-        """Wait for the workers to exit, because they depend on this process's services until then."""
+        """Wait for the workers to stop their services, because they depend on this process's until then."""
         super().stopService()
         if not self.stopping:
-            self.drain()
-        elif not self._node.has_drained:  # A second signal has cut the drain short.
+            self.wind_down()
+        if self._node.stop_deadline.is_hurried or (self._node.is_draining and not self._node.has_drained):
             for worker in self.workers:
                 worker.send_control("stop")
         self.identity.sockets.retain(())
+        return Deferred.fromCoroutine(self._stop())
 
-        ended: Deferred[None] = Deferred()
-        until = max(self.reactor.seconds() + STOP_S, self._handing_over_until_s + HANDED_OVER_S)
-        running = [worker.process for worker in self.workers if worker.process is not None]
+    async def _stop(self) -> None:
+        deadline = self._node.stop_deadline
+        if not deadline.is_set:
+            timeout_s = max(DRAIN_S, self._handing_over_until_s + HANDED_OVER_S - self.reactor.seconds())
+            await deadline.wait_while("", lambda: bool(self._behind(Progress.STOPPING)), timeout_s)
+        if not deadline.is_set:  # A second signal may have ended that wait.
+            for worker in self._behind(Progress.STOPPING):
+                assert worker.process is not None
+                log.warn("worker {number} has not drained in time; killing it", number=worker.number)
+                worker.process.kill()
 
-        def poll() -> None:
-            alive = [process for process in running if process.poll() is None]
-            if alive and self.reactor.seconds() < until:
-                self.reactor.callLater(POLL_S, poll)
-                return
-            for process in alive:
-                process.kill()
-                process.wait()
-            ended.callback(None)
+        # If time is short, this process stops its plugins alongside theirs, and waits again before the stores close.
+        await deadline.wait_while("", lambda: bool(self._behind(Progress.STOPPED)), math.inf, StopStep.SESSION_HOOKS)
 
-        poll()
-        return ended
+    async def wait_until_stopped(self) -> None:
+        """Wait for the workers to stop their services, within the current step."""
+        deadline = self._node.stop_deadline
+        await deadline.wait_while("the other workers", lambda: bool(self._behind(Progress.STOPPED)), math.inf)
+
+    def _behind(self, progress: Progress) -> list[Worker]:
+        return [worker for worker in self.workers if not worker.has_reached(progress)]

@@ -72,10 +72,12 @@ class RemoteConsumer:
         "has_outdated_claims",
         "held",
         "joining",
+        "lease_s",
         "moved",
         "node",
         "queue",
         "registering_at_s",
+        "renewed_at_s",
         "session",
         "stopped",
         "waiting",
@@ -88,6 +90,9 @@ class RemoteConsumer:
         self.consume_request = consume
         self.held: dict[int, int] = {}
         self.deliveries = 0
+        self.lease_s = 0.0
+        self.renewed_at_s = 0.0
+        """When the latest lease began or was renewed. Only the leader knows exactly which leases have expired."""
         self.ended = False
         self.node = 0
         self.joining = False

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay import errors
@@ -174,10 +173,9 @@ class ProxyRuntime:
         """Wait up to ``drain_s`` for in-flight requests to finish."""
         for acceptor in self._acceptors.values():
             acceptor.stop()
-        reactor = self._node.reactor
-        deadline = reactor.seconds() + self.proxy.options.drain_s
-        while self.proxy.in_flight() and reactor.seconds() < deadline:
-            await deferLater(reactor, POLL_S)
+        await self._node.stop_deadline.wait_while(
+            "proxied requests", lambda: bool(self.proxy.in_flight()), self.proxy.options.drain_s
+        )
 
     async def stop(self) -> None:
         """Stop the proxy, certificate orders and the driver."""

@@ -165,9 +165,10 @@ class TunnelRuntime:
         if self._peers is not None:
             self._peers.set_enabled(False)
 
-        deadline = reactor.seconds() + self._config().drain_s
-        while reactor.seconds() < deadline and self._has_open_streams():
-            await deferLater(reactor, POLL_S)
+        # The streams' time has run alongside that of the calls, since the listeners closed.
+        deadline = self._node.stop_deadline
+        waited_s = max(0.0, deadline.elapsed_s - self._node.config.timing.unready_s)
+        await deadline.wait_while("open tunnel streams", self._has_open_streams, self._config().drain_s - waited_s)
         if carriers:
             self.close_all("the node is stopping")
             await deferLater(reactor, POLL_S)

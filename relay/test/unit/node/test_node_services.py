@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
@@ -53,7 +54,8 @@ class CapabilitiesTests(SynchronousTestCase):
             recording_service("b", calls),
             recording_service("c", calls, drain=lambda: waiting),
         ]
-        node = NodeServices(Config(), None, classes)
+        clock = Clock()
+        node = NodeServices(Config(), clock, classes)
         node.startService()
         self.assertEqual(calls, ["startService a", "startService b", "startService c"])
 
@@ -63,6 +65,7 @@ class CapabilitiesTests(SynchronousTestCase):
         self.assertEqual(calls, ["drain c"])
 
         waiting.callback(None)
+        clock.advance(0)
         self.successResultOf(drained)
         self.successResultOf(node.stopService())
         self.assertEqual(calls, ["drain c", "drain b", "drain a", "stopService c", "stopService b", "stopService a"])
@@ -74,7 +77,7 @@ class CapabilitiesTests(SynchronousTestCase):
             raise ValueError("not now")
 
         node = NodeServices(
-            Config(), None, [recording_service("a", calls), recording_service("b", calls, stopService=fail)]
+            Config(), Clock(), [recording_service("a", calls), recording_service("b", calls, stopService=fail)]
         )
         self.successResultOf(node.stopService())
         self.assertEqual(calls, ["stopService b", "stopService a"])
@@ -99,14 +102,14 @@ class CapabilitiesTests(SynchronousTestCase):
 
     def test_service_finds_only_earlier_services(self) -> None:
         first = recording_service("a", [])
-        node = NodeServices(Config(), None, [first])
+        node = NodeServices(Config(), Clock(), [first])
         self.assertIsInstance(node[first], first)
         self.assertRaises(KeyError, node.__getitem__, recording_service("b", []))
 
     def test_service_is_found_by_its_base_class(self) -> None:
         base = recording_service("a", [])
         variant = type("Variant", (base,), {})
-        self.assertIsInstance(NodeServices(Config(), None, [variant])[base], variant)
+        self.assertIsInstance(NodeServices(Config(), Clock(), [variant])[base], variant)
 
     def test_documented_order_matches_code(self) -> None:
         require("checkout")

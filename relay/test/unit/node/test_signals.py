@@ -37,7 +37,9 @@ class SignalTests(SynchronousTestCase):
         self.calls: list[str] = []
         self.reactor = FakeReactor()
         drain, reload, reopen = (partial(self.calls.append, action) for action in ("drain", "reload", "reopen"))
-        self.signals = Signals(self.reactor, drain, reload, reopen, partial(self.calls.append, "restart"))
+        restart = partial(self.calls.append, "restart")
+        self.counted: list[str] = []
+        self.signals = Signals(self.reactor, drain, reload, reopen, restart, partial(self.counted.append, "stop"))
 
     def send(self, *numbers: int) -> None:
         for number in numbers:
@@ -69,7 +71,7 @@ class SignalTests(SynchronousTestCase):
 
     def test_sigusr2_restarts(self) -> None:
         self.send(signal.SIGUSR2)
-        self.assertEqual((self.calls, self.signals.is_stop_requested), (["restart"], False))
+        self.assertEqual((self.calls, self.counted), (["restart"], []))
 
     def test_no_reload_while_draining(self) -> None:
         """A reload would reopen the listeners."""
