@@ -164,9 +164,9 @@ class ReconnectingService(Service):
                     # A DSN may hold a password.
                     servers = ", ".join(map(str, self.params.broker.servers)) or "database"
                     self.warn_throttled("connection", f"{servers}: {error}; trying again")
-            except CancelledError:
-                return
-            except Exception:  # noqa: BLE001 - a bug here or in a library only costs this connection
+            except Exception as error:  # noqa: BLE001 - a bug or a stray cancellation only costs this connection
+                if not self.running and isinstance(error, CancelledError):
+                    return
                 self.error = "internal error"
                 log.failure("{label} has failed", label=self.label)
             finally:

@@ -267,9 +267,10 @@ class Poller:
                 if not self._stopped and self._log_throttle.check("") is not None:
                     has_warned = True
                     log.warn("{what} failed and will be retried: {error}", what=self._description, error=str(error))
-            except CancelledError:
-                raise
-            except Exception:  # noqa: BLE001 - a bug in one step must not stop the polling
+            except Exception as error:
+                if self._stopped and isinstance(error, CancelledError):
+                    raise
+                # Neither a bug nor a stray cancellation in one step may stop the polling.
                 log.failure("unexpected error while {what}", what=self._description)
             else:
                 if has_warned:

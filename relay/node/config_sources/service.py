@@ -144,9 +144,10 @@ class _SourceTask:
         except RelayError as error:
             if self._running is not None and self._log_throttle.check("") is not None:
                 log.warn("mirroring {source} will be retried: {error}", source=self._label, error=str(error))
-        except CancelledError:
-            raise
-        except Exception:  # noqa: BLE001 - a bug in one round must not end the mirroring
+        except Exception as error:
+            if self._running is None and isinstance(error, CancelledError):
+                raise
+            # Neither a bug nor a stray cancellation in one round may end the mirroring.
             self._outage = "mirroring has failed unexpectedly, as the node's log shows"
             if self._log_throttle.check("bug") is not None:
                 log.failure("mirroring {source} failed", source=self._label)

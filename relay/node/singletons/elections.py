@@ -83,11 +83,14 @@ class LightElections:
         """Wait until this node is the leader."""
         elected: Deferred[None] = Deferred()
         scope: CancelScope | None = None
+        was_deposed = False
 
         def changed(candidacy: ICandidacy) -> None:
+            nonlocal was_deposed
             if candidacy.state == ELECTED and not elected.called:
                 elected.callback(None)
             elif candidacy.state != ELECTED and scope is not None:
+                was_deposed = True
                 scope.cancel()
 
         candidacy = self._candidacies[election] = self._elections.campaign(election, changed)
@@ -100,7 +103,8 @@ class LightElections:
             try:
                 yield
             except Exception as error:
-                if candidacy.state == ELECTED:
+                # The node may have been elected again while the block cleaned up.
+                if not was_deposed:
                     raise
                 raise LeaseLost("another node runs it too, and takes precedence") from error
             finally:

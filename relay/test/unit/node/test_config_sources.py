@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.logger import capturedLogs, formatEvent
 
 from relay.cluster.kv.commands import Put, Txn
@@ -200,6 +200,14 @@ class FailureTests(SourceCase):
         self.write("prices.yaml", "tea: [")
         self.write("tax.json", "19")
         self.wait_for("shop.tax", 19)
+
+    def test_stray_cancellation_does_not_end_the_mirroring(self):
+        patch = self.patch(directory.DirectorySource, "read", lambda source: fail(CancelledError()))
+        self.wait_for_problem()
+        patch.restore()
+        self.write("tax.json", "19")
+        self.wait_for("shop.tax", 19)
+        self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 1)
 
     def test_problem_ends_with_the_repair(self):
         self.write("prices.yaml", "tea: [")

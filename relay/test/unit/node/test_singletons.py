@@ -14,6 +14,7 @@ from relay.app import singleton, use_asyncio
 from relay.app.tasks import singletons_of
 from relay.cli.config_check import examine
 from relay.client import LeaseLost
+from relay.cluster.coordination.candidacy import ELECTED, STANDBY
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config
 from relay.errors import ConfigError
@@ -355,3 +356,24 @@ class LightElectionTests(SynchronousTestCase):
         self.cluster.partition(2)
         self.cluster.settle(2.2)
         self.assertIn(1, self.running())
+
+    def test_leader_that_is_elected_again_during_its_cleanup_is_told_of_the_loss(self):
+        clock = self.cluster.clock
+        elections = LightElections(None, "alone", clock)
+        cleanup = Deferred()
+
+        async def lead():
+            async with elections.lead("report"):
+                try:
+                    await Deferred()
+                finally:
+                    await cleanup
+
+        leading = Deferred.fromCoroutine(lead())
+        self.cluster.settle(3)
+        candidacy = elections._candidacies["report"]
+        candidacy.set_state(STANDBY)
+        clock.advance(0)
+        candidacy.set_state(ELECTED)
+        cleanup.callback(None)
+        self.failureResultOf(leading, LeaseLost)
