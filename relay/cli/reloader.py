@@ -20,6 +20,7 @@ import sys
 import sysconfig
 import threading
 import time
+from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from importlib.machinery import ModuleSpec
@@ -39,6 +40,9 @@ STARTED: Final = ""
 STOP_TIME: Final = "\0stop"
 """The path in the report with which a child says how long it may take to stop."""
 POLL_S: Final = 0.2
+DIRECTORIES_MAX: Final = 2000
+"""How many directories are searched for new modules, at each poll while the node is down."""
+SKIPPED_DIRECTORIES: Final = (".git", "__pycache__", "node_modules")
 STOP_S_MAX: Final = 15.0
 """How long the node may take to stop before it is killed, unless ``timing.stop_max_s`` needs longer."""
 STOP_MARGIN_S: Final = 5.0
@@ -139,10 +143,25 @@ class Supervisor:
         child.close()
 
     def _nearby_modules(self) -> Iterable[str]:
-        for pattern in ("*.py", "*/*.py"):
-            # A directory may disappear while it is listed, as the node's temporary ones do.
-            with suppress(FileNotFoundError):
-                yield from map(str, self._directory.glob(pattern))
+        """Yield the Python files in and below the configuration's directory, nearest first, as far as is cheap."""
+        pending = deque([str(self._directory)])
+        for _ in range(DIRECTORIES_MAX):
+            if not pending:
+                return
+            # A directory may be closed to this user, or disappear while it is listed, as the node's temporary ones do.
+            with suppress(OSError), os.scandir(pending.popleft()) as entries:
+                for entry in entries:
+                    if entry.name.endswith(".py"):
+                        yield entry.path
+                    elif self._may_have_modules(entry):
+                        pending.append(entry.path)
+
+    def _may_have_modules(self, entry: os.DirEntry[str]) -> bool:
+        if entry.name in SKIPPED_DIRECTORIES or not entry.is_dir():
+            return False
+        # A directory at the top may be on the search path. Below it, only a package can be imported from.
+        is_at_top = Path(entry.path).parent == self._directory
+        return (is_at_top or entry.name.isidentifier()) and not os.path.exists(os.path.join(entry.path, "pyvenv.cfg"))
 
     def _request_stop(self, number: int, frame: FrameType | None) -> None:
         self._stop_requests += 1

@@ -133,6 +133,13 @@ class SupervisorTests(SynchronousTestCase):
         self.write("prices.py", "VERSION = 3")
         self.wait_for("running 3")
 
+    def test_missing_module_can_be_created_in_a_subpackage(self):
+        (self.folder / "app" / "services").mkdir(parents=True)
+        self.write("prices.py", "from app.services.tax import VERSION")
+        self.start(until="waiting for a change")
+        self.write("app/services/tax.py", "VERSION = 3")
+        self.wait_for("running 3")
+
     def test_sighup_restarts(self):
         self.start()
         self.supervisor.send_signal(signal.SIGHUP)
