@@ -2,6 +2,9 @@
 
 A path that exists as written is not expanded. An input file that is not in the working directory is also looked for in
 the configuration file's directory.
+
+A node's working directory can differ from the one that its relative paths refer to: after a restart has followed a
+link to a new release, and with ``handlers.working_directory``. It then sets ``Anchors``, which make the paths absolute.
 """
 
 from __future__ import annotations
@@ -9,12 +12,16 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
-from relay.config._markers import INPUT_PATH, OUTPUT_PATH, has_marker
+from relay.config import Listener
+from relay.config._markers import DIALED, INPUT_PATH, OUTPUT_PATH, has_marker
+from relay.config._server_address import quote_argument
 from relay.config.loader import plugin_values, schema
+from relay.config.node import Log
 from relay.errors import ConfigError
 
 
@@ -34,16 +41,65 @@ MADE: Final = _settings_marked(OUTPUT_PATH)
 
 _VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 
+_DIALED: Final = _settings_marked(DIALED)
+_SOCKET_PATH: Final = re.compile(r"^(unix(?:packet)?:(?:path=|address=)?)(?![/\0@])(?=[^=:]+(?::|$))")
+_TLS_FILE: Final = re.compile(
+    r"(:(?:privateKey|certKey|certificate|extraCertChain|dhParameters|trustRoots|caCertsDir)=)(?!/)"
+)
+"""With ``_SOCKET_PATH``, this matches the text before each relative path in a Twisted endpoint string."""
+
 Section = TypeVar("Section", bound=msgspec.Struct)
 
 
-def resolve_file_path(path: str, environ: Mapping[str, str], folder: str = "") -> str:
+class Anchors(msgspec.Struct, frozen=True):
+    """The directories that relative paths refer to. An empty one stands for the working directory.
+
+    Attributes:
+        log: That of the log file, which is opened before twistd changes to its ``--rundir``.
+    """
+
+    inputs: str = ""
+    outputs: str = ""
+    log: str = ""
+
+
+_anchors = Anchors()
+
+
+def set_anchors(anchors: Anchors) -> None:
+    """Apply ``anchors`` to every configuration that this process loads from now on."""
+    global _anchors  # They replace the working directory, which also belongs to the process.
+    _anchors = anchors
+
+
+def anchor_listener_address(address: str) -> str:
+    """Return a listener's address with its paths anchored. Its socket is an output, and its certificate an input."""
+    return cast(str, _anchor_endpoint(address, _anchors.outputs))
+
+
+def _anchor_endpoint(address: Any, socket_anchor: str) -> Any:
+    if isinstance(address, tuple):
+        return tuple(_anchor_endpoint(each, socket_anchor) for each in address)
+    if type(address) is not str:
+        return address
+
+    def insert(anchor: str, match: re.Match[str]) -> str:
+        return match[1] + quote_argument(os.path.join(anchor, ""))
+
+    address = _SOCKET_PATH.sub(partial(insert, socket_anchor), address)
+    return _TLS_FILE.sub(partial(insert, _anchors.inputs), address)
+
+
+def resolve_file_path(path: str, environ: Mapping[str, str], folder: str = "", anchor: str = "") -> str:
     """Expand ``path``. Raises ``ConfigError``.
 
-    If the file exists only relative to the directory ``folder``, return its path in that directory.
+    If the file exists only relative to the directory ``folder``, return its path in that directory. Otherwise a
+    relative path is joined to ``anchor``.
     """
-    if not path or "\0" in path or os.path.lexists(path):
+    if not path or "\0" in path:
         return path
+    if os.path.lexists(os.path.join(anchor, path)):
+        return os.path.join(anchor, path)
 
     def value(match: re.Match[str]) -> str:
         name = match[1] or match[2]
@@ -58,9 +114,10 @@ def resolve_file_path(path: str, environ: Mapping[str, str], folder: str = "") -
             raise ConfigError(f"{path}: there is no home directory of {text[1:].partition('/')[0] or 'this user'}")
 
     relative_to_file = os.path.join(folder, text)
-    if folder and not os.path.lexists(text) and os.path.lexists(relative_to_file):
+    anchored = os.path.join(anchor, text)
+    if folder and not os.path.lexists(anchored) and os.path.lexists(relative_to_file):
         return relative_to_file
-    return text
+    return anchored
 
 
 def expand_all_paths(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
@@ -77,9 +134,13 @@ def expand_all_paths(value: Section, environ: Mapping[str, str], folder: str = "
         elif name == plugin_values.SECTION:
             new = plugin_values.map_references(old, lambda reference, _: expand_all_paths(reference, environ, folder))
         elif name in READ.get(type(value), ()):
-            new = resolve_file_path(old, environ, folder)
+            new = resolve_file_path(old, environ, folder, _anchors.inputs)
         elif name in MADE.get(type(value), ()):
-            new = resolve_file_path(old, environ)
+            new = resolve_file_path(old, environ, anchor=_anchors.log if isinstance(value, Log) else _anchors.outputs)
+        elif (name == "address" and isinstance(value, Listener)) or name == "listen":
+            new = anchor_listener_address(old)
+        if name in _DIALED.get(type(value), ()):
+            new = _anchor_endpoint(new, _anchors.inputs)
         if new != old:
             changes[name] = new
     return msgspec.structs.replace(value, **changes) if changes else value

@@ -10,6 +10,7 @@ from contextlib import suppress
 import msgspec
 
 from relay.config import Config, Listener
+from relay.config.loader.paths import anchor_listener_address
 from relay.node.endpoints import parse_endpoint
 from relay.node.workers.identity import worker_count
 
@@ -28,7 +29,8 @@ class KeptListener(msgspec.Struct, frozen=True):
 
     def fits(self, listener: Listener, config: Config) -> bool:
         """Return whether ``listener`` would open the same sockets."""
-        is_same_socket = (listener.address, listener.reuse_port) == (self.address, self.reuse_port)
+        address = anchor_listener_address(self.address)
+        is_same_socket = (listener.address, listener.reuse_port) == (address, self.reuse_port)
         # Listeners that leave the port to the system have the same address, but different sockets.
         has_any_port = parse_endpoint(self.address).options.get("port") == "0"
         is_own = listener.label == self.label or not has_any_port
@@ -64,7 +66,7 @@ def close_kept(kept: Iterable[KeptListener], remove_files: bool) -> None:
     for entry in kept:
         for descriptor in entry.descriptors:
             os.close(descriptor)
-        path = parse_endpoint(entry.address).options.get("address")
+        path = parse_endpoint(anchor_listener_address(entry.address)).options.get("address")
         if path and remove_files:
             with suppress(OSError):  # The next node that needs the path removes a stale file.
                 os.unlink(path)
