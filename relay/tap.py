@@ -20,6 +20,7 @@ from relay.node.checks.config import check
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.command_line import CommandLineOverrides
 from relay.node.process.banner import banner
+from relay.node.process.directories import Directories, keep_all_paths, keep_written_paths
 from relay.node.process.garbage_collection import GC_THRESHOLDS
 from relay.node.process.kept_sockets import KeptListener, claim, close_unclaimed, without_listeners
 from relay.node.process.main import Node, log
@@ -78,7 +79,12 @@ class Options(usage.Options):
 
     def postOptions(self) -> None:
         """Load the configuration and run the preflight checks. Raise ``UsageError`` for the first problem."""
-        self.launch = Launch.record(self.parent)
+        if self.restart_state is not None and self.restart_state.is_directory_lost and self.parent is not None:
+            self.parent["rundir"] = os.curdir  # It has been applied, and may be relative to the lost directory.
+        self.launch = Launch.record(self.parent, self["config"], self.restart_state)
+        self._present_directories = Directories.find(self.parent)
+        self._first_directories = self.launch.first_directories or self._present_directories
+        keep_written_paths(self._first_directories, self._present_directories)
         if self.restart_state is not None:
             self["config"] = self.restart_state.path  # Only this file has been checked.
         if self["config"]:
@@ -103,13 +109,29 @@ class Options(usage.Options):
         except ConfigError as error:
             raise usage.UsageError(str(error)) from None
 
+        if self.parent is not None:
+            self._anchor_files_of_twistd(self.parent)
         if self.restart_state is not None and self.parent is not None:
             # twistd would take the PID file for that of another node.
             self.own_pidfile = self.parent["pidfile"] and os.path.abspath(self.parent["pidfile"])
             self.parent["pidfile"] = ""
 
+    def _anchor_files_of_twistd(self, twistd: Any) -> None:
+        """Keep the PID file and the log where they were first, if the working directory has changed or will."""
+        first = self._first_directories
+        if first == self._present_directories and not self.loaded.handlers.working_directory:
+            return
+        if twistd.get("pidfile"):
+            twistd["pidfile"] = os.path.join(first.run, twistd["pidfile"])
+        is_daemon = platforms.IS_POSIX and not twistd.get("nodaemon")
+        logfile = twistd.get("logfile") or (TWISTD_LOG if is_daemon else "-")
+        if logfile != "-":
+            twistd["logfile"] = os.path.join(first.start, logfile)
+
     def _load(self) -> None:
         config = load(self["config"] or None, os.environ)
+        if config.handlers.working_directory:
+            config = keep_all_paths(config, self._first_directories, self._present_directories)
         self.loaded = CommandLineOverrides(self.ports, self.origins).apply_to(config)
         check(self.loaded)
 

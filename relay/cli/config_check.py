@@ -5,6 +5,7 @@ It validates the file, looks for conflicting settings, and checks the resources 
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping
 from functools import partial
@@ -27,6 +28,7 @@ from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
 from relay.node.plugins import add_config_directory_to_path, load_plugins
+from relay.node.process.directories import visit_working_directory
 
 
 def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tuple[list[str], list[str]]:
@@ -42,8 +44,8 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
 
     check_errors = problems(config)
     earlier_modules = set(sys.modules)
-    plugins, plugin_errors = _import_plugins(config, file)
-    check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *_import_components(config)]
+    plugins, plugin_errors, component_errors = _import_application(config, os.path.abspath(file))
+    check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *component_errors]
     check_errors += code_overlaps(config)
     check_errors = _without_side_effects(check_errors, bad_paths)
     if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
@@ -85,6 +87,19 @@ def find_conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
 def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]:
     """Drop the errors that are only consequences of an invalid setting that was replaced by its default."""
     return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
+
+
+def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str]]:
+    """Import the application in its working directory. Return the plugins, their errors and those of the components."""
+    components = [
+        replace(each, directory=each.directory and os.path.abspath(each.directory)) for each in config.components
+    ]
+    try:
+        with visit_working_directory(config):
+            plugins, plugin_errors = _import_plugins(config, file)
+            return plugins, plugin_errors, _import_components(replace(config, components=tuple(components)))
+    except ConfigError as error:
+        return [], [str(error)], []
 
 
 def _import_components(config: Config) -> list[str]:

@@ -6,7 +6,7 @@ import msgspec
 from msgspec import Meta
 
 from relay.config._markers import INPUT_PATH
-from relay.config.types import Name, Section, Text
+from relay.config.types import Name, Seconds, Section, Text
 
 TRUSTED_ROLE: Final = "trusted"
 """The role that has all permissions, unless the configuration defines it."""
@@ -33,3 +33,9 @@ class Component(Section, frozen=True, kw_only=True):
         Meta(description="a directory to import it from, besides that of the configuration file"),
         INPUT_PATH,
     ] = ""
+    join_wait_s: Annotated[
+        Seconds,
+        Meta(
+            description="the next component waits up to this long for this one's `onJoin` to end; 0: it does not wait"
+        ),
+    ] = 0.0

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta
 
 from relay.config._http_hooks import HttpHook
-from relay.config._markers import LIVE, NEEDS_RESTART, OUTPUT_PATH
+from relay.config._markers import INPUT_PATH, LIVE, NEEDS_RESTART, OUTPUT_PATH
 from relay.config.api import Api
 from relay.config.auth import Auth
 from relay.config.bridges import Bridge, Bus
@@ -87,6 +87,21 @@ class Handlers(Section, frozen=True, kw_only=True):
         Meta(description="plugins as `module:attribute`, in addition to those that twisted.plugin finds"),
     ] = ()
     discover: Annotated[bool, Meta(description="use the plugins that twisted.plugin finds")] = True
+    start_wait_s: Annotated[
+        Seconds,
+        Meta(
+            description="`/readyz` and systemd's notification wait this long for plugins to start and components to "
+            "join; after that, the node is ready and reports a problem"
+        ),
+    ] = 60.0
+    working_directory: Annotated[
+        str,
+        Meta(
+            description="working directory of plugins and components; relay's own paths stay relative to the "
+            "directory in which it was started; empty: that directory"
+        ),
+        INPUT_PATH,
+    ] = ""
     slow_operation_ms: Annotated[
         Positive, Meta(description="a hook or handler that runs longer than this is logged")
     ] = 100

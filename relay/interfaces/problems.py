@@ -7,6 +7,7 @@ from typing import Final, Literal, get_args
 import msgspec
 
 ProblemKind = Literal[
+    "application",
     "catching-up",
     "clock",
     "config-source",

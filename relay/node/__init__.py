@@ -13,6 +13,8 @@ Modules:
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     command_line: Applies the options that override the configuration.
     threads: The service that looks after relay's own thread pools.
+    application_start: The service that tells ``health`` whether the plugins and components have started.
+    restart_wait: The service with which a restart waits for running work before the node stops.
     charts: The service that keeps the past of the console's charts.
     _outages: Finds unreachable Raft members and interrupted bridges, for ``health``.
     portal: Authenticates clients with a ``twisted.cred`` portal.

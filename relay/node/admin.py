@@ -51,6 +51,7 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.queues.overdue import OverdueScanner
 from relay.core.rpc.local_access import AnonymousLocalGuard
 from relay.node.admission import AdmissionService
+from relay.node.application_start import ApplicationStartService
 from relay.node.application_view import ApplicationView
 from relay.node.auth import AuthService
 from relay.node.bridges.webhooks import WebhookService
@@ -164,6 +165,7 @@ class AdminService(NodeService):
             node[ChartService].recorder.departed_runs,
             plugin_procedures=core.application.plugin_by_procedure,
             has_application=bool(core.plugins or config.components),
+            starting=lambda: node.is_restarting or node[ApplicationStartService].is_starting,
         )
         self._time_series = operations.time_series
 

@@ -8,6 +8,7 @@ from relay.compat.registry import integrations_for
 from relay.config import Config
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
+from relay.node.application_start import ApplicationStartService
 from relay.node.bridges.tracing import TracingService
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.charts import ChartService
@@ -20,6 +21,7 @@ from relay.node.nat.direct import DirectPathService
 from relay.node.nat.files import FileService
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
+from relay.node.restart_wait import RestartWaitService
 from relay.node.service import NodeService
 from relay.node.singletons.service import SingletonService
 from relay.node.threads import ThreadService
@@ -68,6 +70,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
     yield TunnelService
     yield FileService
     yield AdmissionService
+    yield RestartWaitService
     for integration in integrations_for(config):
         yield from integration.services(config)
     if config.rooms.classes:
@@ -76,6 +79,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
         yield RoomService
     yield from deployment.process.counting_services
     yield TracingService
+    yield ApplicationStartService
     yield HealthService
     yield ChartService
     yield AdminService

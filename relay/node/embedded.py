@@ -257,6 +257,8 @@ class RelayService(MultiService):
 
     def _log_startup_warnings(self) -> None:
         log_guard_warnings(self.config)
+        if self.config.handlers.working_directory:
+            log.warn("handlers.working_directory has no effect in an embedded node; change the directory yourself")
 
     def _check_not_stopped(self) -> None:
         if self._stopping is not None:

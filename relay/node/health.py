@@ -25,6 +25,7 @@ from relay.config import Config
 from relay.interfaces.problems import CONNECTING_TO_REDIS, PROBLEM_KINDS, Problem
 from relay.node._outages import OutageTracker
 from relay.node.admission import AdmissionService
+from relay.node.application_start import ApplicationStartService
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.core import CoreService
@@ -109,6 +110,16 @@ class HealthService(NodeService):
             return "unready"
         return READY
 
+    def reported_state(self, exclude: Collection[str] = ()) -> str:
+        """Return the state for ``/readyz`` and operators, which is also ``starting`` until the application has started.
+
+        Excluding the kind ``application`` skips that wait.
+        """
+        state = self.state(exclude)
+        if state == READY and "application" not in exclude and self._node[ApplicationStartService].is_starting:
+            return "starting"
+        return state
+
     def ready(self) -> bool:
         """Return whether the node should receive new clients."""
         return self.state() == READY
@@ -121,7 +132,7 @@ class HealthService(NodeService):
 
         free, total = disk_space(self._node.config.data)
         return NodeHealth(
-            state=self.state(),
+            state=self.reported_state(),
             problems=tuple(NodeProblem(**asdict(problem)) for problem in self.current_problems()),
             version=installed_version(),
             uptime_s=int(self._hub.clock.seconds() - self._started_s),
@@ -224,7 +235,8 @@ class HealthCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metric families. Every kind of problem has a series at all times."""
-        ready = float(self._health.ready())  # Workers exchange samples as floats, and reject a bool.
+        # Workers exchange samples as floats, and reject a bool.
+        ready = float(self._health.reported_state() == READY)
         yield GaugeMetricFamily("relay_ready", "1 while /readyz answers with 200.", value=ready)
         kinds = [problem.kind for problem in self._health.current_problems()]
         family = GaugeMetricFamily("relay_problems", "Current problems of the node, by kind.", labels=["kind"])

@@ -98,7 +98,7 @@ class ListenersService(NodeService, MultiService):
         The sockets are closed after a short delay, so that ``/readyz`` and gRPC health checks can first report that the
         node is shutting down.
         """
-        if self._node.is_restarting and not self._has_successors():
+        if self._node.is_restarting and not self.has_successors():
             return Deferred.fromCoroutine(self._queue_new_connections())
         has_probes = any(
             not {"http", ADMIN, GRPC}.isdisjoint(listener.protocols) for listener in self._node.config.listeners
@@ -108,7 +108,8 @@ class ListenersService(NodeService, MultiService):
         refuse = self._turn_away_new_connections if self._node.is_restarting else self.stop_accepting
         return deferLater(self._node.reactor, wait_s, refuse)
 
-    def _has_successors(self) -> bool:
+    def has_successors(self) -> bool:
+        """Return whether other nodes can take over this one's sessions."""
         migrations = self._core.hub.migrations
         return has_other_nodes(self._node.config) and migrations is not None and migrations.has_successors()
 
@@ -359,7 +360,7 @@ class ListenersService(NodeService, MultiService):
         return 200, {"status": "ok", "node": self._core.node_id}
 
     def _readiness_response(self, exclude: Collection[str]) -> tuple[int, object]:
-        state = self._health.state(exclude)
+        state = self._health.reported_state(exclude)
         body: dict[str, object] = {"status": state, "node": self._core.node_id}
         if state == READY:
             body["sessions"] = len(self._core.hub.sessions)

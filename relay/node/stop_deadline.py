@@ -54,6 +54,11 @@ RESERVE_LEFT: Final = {
 """The share of the reserve that each step must leave to the later ones."""
 
 
+def work_time_s(stop_max_s: float | None) -> float:
+    """Return the part of ``timing.stop_max_s`` that running work may use, which is infinite without that setting."""
+    return math.inf if stop_max_s is None else stop_max_s - min(stop_max_s / 3, RESERVE_S_MAX)
+
+
 class StopDeadline:
     """Limits the waits of a stopping node, and logs them.
 
@@ -84,7 +89,7 @@ class StopDeadline:
         self._started_s = self._clock.seconds()
         stop_max_s = self._stop_max_s()
         if stop_max_s is not None:
-            self._end_within(stop_max_s, min(stop_max_s / 3, RESERVE_S_MAX))
+            self._end_within(stop_max_s, stop_max_s - work_time_s(stop_max_s))
 
     def hurry(self) -> None:
         """Wait for no more work, and leave ``HURRY_S`` for the other steps."""

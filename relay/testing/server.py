@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -44,6 +45,7 @@ class RelayServer:
             replaced with a random secret, so that tests can sign tokens.
         env: Extra environment variables for the node, such as secrets that the file refers to.
         start_timeout_s: How long to wait until the node is ready.
+        wait_for_plugins: Whether ``start`` also waits until the plugins have started and the components have joined.
 
     Attributes:
         url: The WebSocket URL, for clients.
@@ -62,6 +64,7 @@ class RelayServer:
         config: str | os.PathLike[str] | None = None,
         env: Mapping[str, str] | None = None,
         start_timeout_s: float = 60.0,
+        wait_for_plugins: bool = False,
     ) -> None:
         self._config = os.path.abspath(config) if config else ""
         file = read_file(self._config)[0] if config else {}
@@ -90,6 +93,7 @@ class RelayServer:
         self._environment = {**environment(file, tree), "PYTHONPATH": os.pathsep.join(sys.path), **(env or {})}
         self._start_timeout_s = start_timeout_s
         self._stop_timeout_s = STOP_TIMEOUT_S + stop_deadline_s(tree, self._environment)
+        self._ready_path = "/readyz" if wait_for_plugins else "/readyz?exclude=application"
         self._owner_pid = os.getpid()
         self._watchdog: subprocess.Popen[bytes] | None = None
         self._node: subprocess.Popen[bytes] | None = None
@@ -190,6 +194,7 @@ class RelayServer:
 
     def _wait_until_ready(self) -> None:
         assert self._node is not None
-        failure = _process.wait_for_startup(self._node, lambda: _process.responds_ok(self._port), self._start_timeout_s)
+        is_ready = partial(_process.responds_ok, self._port, self._ready_path)
+        failure = _process.wait_for_startup(self._node, is_ready, self._start_timeout_s)
         if failure is not None:
             raise StartupError(f"relay {failure}:\n{self.log_tail}")

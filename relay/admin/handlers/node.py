@@ -44,6 +44,7 @@ class NodeOperations:
         draining: Returns whether the node is shutting down.
         departed_runs: Returns the past of the processes that have stopped, for a step in seconds.
         has_application: Whether the node has plugins or components.
+        starting: Returns whether the node is about to restart, or its application has yet to start.
     """
 
     def __init__(
@@ -58,12 +59,14 @@ class NodeOperations:
         departed_runs: Callable[[int], list[Run]] = lambda step_s: [],
         plugin_procedures: Collection[str] = (),
         has_application: bool = False,
+        starting: Callable[[], bool] = lambda: False,
     ) -> None:
         self._admission = admission
         self._hub = admission.hub
         self._node = node
         self._listeners = listeners
         self._is_draining = draining
+        self._is_starting = starting
         self._started_at = admission.hub.unix_time()
         self.time_series = TimeSeries(self._sample)
         self._path_totals: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
@@ -102,6 +105,7 @@ class NodeOperations:
             version=installed_version(),
             started_at_ms=int(self._started_at * 1000),
             draining=self._is_draining(),
+            starting=self._is_starting(),
             sessions=len(hub.sessions),
             detached=admission.sessions.detached_count,
             connections=len(admission.connections),

@@ -74,6 +74,7 @@ class NodeShown(FromNodes, frozen=True, kw_only=True):
     ] = ()
 
     plugin_procedures: Annotated[int, field(15, "procedures that plugins provide, in every realm", "most")] = 0
+    starting: Annotated[bool, field(16, "true from the start of a restart until the plugins have started")] = False
 
 
 class AskFigures(Request, frozen=True, kw_only=True):

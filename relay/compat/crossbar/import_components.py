@@ -17,6 +17,8 @@ from relay.config.imports.source_file import Json
 
 LISTENER: Final = "components"
 FIRST_PORT: Final = 8099
+JOIN_WAIT_S: Final = 10
+"""Crossbar starts a component when the previous one's ``onJoin`` has ended, but some never end."""
 RUNNER: Final = ("python", "-m", "relay.compat.crossbar.component")
 
 
@@ -93,6 +95,7 @@ class ComponentImporter:
         role.is_assigned = role.has_component = True
         entry: Json = {"classname": component.require("classname"), "realm": role.realm, "role": role.name}
         entry["conventions"] = CONVENTIONS
+        entry["join_wait_s"] = JOIN_WAIT_S
         # Crossbar adds its directory to the settings of every component in a router.
         entry["extra"] = {**component.take("extra", {}), "cbdir": str(self._directory)}
         paths = self._python_path(worker)

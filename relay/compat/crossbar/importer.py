@@ -86,6 +86,7 @@ def _convert_node(node: Section, directory: Path, run_components: bool) -> Json:
         settings["limits"] = {"frame_bytes_max": message_bytes_max}
     if components.entries:
         settings["components"] = components.entries
+        settings["handlers"] = {"working_directory": str(directory)}  # Crossbar runs them in its node directory.
     if realms.channels:
         settings["channels"] = realms.channels
     return settings

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from itertools import chain
 from typing import TYPE_CHECKING, Final
 
@@ -77,6 +77,7 @@ class CallDrain:
         are_others_busy: Returns whether another worker still awaits calls, which may need this one's providers.
         are_jobs_running: Returns whether the node waits for any job, in any of its workers.
         within_s: The time that the deadline of the stop leaves for calls.
+        overdue_calls: The calls that have had their time before the stop began.
     """
 
     def __init__(
@@ -87,6 +88,7 @@ class CallDrain:
         are_others_busy: Callable[[], bool] = lambda: False,
         are_jobs_running: Callable[[], bool] = lambda: False,
         within_s: float = math.inf,
+        overdue_calls: Container[PendingCall] = (),
     ) -> None:
         self._admission = admission
         self._hub = admission.hub
@@ -100,6 +102,7 @@ class CallDrain:
         self._kept: dict[Connection, _HeldConnection] = {}
         self._is_polling_kept = False
         self.within_s = within_s
+        self._overdue_calls = overdue_calls
         self._awaited: deque[PendingCall] = deque()
         self._held: dict[Connection, _HeldConnection] = {}
         self._refused_callers: set[Session] = set()
@@ -120,8 +123,12 @@ class CallDrain:
             awaited.popleft()
         return bool(awaited) and self._hub.clock.seconds() < self.deadline_s
 
+    def unanswered_calls(self) -> Iterator[PendingCall]:
+        """Yield the awaited calls that are still running, whether or not there is time left."""
+        return filter(self._is_running, self._awaited)
+
     def _is_running(self, call: PendingCall) -> bool:
-        if not call.awaits_single_reply:
+        if not call.awaits_single_reply or call in self._overdue_calls:
             return False
         if isinstance(call, HandlerCall) and self._is_streaming(call.name):
             return False

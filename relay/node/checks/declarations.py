@@ -100,7 +100,8 @@ def _is_part_of_a_plugin(class_: type) -> bool:
 
 def _with_subclasses(class_: type) -> Iterator[type]:
     yield class_
-    for subclass in type.__subclasses__(class_):
+    subclasses: list[type] = type.__subclasses__(class_)
+    for subclass in subclasses:
         yield from _with_subclasses(subclass)
 
 

@@ -64,6 +64,8 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
     Attributes:
         node_side: The core's end of the connection.
         has_left: Whether the component, and not the node, has ended the session.
+        joined_at_s: When its session began, by the reactor's clock.
+        has_run_on_join: Whether its ``onJoin`` has returned or raised.
     """
 
     def __init__(
@@ -84,10 +86,14 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
         self._is_lost = False
         self._is_joined = False
         self.has_left = False
+        self.joined_at_s: float | None = None
+        self.has_run_on_join = False
+        self._clock = admission.hub.clock
 
         try:
             self._instance = session_class(ComponentConfig(component.realm, copy.deepcopy(component.extra)))
             self._instance.on("join", self._joined)
+            self._instance.on("ready", self._ready)
             self._instance.on("leave", self._left)
             # Autobahn passes every exception of the component's code to this method, which it may have overridden.
             self._handle_user_error = self._instance.onUserError
@@ -124,6 +130,10 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
 
     def _joined(self, *_: object) -> None:
         self._is_joined = True
+        self.joined_at_s = self._clock.seconds()
+
+    def _ready(self, *_: object) -> None:
+        self.has_run_on_join = True
 
     def _left(self, *_: object) -> None:
         self._is_joined = False

@@ -38,6 +38,8 @@ log = Logger(namespace="relay.components")
 RESTART_S: Final = 1.0
 RETRY_S: Final = 30.0
 """The wait before the next restart, if a component's constructor has failed."""
+REGISTRATION_S: Final = 1.0
+"""How long readiness waits for an ``onJoin`` to register its procedures. Many go on to loop for ever."""
 
 
 def identity_of_component(config: Config, component: Component) -> Identity:
@@ -86,6 +88,18 @@ class ComponentRunner:
             return "stopped"
         is_restarting = self._restart_timer is not None and self._restart_timer.active()
         return "starting" if is_restarting or self.session is None else "running"
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether the component has joined and has had time for its ``onJoin``, or has left for good."""
+        if self.connection is None or self.connection.joined_at_s is None:
+            return self.state == "stopped"
+        joined_s = self._node.reactor.seconds() - self.connection.joined_at_s
+        return not self.is_joining() or joined_s >= max(REGISTRATION_S, self.component.join_wait_s)
+
+    def is_joining(self) -> bool:
+        """Return whether the component has yet to finish its ``onJoin``, and still can."""
+        return self.state != "stopped" and not (self.connection is not None and self.connection.has_run_on_join)
 
     def start(self) -> None:
         """Create an instance and connect it. Raises ``ConfigError`` if its constructor fails."""
@@ -151,8 +165,29 @@ class ComponentService(NodeService):
     def startService(self) -> None:
         """Create and connect the components, in order."""
         super().startService()
-        for runner in self.runners:
+        self._start_from(0)
+
+    def _start_from(self, first: int) -> None:
+        """Start the components from the position ``first``, up to one that the next must wait for."""
+        for position, runner in enumerate(self.runners[first:], first):
             runner.start()
+            if runner.component.join_wait_s and runner is not self.runners[-1]:
+                Deferred.fromCoroutine(self._continue_after(position))
+                return
+
+    async def _continue_after(self, position: int) -> None:
+        runner = self.runners[position]
+        reactor = self._node.reactor
+        await wait_while(reactor, runner.is_joining, reactor.seconds() + runner.component.join_wait_s)
+        if not self.running or self._node.is_draining:
+            return
+        if runner.is_joining():
+            log.warn("the component {name} is still in onJoin after join_wait_s; the next starts", name=runner.name)
+        try:
+            self._start_from(position + 1)
+        except ConfigError as error:
+            log.critical("{error}", error=str(error))
+            self._node.plugin_failed()
 
     def reconfigure(self, config: Config) -> None:
         """Apply the roles in the next reactor iteration, when the reload has either completed or been rolled back."""

@@ -29,6 +29,7 @@ from relay.core.fastpath.check import WITHOUT_EXTENSION
 from relay.core.fastpath.route_cache import COMPILED
 from relay.errors import ConfigError, Conflict, RelayError, Unsupported
 from relay.node.admin import AdminService
+from relay.node.application_start import ApplicationStartService
 from relay.node.checks.warnings import log_config_notes
 from relay.node.command_line import CommandLineOverrides
 from relay.node.core import CoreService
@@ -37,6 +38,7 @@ from relay.node.listeners import ListenersService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process import systemd_notify
 from relay.node.process.banner import banner
+from relay.node.process.directories import enter_working_directory
 from relay.node.process.early_signals import defer_signals
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
@@ -50,7 +52,8 @@ from relay.node.process.restart import Launch, RestartState
 from relay.node.process.signals import STOPPING, Signals
 from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.reloading import reject_emptied_file
-from relay.node.service import NodeServices
+from relay.node.restart_wait import RestartWaitService
+from relay.node.service import POLL_S, NodeServices
 from relay.util.gil import shorten_switch_interval
 from relay.util.monotonic_clock import make_steady
 
@@ -144,6 +147,7 @@ class Node(RelayService):
 
         with self._exit_on_config_error():
             _reject_external(self.config)
+            enter_working_directory(self.config)
             self._adopt_kept_sockets()
             super().privilegedStartService()
             if self.user is not None and os.geteuid() == 0:
@@ -247,8 +251,16 @@ class Node(RelayService):
             self._print_banner(self.parts)
         if self._terminal is not None:
             self._terminal.release()
-        systemd_notify.notify_service_manager(systemd_notify.READY)
+        self._notify_when_ready(self.parts)
         CollectionScheduler(self.reactor).start()
+
+    def _notify_when_ready(self, parts: NodeServices) -> None:
+        if parts.is_draining or not parts.running:
+            return
+        if parts[ApplicationStartService].is_starting:
+            self.reactor.callLater(POLL_S, self._notify_when_ready, parts)
+        else:
+            systemd_notify.notify_service_manager(systemd_notify.READY)
 
     def _print_banner(self, parts: NodeServices) -> None:
         output = self._terminal or sys.__stdout__  # twistd has redirected sys.stdout to the log
@@ -273,6 +285,10 @@ class Node(RelayService):
         systemd_notify.notify_service_manager(systemd_notify.STOPPING)
         state = self._restart_state
         if state is None:
+            parts = self._build()
+            if parts.is_restarting and not parts.is_draining:
+                log.info("the node stops instead of restarting")
+                parts.is_restarting = False
             self._ending.stop()
             return
         self._cancel_restart(state)
@@ -292,10 +308,11 @@ class Node(RelayService):
 
     def _reload(self) -> None:
         """Reload the configuration. If it is invalid, log the error and keep the current one."""
-        if self._restart_state is not None:
+        parts = self._build()
+        if self._restart_state is not None or (parts.is_restarting and not parts.is_draining):
             log.info("SIGHUP ignored: the node is restarting, and will read the configuration then")
             return
-        if self._build().stop_deadline.has_started:
+        if parts.stop_deadline.has_started:
             log.info("SIGHUP ignored: the node is stopping")
             return
         try:
@@ -324,32 +341,52 @@ class Node(RelayService):
         listeners = parts[ListenersService]
         if self._launch.obstacle:
             raise Unsupported(f"this node cannot restart itself, because {self._launch.obstacle}; stop and start it")
-        if self._is_checking_restart or parts.is_draining:
+        if self._is_checking_restart or parts.is_restarting or parts.is_draining:
             raise Conflict("the node is already restarting or stopping")
-        self._reject_emptied_file()
+        launch, path = self._launch.plan(self.path or "")
+        self._reject_emptied_file(path)
 
         self._is_checking_restart = True
         try:
-            await self._launch.check(self.reactor, self._describe_state(listeners.describe_sockets()))
+            await launch.check(self.reactor, self._describe_state(launch, path, listeners.describe_sockets()))
         finally:
             self._is_checking_restart = False
         if parts.is_draining or not parts.running:
             raise Conflict("the node is stopping")
 
-        self._restart_state = self._describe_state(listeners.keep_sockets())
         log.info("restarting: draining")
-        systemd_notify.notify_service_manager(systemd_notify.RESTARTING)
         parts.is_restarting = True
+        restarted = Deferred.fromCoroutine(self._stop_for_restart(parts, launch, path))
+        restarted.addErrback(lambda failure: log.failure("the restart has failed", failure))
+
+    async def _stop_for_restart(self, parts: NodeServices, launch: Launch, path: str) -> None:
+        listeners = parts[ListenersService]
+        # With --reload, new clients must wait for the new code.
+        if not listeners.has_successors() and not launch.is_for_reloader:
+            await parts[RestartWaitService].wait()
+        if parts.is_draining or not parts.running:
+            return
+
+        self._restart_state = self._describe_state(launch, path, listeners.keep_sockets())
+        systemd_notify.notify_service_manager(systemd_notify.RESTARTING)
+        self._launch = launch
         self._ending.restart(self._start_again)
 
-    def _describe_state(self, listeners: Iterable[KeptListener]) -> RestartState:
-        options = self._command_line
-        return RestartState(self.path or "", tuple(options.ports), tuple(listeners), tuple(options.origins))
+    def _describe_state(self, launch: Launch, path: str, listeners: Iterable[KeptListener]) -> RestartState:
+        return RestartState(
+            path,
+            tuple(self._command_line.ports),
+            tuple(listeners),
+            tuple(self._command_line.origins),
+            launch.first_directories,
+            launch.is_directory_lost,
+            self._log_path,
+        )
 
-    def _reject_emptied_file(self) -> None:
+    def _reject_emptied_file(self, path: str) -> None:
         """Refuse a file without settings, as a reload does. It is valid, but requires no authentication."""
-        if self.path is not None and not read_file(self.path)[0]:
-            reject_emptied_file(self.path, self.config, self._command_line.apply_to(load(self.path, os.environ)))
+        if path and not read_file(path)[0]:
+            reject_emptied_file(path, self.config, self._command_line.apply_to(load(path, os.environ)))
 
     def _start_again(self) -> None:
         if threading.current_thread() is threading.main_thread():

@@ -1,6 +1,6 @@
 """Restarts a node in its own process, with the code that is installed now.
 
-    SIGUSR2, node.restart ─▶ check ─▶ keep the listening sockets, drain, stop ─▶ exec ─▶ adopt the sockets, start
+    SIGUSR2, node.restart ─▶ check ─▶ wait for running work ─▶ keep the sockets, stop ─▶ exec ─▶ adopt them, start
                                └─ fails: nothing changes
 
 The check runs in a child process, so that it sees the installed code rather than the loaded one. ``exec`` runs the
@@ -16,6 +16,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import attrs
@@ -26,6 +27,7 @@ from twisted.logger import Logger
 
 from relay.admin.schema.node import RESTART_CHECK_S_MAX
 from relay.errors import ConfigError
+from relay.node.process.directories import Directories
 from relay.node.process.early_signals import block_signals
 from relay.node.process.kept_sockets import KeptListener
 from relay.util import platforms
@@ -46,12 +48,18 @@ class RestartState(msgspec.Struct, frozen=True):
         path: The configuration file, or "" if there is none.
         ports: The ``--port`` options.
         origins: The ``--allow-origin`` options.
+        first_directories: Where the node was first started, to which the relative paths that it writes still refer.
+        is_directory_lost: Whether the node could not return to the directory of its command.
+        log_file: The absolute path of the log, or "".
     """
 
     path: str
     ports: tuple[str, ...]
     listeners: tuple[KeptListener, ...]
     origins: tuple[str, ...] = ()
+    first_directories: Directories | None = None
+    is_directory_lost: bool = False
+    log_file: str = ""
 
 
 def take_restart_state() -> RestartState | None:
@@ -66,22 +74,41 @@ def take_restart_state() -> RestartState | None:
     return state
 
 
+def _may_enter(directory: str) -> bool:
+    return os.path.isdir(directory) and os.access(directory, os.X_OK)
+
+
 @attrs.frozen
 class Launch:
     """How this process was started, before twistd or a plugin changed its directory or environment.
 
     Attributes:
         obstacle: Why it cannot be started again, or "".
+        directory_name: The name by which the shell has entered ``directory``, which may lead through a link.
+        config_argument: The configuration file, as the command line names it.
+        first_directories, is_directory_lost: As in ``RestartState``.
+        imports_from_directory: Whether ``directory`` is on the module search path.
     """
 
     arguments: Sequence[str]
     directory: str
     environment: dict[str, str]
     obstacle: str = ""
+    executable: str = sys.executable
+    directory_name: str = ""
+    config_argument: str = ""
+    first_directories: Directories | None = None
+    is_directory_lost: bool = False
+    imports_from_directory: bool = False
 
     @classmethod
-    def record(cls, twistd: Any) -> Launch:
-        """Describe the present process. ``twistd`` holds twistd's options, or is None if twistd does not run it."""
+    def record(cls, twistd: Any, config_argument: str = "", state: RestartState | None = None) -> Launch:
+        """Describe the present process.
+
+        Args:
+            twistd: twistd's options, or None if twistd does not run it.
+            state: What the previous run has passed on, if this start is a restart.
+        """
         obstacle = ""
         if not platforms.IS_POSIX:
             obstacle = "a process cannot replace itself on Windows"
@@ -89,16 +116,57 @@ class Launch:
             obstacle = "it was not started by relay run or twistd relay"
         elif twistd.get("chroot"):
             obstacle = "the installed code is outside its --chroot"
-        try:
-            directory = os.getcwd()
-        except FileNotFoundError:
-            directory = os.sep
-        return cls(sys.orig_argv, directory, dict(os.environ), obstacle)
+
+        present = Directories.find(twistd)
+        # A program that changes its directory often leaves PWD as it was.
+        name = os.environ.get("PWD", "")
+        is_name_current = os.path.isabs(name) and os.path.realpath(name) == present.start
+        return cls(
+            sys.orig_argv,
+            present.start,
+            dict(os.environ),
+            obstacle,
+            directory_name=name if is_name_current else "",
+            config_argument=config_argument,
+            first_directories=(state and state.first_directories) or present,
+            is_directory_lost=state is not None and state.is_directory_lost,
+            imports_from_directory=bool({"", present.start} & set(sys.path)),
+        )
+
+    @property
+    def is_for_reloader(self) -> bool:
+        """Whether ``relay run --reload`` has started the process."""
+        return UNCHECKED_VARIABLE in self.environment
+
+    def plan(self, path: str) -> tuple[Launch, str]:
+        """Return how to start the node now, and the file that then takes the place of its configuration ``path``.
+
+        A link is followed only here, so that the restart runs the same release as its check.
+        """
+        directory = os.path.realpath(self.directory_name) if self.directory_name else self.directory
+        if not _may_enter(directory):
+            directory = self.directory
+        if not _may_enter(directory):
+            return self._without_directory(), path
+        if directory == self.directory:
+            return self, path
+
+        if path and self.config_argument and not os.path.isabs(os.path.expanduser(self.config_argument)):
+            path = os.path.normpath(os.path.join(directory, self.config_argument))
+        executable = self.executable
+        if Path(executable).is_relative_to(self.directory):  # The release has its own virtual environment.
+            candidate = Path(directory, Path(executable).relative_to(self.directory))
+            executable = str(candidate) if candidate.exists() else executable
+        return attrs.evolve(self, directory=directory, executable=executable), path
+
+    def _without_directory(self) -> Launch:
+        """Do without the first directory, which is gone, or is closed to the user that twistd has switched to."""
+        return attrs.evolve(self, directory=os.curdir if _may_enter(os.curdir) else os.sep, is_directory_lost=True)
 
     def check(self, reactor: IReactor, state: RestartState) -> Deferred[None]:
         """Fail with ``ConfigError`` unless the installed code, run by the present user, accepts the configuration."""
         checked: Deferred[None] = Deferred()
-        if UNCHECKED_VARIABLE in self.environment:
+        if self.is_for_reloader:
             checked.callback(None)
             return checked
 
@@ -116,10 +184,10 @@ class Launch:
     def _run_check(self, state: RestartState) -> str:
         """Return the problems that the check has found, or ""."""
         # "python -m" would add the working directory to the path, which a script does not.
-        python_options = [] if {"", self.directory} & set(sys.path) else ["-P"]
+        python_options = [] if self.imports_from_directory else ["-P"]
         try:
             result = subprocess.run(
-                [sys.executable, *python_options, "-m", CHECK_MODULE],
+                [self.executable, *python_options, "-m", CHECK_MODULE],
                 input=msgspec.json.encode(state),
                 capture_output=True,
                 cwd=self.directory,
@@ -150,7 +218,7 @@ class Launch:
             for descriptor in (*descriptors, *activated):
                 os.set_inheritable(descriptor, True)
             os.chdir(self.directory)
-            os.execve(sys.executable, [sys.executable, *self.arguments[1:]], environment)
+            os.execve(self.executable, [self.executable, *self.arguments[1:]], environment)
         except OSError as error:
             log.critical("the node cannot start again: {error}", error=str(error))
         os._exit(1)

@@ -55,6 +55,8 @@ class TunnelRuntime:
         core = self._core = node[CoreService]
         self._node = node
         self._connections: set[IngressConnection] = set()
+        self.overdue_streams: set[object] = set()
+        """The streams for which a restart has already waited in vain."""
         requests = node.collaborators().peer_requests
         self.registry = TunnelRegistry(
             config,
@@ -180,8 +182,13 @@ class TunnelRuntime:
         for carrier in list(self.registry.mux_sessions.values()):
             carrier.close(reason)
 
+    def open_streams(self) -> set[object]:
+        """Return the streams that this process's tunnel connections carry now."""
+        carriers = (carrier for carrier in self.registry.mux_sessions.values() if carrier.attached)
+        return {stream for carrier in carriers for stream in carrier.mux.streams.values()}
+
     def _has_open_streams(self) -> bool:
-        if any(carrier.mux.streams and carrier.attached for carrier in self.registry.mux_sessions.values()):
+        if self.open_streams() - self.overdue_streams:
             return True
         if self._sharing is not None and self._sharing.has_open_streams():
             return True

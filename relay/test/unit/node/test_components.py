@@ -16,6 +16,7 @@ from relay.cli import config_check
 from relay.cli.config import import_
 from relay.cli.config_check import examine
 from relay.node.config_view import list_settings
+from relay.node.health import HealthService
 from relay.node.in_process import component_session, components
 from relay.test.support.fixtures.crossbar import ACTIONS, endpoint, role, rule
 from relay.test.support.fixtures.in_process import InProcessCase
@@ -75,6 +76,16 @@ class Guard(ApplicationSession):
 class Broken(ApplicationSession):
     def __init__(self, config):
         raise KeyError("database")
+
+
+class Hanging(Backend):
+    def onJoin(self, details):
+        return Deferred()
+
+
+class Dependent(Backend):
+    async def onJoin(self, details):
+        self.answer = await self.call("app.echo", 7)
 
 
 def entry(session_class, **settings):
@@ -279,6 +290,43 @@ class CheckTests(FileCase):
         self.assertIn("join the realm default", self.check(entry(Backend, realm="realm1"))[1])
 
 
+class StartTests(ComponentCase):
+    def state(self):
+        return self.service.parts[HealthService].reported_state()
+
+    def test_next_component_can_call_what_the_previous_one_has_registered(self):
+        self.start(components=[entry(Backend, join_wait_s=5), entry(Dependent)])
+        self.clock.pump([0.02] * 10)
+        self.assertEqual(instances[1].answer, 7)
+
+    def test_components_do_not_wait_by_default(self):
+        self.start(components=[entry(Hanging), entry(Dependent)])
+        self.assertEqual(len(instances), 2)
+
+    def test_wait_is_limited_and_delays_readiness(self):
+        self.start(components=[entry(Hanging, join_wait_s=5), entry(Backend)])
+        self.clock.pump([0.5] * 6)
+        self.assertEqual((len(instances), self.state()), (1, "starting"))
+        self.clock.pump([0.5] * 6)
+        self.assertEqual((len(instances), self.state()), (2, "ready"))
+
+    def test_on_join_that_never_ends_delays_readiness_only_briefly(self):
+        self.start(components=[entry(Hanging)])
+        self.clock.advance(components.REGISTRATION_S)
+        self.assertEqual((self.state(), self.service.parts.problems()), ("ready", []))
+
+    def test_later_constructor_that_fails_stops_the_node(self):
+        self.start(components=[entry(Backend, join_wait_s=5), entry(Broken)])
+        self.clock.pump([0.02] * 10)
+        self.assertEqual((len(self.flushLoggedErrors(KeyError)), len(self.fatal_errors)), (1, 1))
+
+    def test_stopped_node_starts_no_further_component(self):
+        self.start(components=[entry(Hanging, join_wait_s=60), entry(Backend)])
+        self.stop()
+        self.clock.advance(61)
+        self.assertEqual(len(instances), 1)
+
+
 class ImportTests(FileCase, ComponentCase):
     def run_import(self, *options, server="crossbar"):
         component = {"type": "class", "classname": f"{__name__}.Backend", "realm": "shop", "role": "backend"}
@@ -307,6 +355,11 @@ class ImportTests(FileCase, ComponentCase):
         self.assertEqual(self.wait(self.connect(realm="shop").call("app.greet", "ann")).value, "ahoy ann")
         self.assertRaises(ApplicationError, self.wait, instances[0].register(str, "other.procedure"))
         self.assertEqual(instances[0].config.extra["cbdir"], str(self.directory))
+
+    def test_imported_components_start_and_find_their_files_as_under_crossbar(self):
+        settings = yaml.safe_load(self.run_import("--run-components").output)
+        self.assertEqual(settings["components"][0]["join_wait_s"], 10)
+        self.assertEqual(settings["handlers"], {"working_directory": str(self.directory)})
 
     def test_other_servers_have_no_components(self):
         for server in ("mosquitto", "centrifugo"):

@@ -1,0 +1,116 @@
+"""Lets a restart wait for the work that has begun, while the node still serves everybody.
+
+Once the stop sequence runs, a node without successors keeps new clients waiting, and their locks expire meanwhile. So
+the waiting is done beforehand. Work that begins later cannot prolong it, and is left to the stop sequence. Work that
+outlasts this wait has had its time, and the stop sequence does not wait for it again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay.core.sessions.call_drain import CallDrain
+from relay.node.admission import AdmissionService
+from relay.node.core import CoreService
+from relay.node.nat.tunnels.service import TunnelService
+from relay.node.service import POLL_S, NodeService, NodeServices
+from relay.node.stop_deadline import ANNOUNCE_AFTER_S, work_time_s
+
+log = Logger(namespace="relay.parts")
+
+BEGIN_QUESTION: Final = "note the work that has begun"
+BUSY_QUESTION: Final = "has begun work"
+
+
+class _Wait:
+    """A wait for one kind of work. It calls ``give_up`` if the work outlasts ``deadline_s``."""
+
+    def __init__(
+        self, subject: str, is_busy: Callable[[], bool], deadline_s: float, give_up: Callable[[], None]
+    ) -> None:
+        self._subject = subject
+        self._is_busy = is_busy
+        self._deadline_s = deadline_s
+        self._give_up = give_up
+
+    def goes_on(self, now_s: float) -> bool:
+        if not self._is_busy():
+            return False
+        if now_s < self._deadline_s:
+            return True
+        log.warn("restarting: no longer waiting for {subject}", subject=self._subject)
+        self._give_up()
+        return False
+
+
+class RestartWaitService(NodeService):
+    """Tracks the calls, jobs and tunnel streams that this process had when a restart was accepted."""
+
+    def __init__(self, node: NodeServices) -> None:
+        self._node = node
+        self._waits: list[_Wait] = []
+        node.process.on_question(node, BEGIN_QUESTION, self._note_work)
+        node.process.on_question(node, BUSY_QUESTION, self._is_busy)
+
+    async def wait(self) -> None:
+        """Return when the work that is now running in any worker has ended or run out of time, or the node stops."""
+        node = self._node
+        announce_at_s = node.reactor.seconds() + ANNOUNCE_AFTER_S
+        is_announced = False
+        is_busy = self._note_work() | await self._ask_others(BEGIN_QUESTION)
+        while is_busy and node.running and not node.is_draining:
+            if not is_announced and node.reactor.seconds() >= announce_at_s:
+                is_announced = True
+                log.info("restarting: serving clients until the running calls, jobs and tunnel streams have ended")
+            await deferLater(node.reactor, POLL_S)
+            is_busy = self._is_busy() | await self._ask_others(BUSY_QUESTION)
+
+    async def _ask_others(self, question: str) -> bool:
+        """Return whether another worker is busy. One that does not answer is left to the stop sequence."""
+        answers = self._node.process.ask_others(self._node, question)
+        answers.addTimeout(self._node.config.timing.close_timeout_s, self._node.reactor, lambda *_: [])
+        return any(await answers)
+
+    def _note_work(self) -> bool:
+        node = self._node
+        admission = node[AdmissionService]
+        config = node.config
+        now_s = node.reactor.seconds()
+        limit_s = work_time_s(config.timing.stop_max_s)
+        deadline_s = now_s + min(config.timing.handover_max_s, limit_s)
+
+        calls = CallDrain(admission.admission, is_streaming=node[CoreService].application.is_streaming)
+        calls.await_running_calls()
+        # Without new deliveries, every running job is one that has begun.
+        jobs = node[CoreService].router.queues.sessions
+        jobs.stop_delivering()
+        self._waits = [
+            _Wait(
+                "running calls",
+                lambda: any(calls.unanswered_calls()),
+                deadline_s,
+                lambda: admission.overdue_calls.update(calls.unanswered_calls()),
+            ),
+            _Wait("running jobs", jobs.has_running_jobs, deadline_s, admission.give_up_on_jobs),
+        ]
+
+        tunnels = node[TunnelService].runtime
+        if tunnels is not None and config.tunnels is not None:
+            streams = tunnels.open_streams()
+            wait = _Wait(
+                "open tunnel streams",
+                lambda: not streams.isdisjoint(tunnels.open_streams()),
+                now_s + min(config.tunnels.drain_s, limit_s),
+                lambda: tunnels.overdue_streams.update(streams),
+            )
+            self._waits.append(wait)
+        return self._is_busy()
+
+    def _is_busy(self) -> bool:
+        now_s = self._node.reactor.seconds()
+        self._waits = [wait for wait in self._waits if wait.goes_on(now_s)]
+        return bool(self._waits)
