@@ -97,6 +97,13 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
             options.append(_build_option(key, field))
         field_names[key] = field.name
 
+    if operation.name == "node.restart":
+        wait_help = (
+            "Wait this many seconds for the node to run again with its plugins started, and fail if it does not."
+        )
+        wait_type = FiniteRange(min=0, min_open=True)
+        options.append(click.Option(["--wait", "restart_wait_s"], type=wait_type, metavar="SECONDS", help=wait_help))
+
     click_command.params = [*options, *click_command.params]
     if operation.name in DESTRUCTIVE_OPERATIONS:
         require_confirmation(click_command, WARNINGS.get(operation.name, ""))

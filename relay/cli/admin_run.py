@@ -9,11 +9,14 @@ import sys
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN, Operation
+import msgspec
+
+from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN, Operation, Request
 from relay.admin.schema.catalog import PREFIX
 from relay.cli.client_run import Command, Options, run_command
 from relay.cli.exit_codes import FAILED
 from relay.cli.node_names import add_node_names
+from relay.cli.restart_run import waiting_for_restart
 from relay.client.aio import Client
 from relay.errors import BadBody, DeadlineExceeded
 
@@ -93,7 +96,8 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
 
     async def command(client: Client, options: Options) -> int:
         arguments = {name: value for name, value in request.items() if value is not None}
-        reply: Row = (await client.call(f"{PREFIX}.{operation.name}", arguments)).value
+        timeout_s = _time_limit_s(operation, arguments, options["timeout_s"])
+        reply: Row = (await client.call(f"{PREFIX}.{operation.name}", arguments, timeout_s=timeout_s)).value
         if options["as_json"]:
             print(json.dumps(reply, ensure_ascii=False))
         else:
@@ -113,7 +117,18 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
     options = {**options, "operates": True}
     if operation.is_streaming:
         return run_command(_explain_bad_names(_streaming_command(operation, request)), options, endless=True)
+    if options.get("restart_wait_s") is not None:
+        return run_command(waiting_for_restart(command, request["node"] or "", options["restart_wait_s"]), options)
     return run_command(_explain_bad_names(command), options)
+
+
+def _time_limit_s(operation: Operation[Any, Any], arguments: Row, timeout_s: float) -> float:
+    """Return ``timeout_s`` plus the time that the node may take by design, so as not to give up before it."""
+    try:
+        request: Request = msgspec.convert(arguments, operation.request)
+    except msgspec.ValidationError:
+        return timeout_s  # The node explains what is wrong.
+    return timeout_s + request.expected_duration_s()
 
 
 def _explain_bad_names(command: Command) -> Command:

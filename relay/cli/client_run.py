@@ -118,7 +118,7 @@ async def _run_with_signals(command: Command, options: Options, endless: bool) -
         platforms.add_signal_handler(signal_number, task.cancel)
 
     try:
-        return await _connect_and_run(command, options)
+        return await connect_and_run(command, options)
     except RelayError as error:
         if isinstance(error, CannotWrite):
             discard_stdout()
@@ -131,7 +131,8 @@ async def _run_with_signals(command: Command, options: Options, endless: bool) -
         return 0 if endless else INTERRUPTED
 
 
-async def _connect_and_run(command: Command, options: Options) -> int:
+async def connect_and_run(command: Command, options: Options) -> int:
+    """Run ``command`` with a new client, and return its result. Raises ``RelayError``."""
     metadata = {}
     for pair in options.get("metadata", ()):
         key, equals, value = pair.partition("=")

@@ -22,7 +22,7 @@ async def add_node_names(client: Client, operation_name: str, reply: dict[str, A
         return
 
     try:
-        names = await _fetch_names(client)
+        names = await fetch_names(client)
     except RelayError as error:
         print(f"relay: showing nodes by number, because their names are not available: {error}", file=sys.stderr)
         return
@@ -49,7 +49,7 @@ def _find_rows_with_nodes(reply: dict[str, Any]) -> list[dict[str, Any]]:
     return [row for row in rows if row.get("node") or row.get("nodes")]
 
 
-async def _fetch_names(client: Client) -> dict[str, str]:
+async def fetch_names(client: Client) -> dict[str, str]:
     """Return the nodes' names by number, or none if the numbers are stable."""
     cluster = await client.call(f"{PREFIX}.cluster.show", {})
     if cluster.value["by"] not in RANDOMLY_NUMBERED:

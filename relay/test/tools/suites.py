@@ -58,6 +58,7 @@ EXTENDED_MODULES = frozenset(
         "test_recovery_model",
         "test_reload_settings",
         "test_renamed_names",
+        "test_restart_application",
         "test_runner",
         "test_secret_change",
         "test_service_manager",

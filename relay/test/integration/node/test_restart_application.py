@@ -1,0 +1,318 @@
+"""A start and a restart respect the application: its start-up, its running work and its directories."""
+
+import asyncio
+import contextlib
+import json
+import os
+import pwd
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.aio import connect
+from relay.errors import RelayError
+from relay.test.support.polling import wait_until
+from relay.test.support.requirements import require
+from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.testing import RelayServer
+from relay.testing._process import responds_ok
+
+PLUGIN = """
+import os, sys, time
+from twisted.internet import reactor
+from twisted.internet.task import deferLater
+
+if os.path.exists("slow-import"):
+    time.sleep(6)
+
+async def while_exists(name):
+    while os.path.exists(name):
+        await deferLater(reactor, 0.02)
+
+class Home:
+    def version(self) -> str:
+        return VERSION
+
+    def read(self, name: str) -> str:
+        return open(name).read()
+
+    async def hold(self, name: str) -> str:
+        print("holding", name, flush=True)
+        await while_exists(name)
+        return "finished"
+
+class Plugin:
+    name = "home"
+
+    def routes(self):
+        return [Home()]
+
+    async def start(self, node):
+        if os.path.exists("outage"):
+            raise ConnectionError("the database does not answer")
+        await while_exists("starting")
+        if "relay.node.workers.main" in " ".join(sys.orig_argv):
+            await while_exists("second-starting")
+"""
+SETTINGS = {"handlers": {"plugins": ["home:Plugin"]}, "api": {"this_machine": "admin"}}
+SERVING = "serving clients until"
+
+
+def install(directory, version="first"):
+    (directory / "home.py").write_text(f"VERSION = {version!r}\n{PLUGIN}")
+
+
+def call(url, name, value=b""):
+    async def run():
+        async with await connect(url) as client:
+            return (await client.call(name, value, timeout_s=60)).value
+
+    return asyncio.run(run())
+
+
+class ApplicationCase(SynchronousTestCase):
+    def create(self, *files, **settings):
+        node = self.node = NodeProcess(SETTINGS | settings)
+        self.addCleanup(node.close)
+        install(node.folder)
+        self.touch(*files)
+        return node
+
+    def touch(self, *names):
+        for name in names:
+            (self.node.folder / name).touch()
+
+    def remove(self, name):
+        (self.node.folder / name).unlink()
+
+    def wait_for_log(self, text, count=1):
+        self.node.wait_until(lambda: self.node.log.count(text) >= count)
+
+    def restart(self, *options):
+        command = [sys.executable, "-m", "relay", "node", "restart", "--url", self.node.tcp, *options]
+        return subprocess.run(command, env=inherited(), capture_output=True, text=True, timeout=180)
+
+
+class ReadinessTests(ApplicationCase):
+    def check_readiness_waits_for(self, file, **settings):
+        node = self.create(file, **settings)
+        manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.addCleanup(manager.close)
+        manager.bind(str(node.folder / "notify"))
+        node.environment["NOTIFY_SOCKET"] = manager.getsockname()
+        node.start()
+
+        self.assertEqual(call(node.tcp, "home.version"), "first")
+        self.assertFalse(any(responds_ok(node.web) for _ in range(20)))
+        self.assertRaises(BlockingIOError, manager.recv, 100, socket.MSG_DONTWAIT)
+
+        self.remove(file)
+        manager.settimeout(60)
+        self.assertEqual(manager.recv(100), b"READY=1")
+        node.wait_until(lambda: all(responds_ok(node.web) for _ in range(20)))
+
+    def test_node_serves_but_is_not_ready_while_a_plugin_starts(self):
+        self.check_readiness_waits_for("starting")
+
+    def test_readiness_waits_for_every_worker(self):
+        self.check_readiness_waits_for("second-starting", workers=2)
+
+    def relay_server(self, **options):
+        folder = self.create("starting").folder
+        handlers = {"plugins": ["home:Plugin"], "working_directory": str(folder), "start_wait_s": 5}
+        return RelayServer({"handlers": handlers}, env={"PYTHONPATH": str(folder)}, **options)
+
+    def test_relay_server_does_not_wait_by_default(self):
+        with self.relay_server() as server:
+            self.assertTrue(server.backend.request("node.show")["starting"])
+            self.remove("starting")
+
+    def test_relay_server_can_wait(self):
+        with self.relay_server(wait_for_plugins=True) as server:
+            self.assertFalse(server.backend.request("node.show")["starting"])
+            self.remove("starting")
+
+
+class CommandTests(ApplicationCase):
+    def test_wait_returns_when_the_new_code_runs(self):
+        node = self.create().start()
+        install(node.folder, "second version")
+        result = self.restart("--wait=120")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertEqual(node.log.count("is running"), 2)
+        self.assertEqual(call(node.tcp, "home.version"), "second version")
+
+    def test_wait_fails_if_the_node_does_not_start(self):
+        self.create().start()
+        self.touch("outage")
+        result = self.restart("--wait=5")
+        self.assertNotEqual(result.returncode, 0)
+        self.assertIn("was not running again within 5 s", result.stderr)
+
+    def test_wait_fails_while_a_plugin_is_starting(self):
+        self.create().start()
+        self.touch("starting")
+        self.assertNotEqual(self.restart("--wait=5").returncode, 0)
+        self.remove("starting")
+
+    def test_check_may_take_longer_than_the_timeout(self):
+        self.create().start()
+        self.touch("slow-import")
+        result = self.restart("--timeout=5")
+        self.assertEqual(result.returncode, 0, result.stderr)
+
+
+class RunningWorkTests(ApplicationCase):
+    async def hold(self, client, name):
+        """Start a call that lasts until the file ``name`` is removed, and return its task."""
+        self.touch(name)
+        task = asyncio.ensure_future(client.call("home.hold", name, timeout_s=120))
+        await asyncio.to_thread(self.wait_for_log, f"holding {name}")
+        return task
+
+    async def begin_restart(self):
+        self.node.signal(signal.SIGUSR2)
+        await asyncio.to_thread(self.wait_for_log, SERVING)
+
+    async def check_others_are_served(self):
+        url = self.node.tcp
+        async with await connect(url) as caller, await connect(url) as holder:
+            slow = await self.hold(caller, "early")
+            async with holder.lock("report", ttl_s=3):
+                await self.begin_restart()
+                await asyncio.sleep(4)
+                async with asyncio.timeout(10), await connect(url) as visitor:
+                    self.assertEqual((await visitor.call("home.version")).value, "first")
+            self.remove("early")
+            self.assertEqual((await slow).value, "finished")
+
+    def test_others_are_served_and_keep_their_locks(self):
+        self.create(timing={"handover_max_s": 60}).start()
+        asyncio.run(self.check_others_are_served())
+        self.wait_for_log("is running", 2)
+
+    def test_others_are_served_with_workers(self):
+        self.create(timing={"handover_max_s": 60}, workers=3).start()
+        asyncio.run(self.check_others_are_served())
+        self.wait_for_log("starting the installed code")
+
+    def test_later_call_does_not_prolong_the_wait_but_is_answered(self):
+        async def run():
+            async with await connect(self.node.tcp) as client:
+                early = await self.hold(client, "early")
+                await self.begin_restart()
+                late = await self.hold(client, "late")
+                self.remove("early")
+                await early
+                await asyncio.to_thread(self.wait_for_log, "for running calls")  # The stop sequence says this.
+                self.remove("late")
+                return (await late).value
+
+        self.create().start()
+        self.assertEqual(asyncio.run(run()), "finished")
+        self.assertNotIn("no longer waiting", self.node.log)
+
+    def test_endless_call_gets_its_time_only_once(self):
+        async def run():
+            async with await connect(self.node.tcp) as client:
+                endless = await self.hold(client, "endless")
+                await self.begin_restart()
+                with self.assertRaises(RelayError):
+                    await endless
+
+        self.create(timing={"handover_max_s": 2}).start()
+        asyncio.run(run())
+        self.wait_for_log("starting the installed code")
+        self.assertEqual(self.node.log.count("waiting"), 1, self.node.log)
+        self.assertIn("restarting: no longer waiting for running calls", self.node.log)
+
+    def test_running_job_is_awaited_and_no_other_is_delivered(self):
+        async def run():
+            async with await connect(self.node.tcp) as client:
+                await client.enqueue("mails", "first")
+                job = await anext(aiter(client.consume("mails", credits=2, ack="explicit")))
+                await self.begin_restart()
+                await client.enqueue("mails", "second")
+                jobs = (await client.call("$admin.queue.jobs", {"queue": "mails"})).value["jobs"]
+                await job.ack()
+                return [each["state"] for each in jobs]
+
+        self.create().start()
+        self.assertEqual(asyncio.run(run()), ["running", "waiting"])
+        self.wait_for_log("is running", 2)
+
+
+class DirectoryTests(ApplicationCase):
+    def test_restart_follows_a_moved_link_but_keeps_what_it_writes(self):
+        node = self.create(data="data", log={"file": "relay.log"})
+        node.config["listeners"].append({"name": "unix", "address": "unix:socket"})
+        first, second, current = (node.folder / name for name in ("first", "second", "current"))
+        for release in (first, second):
+            release.mkdir()
+            install(release, release.name)
+            (release / "relay.yaml").write_text(json.dumps(node.config | {"node_name": release.name}))
+        current.symlink_to(first)
+        node.environment["PYTHONPATH"] = ""
+        node.inside = lambda _: ["sh", "-c", f'cd current && exec "{sys.executable}" -m relay run']
+        node.start()
+        node_id = call(node.tcp, "$admin.node.show", {})["node"]
+        socket_inode = (first / "socket").stat().st_ino
+
+        # The second restart must still know the first location.
+        for _ in range(2):
+            current.unlink()
+            current.symlink_to(second)
+            result = self.restart("--wait=120")
+            self.assertEqual(result.returncode, 0, result.stderr)
+            self.assertEqual(call(f"unix:{first}/socket", "home.version"), "second")
+        self.assertEqual(call(node.tcp, "$admin.node.show", {})["node"], node_id)
+        self.assertEqual(call(node.tcp, "$admin.cluster.status", {})["views"][0]["health"]["name"], "second")
+        self.assertEqual((first / "socket").stat().st_ino, socket_inode)
+        self.assertEqual({path.name for path in second.iterdir()} - {"__pycache__"}, {"home.py", "relay.yaml"})
+
+    def test_working_directory_moves_only_the_application(self):
+        handlers = {"plugins": ["home:Plugin"], "working_directory": "app"}
+        node = self.create(data="data", log={"file": "relay.log"}, handlers=handlers, workers=2)
+        node.config["auth"] = {"allow_anonymous": True, "jwt": [{"algorithms": ["HS256"], "secret": {"file": "key"}}]}
+        (node.folder / "key").write_text("a secret that is long enough for HS256")
+        (node.folder / "app").mkdir()
+        (node.folder / "app" / "users.txt").write_text("ann")
+        with (node.folder / "home.py").open("a") as source:
+            source.write("open('users.txt').close()\n")
+        node.start()
+
+        self.assertEqual(call(node.tcp, "$admin.node.reload", {})["restart"], [])
+        result = self.restart("--wait=120")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertEqual(call(node.tcp, "home.read", "users.txt"), "ann")
+        self.assertEqual(os.listdir(node.folder / "app"), ["users.txt"])
+
+    def test_restart_needs_no_access_to_the_first_directory(self):
+        require("root")
+        node = self.create()
+        node.folder.chmod(0o755)
+        private, run = node.folder / "private", node.folder / "run"
+        private.mkdir(0o700)
+        run.mkdir()
+        shutil.chown(run, pwd.getpwnam("nobody").pw_uid)
+        node.write_config()
+        twistd = [sys.executable, str(Path(sys.executable).with_name("twistd")), "--uid=nobody"]
+        twistd += [f"--pidfile={run}/pid", f"--logfile={run}/log", "relay", f"--config={node.file}"]
+        subprocess.run(twistd, cwd=private, env=inherited(), check=True)
+        pid = int((run / "pid").read_text())
+        self.addCleanup(kill, pid)
+
+        result = self.restart("--wait=120")
+        self.assertEqual(result.returncode, 0, result.stderr + (run / "log").read_text())
+        os.kill(pid, signal.SIGTERM)
+        wait_until(lambda: not (run / "pid").exists(), (run / "log").read_text)
+
+
+def kill(pid):
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
