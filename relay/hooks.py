@@ -20,27 +20,33 @@ remaining messages need no call to this plugin, so relay's C code (the fast path
 
 The application's hooks do not run for in-process sessions, so that a plugin's own client does not trigger them.
 
-Plugins run in order, and each receives the message returned by the previous one. No Deferred is created unless a hook
-actually suspends. If a hook raises a ``RelayError``, the client receives that error; any other exception becomes
-``Refused``. In both cases, the error is counted in the metrics under the label ``PLUGIN.HOOK``.
+Plugins run in order, and each receives the message returned by the previous one. The hooks for one message share their
+context variables, and its handler gets a copy. No Deferred is created unless a hook actually suspends. If a hook raises
+a ``RelayError``, the client receives that error; any other exception becomes ``Refused``. In both cases, the error is
+counted in the metrics under the label ``PLUGIN.HOOK``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from types import CoroutineType
+from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, execute
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from relay.errors import ConfigError, Refused, RelayError
+from relay.errors import ConfigError, Refused, RelayError, Unavailable
 from relay.hosting.call_timing import CallTimer
-from relay.hosting.error_log import ErrorKind, ErrorLog
-from relay.hosting.plugin_runner import EAGER, PluginRunner, asyncio_advice, runner_for
-from relay.hosting.start_gate import NO_GATES, StartGate, StartGates
+from relay.hosting.contexts import CURRENT_WORK, MessageContext
+from relay.hosting.entry import Entry, is_answer
+from relay.hosting.error_log import ErrorKind
+from relay.hosting.host import Host
+from relay.hosting.invocation import Invocation, discard_reported
+from relay.hosting.limits import RunningLimit
+from relay.hosting.start_gate import StartGate
+from relay.hosting.time_limit import limit_hook_time
 from relay.interfaces import INode, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire import kinds
@@ -65,8 +71,8 @@ HOOKS: Final = (
 AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_publish")
 """The hooks whose result the node waits for. The others run in the background for as long as they need."""
 MESSAGE_HOOKS: Final = ("before_message", "before_publish", "after_message")
-# Maximum number of asynchronous notification hooks (such as session_ended) running at once.
 BACKGROUND_MAX: Final = 10_000
+"""How many calls of one plugin's notification hook, such as ``session_ended``, may be running at once."""
 
 log = Logger()
 
@@ -75,9 +81,16 @@ Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
 
 
 class PluginHook:
-    """Wraps one hook of one plugin to time it, count its errors and convert them to ``RelayError``."""
+    """Calls one hook of one plugin, and converts its errors to ``RelayError``.
 
-    __slots__ = ("_function", "_is_awaited", "_start", "_timer", "error_log", "label", "sees_in_process", "start_gate")
+    Args:
+        entry: The entry through which to call it. The default is one for relay's own code.
+
+    Attributes:
+        start_gate: The gate that holds the hook until its plugin has started, if any.
+    """
+
+    __slots__ = ("_entry", "_function", "_is_awaited", "_timer", "label", "sees_in_process", "start_gate")
 
     def __init__(
         self,
@@ -85,19 +98,16 @@ class PluginHook:
         function: Callable[..., Any],
         operations: CallTimer,
         awaited: bool = True,
-        runner: PluginRunner = EAGER,
+        entry: Entry | None = None,
     ) -> None:
-        self._start = runner.start
         self.label = label
-        self.error_log: ErrorLog | None = None
-        """Where the hook's errors are kept for operators. It is None for a built-in plugin."""
         self.sees_in_process = False
         """Whether the hook also runs for in-process sessions."""
         self.start_gate: StartGate | None = None
-        """The gate that holds the hook until its plugin has started, if any."""
         self._is_awaited = awaited
-        self._function = runner.adapt(function)
+        self._function = function
         self._timer = operations
+        self._entry = entry or _create_entry(Host(operations.clock), operations, label)
 
     def selects(self, kind: int, name: str) -> bool:
         """Return whether this message hook runs for the messages with this kind and name."""
@@ -105,70 +115,118 @@ class PluginHook:
 
     def __call__(self, *args: Any) -> Result | Deferred[Result]:
         """Call the hook and return its result, or a Deferred if the hook suspends."""
+        return self.call(None, args)
+
+    def applies_to(self, args: tuple[Any, ...]) -> bool:
+        """Return whether the hook is to be called with these arguments."""
         # The first argument is the session, except in ``accept`` and ``tick``.
-        if args and getattr(args[0], "is_in_process", False) and not self.sees_in_process:
+        return self.sees_in_process or not (args and getattr(args[0], "is_in_process", False))
+
+    def call(self, shared: MessageContext | None, args: tuple[Any, ...]) -> Result | Deferred[Result]:
+        """Call the hook in the context that it shares with the other hooks for a message, if there is one."""
+        if not self.applies_to(args):
             return None
+        if not self._entry.owner:
+            shared = None  # relay's own hooks have no use for the application's variables.
+        context = self._context_for(shared)
         if self.start_gate is not None and not self.start_gate.is_open:
-            return Deferred.fromCoroutine(self._call_once_started(self.start_gate, args))
-        timer = self._timer
-        started_at = timer.now()
+            self._leave_context(shared, context)
+            return Deferred.fromCoroutine(self._call_once_started(self.start_gate, shared, context, args))
+        return self._invoke(shared, context, args)
+
+    def _context_for(self, shared: MessageContext | None) -> Context:
+        if shared is None:
+            return self._entry.new_context()
+        if shared.variables is None:
+            shared.variables = self._entry.new_context()
+        else:
+            shared.variables.run(CURRENT_WORK.set, self._entry)
+        return shared.variables
+
+    def _leave_context(self, shared: MessageContext | None, context: Context) -> None:
+        """Give the message's other hooks a copy of the context, if this one goes on using it in the background."""
+        if shared is not None and shared.variables is context and not self._is_awaited:
+            shared.variables = context.copy()
+
+    async def _call_once_started(
+        self, gate: StartGate, shared: MessageContext | None, context: Context, args: tuple[Any, ...]
+    ) -> Result:
+        await gate.wait(may_time_out=self._is_awaited)
+        result = self._invoke(shared, context, args)
+        return await result if isinstance(result, Deferred) else result
+
+    def _invoke(
+        self, shared: MessageContext | None, context: Context, args: tuple[Any, ...]
+    ) -> Result | Deferred[Result]:
+        started_at = self._timer.now()
         try:
-            result = self._function(*args)
-            if isinstance(result, CoroutineType):
-                result = self._start(result, timer, self.label)
+            result = self._entry.invoke(self._function, *args, context=context)
         except APPLICATION_EXCEPTIONS as error:
-            timer.record_duration(self.label, timer.now() - started_at)
-            raise self._error_for_client(error) from error
+            raise self._error_for_client(error, context) from error
 
         # Fast path: a plain hook.
         if result is None or isinstance(result, Message):
-            spent_s = timer.now() - started_at
-            timer.record_duration(self.label, spent_s)
-            if timer.on_hook is not None:
-                timer.on_hook(self.label, args, result, spent_s)
-            return result
-        return Deferred.fromCoroutine(self._await_result(result, started_at, args))
+            return self._accept_result(result, context, started_at, args)
+        if not isinstance(result, Invocation):
+            return execute(self._accept_result, result, context, started_at, args)
+        self._leave_context(shared, context)
+        return Deferred.fromCoroutine(self._await_result(result, shared, started_at, args))
 
-    async def _call_once_started(self, gate: StartGate, args: tuple[Any, ...]) -> Result:
-        await gate.wait(may_time_out=self._is_awaited)
-        result = self(*args)
-        return await result if isinstance(result, Deferred) else result
-
-    async def _await_result(self, result: Any, started_at: float, args: tuple[Any, ...]) -> Result:
-        timer = self._timer
-        timed_call = None
-        if self._is_awaited:
-            timed_call = timer.begin(self.label, started_at)
-        else:
-            timer.record_duration(self.label, timer.now() - started_at)
-
+    async def _await_result(
+        self, invocation: Invocation, shared: MessageContext | None, started_at: float, args: tuple[Any, ...]
+    ) -> Result:
+        timeout = Unavailable(f"the hook {self.label} has not answered in time; try again", outcome="not_done")
+        limit_hook_time(invocation, timeout)
+        timed_call = self._timer.begin(self.label, started_at) if self._is_awaited else None
         try:
-            result = await result
-            if result is not None and not isinstance(result, Message):
-                raise TypeError(f"a hook must return a Message or None, not {type(result).__name__}")
-        except CancelledError:
-            raise
+            result = await invocation
         except APPLICATION_EXCEPTIONS as error:
-            raise self._error_for_client(error) from error
+            if error is timeout:
+                raise
+            if isinstance(error, CancelledError) and invocation.was_cancelled:
+                raise Unavailable("the node is stopping", outcome="not_done") from None
+            raise self._error_for_client(error, invocation.context) from error
         finally:
             if timed_call is not None:
-                timer.end(timed_call)
+                self._timer.end(timed_call)
 
+        if shared is not None and self._is_awaited and self._entry.loop is not None:
+            shared.variables = invocation.context  # A task works on a copy.
+        return self._accept_result(result, invocation.context, started_at, args)
+
+    def _accept_result(self, result: object, context: Context, started_at: float, args: tuple[Any, ...]) -> Result:
+        if result is not None and not isinstance(result, Message):
+            error = TypeError(f"a hook must return a Message or None, not {type(result).__name__}")
+            self._entry.report(error, context)
+            raise self._error_for_client(error, context)
+        timer = self._timer
         if timer.on_hook is not None:
             timer.on_hook(self.label, args, result, timer.now() - started_at)
         return result
 
-    def _error_for_client(self, error: BaseException) -> RelayError:
-        """Return the error to send to the client. Must be called while ``error`` is being handled."""
-        # A ``RelayError`` from an awaited hook is its answer to the client, not a fault.
-        if self.error_log is not None and not (self._is_awaited and isinstance(error, RelayError)):
-            plugin, _, hook = self.label.partition(".")
-            self.error_log.record(plugin, ErrorKind.HOOK, hook, error)
-        if isinstance(error, RelayError):
-            self._timer.errors[self.label] += 1
-            return error
-        self._timer.record_failure(self.label, "the hook")
-        return Refused(f"refused by {self.label.partition('.')[0]}")
+    def _error_for_client(self, error: BaseException, context: Context) -> RelayError:
+        if not isinstance(error, RelayError):
+            return Refused(f"refused by {self.label.partition('.')[0]}")
+        self._timer.errors[self.label] += 1
+        if not self._is_awaited:  # It answers nobody, so only operators can learn of it.
+            self._entry.report(error, context, failure_text="")
+        return error
+
+
+def _create_entry(host: Host, timer: CallTimer, label: str, plugin: Any = None) -> Entry:
+    """Return the entry for the hook ``PLUGIN.HOOK``. ``plugin`` is None for a built-in one."""
+    return Entry(
+        host,
+        "" if plugin is None else plugin.name,
+        ErrorKind.HOOK,
+        label.rpartition(".")[2],
+        label=label,
+        loop=host.loop_of(plugin),
+        timer=timer,
+        is_expected=is_answer,
+        failure_text=f"the hook {label} failed",
+        throttle=timer.throttle,
+    )
 
 
 class ScopedHook(PluginHook):
@@ -183,9 +241,9 @@ class ScopedHook(PluginHook):
         operations: CallTimer,
         awaited: bool,
         patterns: Iterable[str],
-        runner: PluginRunner = EAGER,
+        entry: Entry | None = None,
     ) -> None:
-        super().__init__(label, function, operations, awaited, runner)
+        super().__init__(label, function, operations, awaited, entry)
         self._patterns = tuple(patterns)
 
     def selects(self, kind: int, name: str) -> bool:
@@ -193,13 +251,11 @@ class ScopedHook(PluginHook):
             return False
         return any(matches(pattern, name) for pattern in self._patterns)
 
-    def __call__(self, *args: Any) -> Result | Deferred[Result]:
+    def applies_to(self, args: tuple[Any, ...]) -> bool:
         message = args[1]
         # A call or push with a procedure field is routed by that field, so either name selects it.
         names = {message.name, message.get(kinds.PROCEDURE, message.name)}
-        if any(self.selects(message.kind, name) for name in names):
-            return super().__call__(*args)
-        return None
+        return any(self.selects(message.kind, name) for name in names) and super().applies_to(args)
 
 
 class _SelectiveHook(PluginHook):
@@ -208,9 +264,14 @@ class _SelectiveHook(PluginHook):
     __slots__ = ("_selects_route",)
 
     def __init__(
-        self, label: str, function: Callable[..., Any], timer: CallTimer, selects_route: Callable[[int, str], bool]
+        self,
+        label: str,
+        function: Callable[..., Any],
+        timer: CallTimer,
+        selects_route: Callable[[int, str], bool],
+        entry: Entry,
     ) -> None:
-        super().__init__(label, function, timer)
+        super().__init__(label, function, timer, entry=entry)
         self._selects_route = selects_route
 
     def selects(self, kind: int, name: str) -> bool:
@@ -225,6 +286,8 @@ class Hooks:
     Attributes:
         seconds: Time spent in each hook, by ``PLUGIN.HOOK`` label, for the metrics.
         errors: Number of errors in each hook, by the same label.
+        shares_contexts: Whether one message can reach the application's code more than once. The router then gives each
+            message a ``MessageContext``.
     """
 
     __slots__ = ("__dict__", "__weakref__", *MESSAGE_HOOKS)  # the fast path reads these slots
@@ -234,18 +297,16 @@ class Hooks:
         clock: IReactorTime,
         slow_operation_ms: int = 100,
         plugins: Iterable[Any] = (),
-        start_gates: StartGates = NO_GATES,
-        error_log: ErrorLog | None = None,
+        host: Host | None = None,
     ) -> None:
         # Plugins are typed as Any because all their hooks are optional (see IRelayPlugin).
         self._clock = clock
-        self._start_gates = start_gates
-        self._error_log = error_log
+        self.host = host or Host(clock)
         self._timer = CallTimer(clock, slow_operation_ms)
         self._tick_loops: list[LoopingCall] = []
         self._built_in_ids: set[int] = set()
         self._started_ids: set[int] = set()
-        self._background: set[Deferred[Any]] = set()
+        self._background: dict[str, RunningLimit] = {}  # by label, so that they outlast a rebuild
         self._ticking: set[PluginHook] = set()
         self.seconds = self._timer.seconds
         self.errors = self._timer.errors
@@ -254,18 +315,18 @@ class Hooks:
     def use(self, plugins: Iterable[Any]) -> None:
         """Replace the current plugins with ``plugins`` and rebuild the hooks."""
         self._plugins = list(plugins)
-        # Keyed by id(), because a plugin need not be hashable.
-        self._runners = {id(plugin): runner_for(plugin, self._clock) for plugin in self._plugins}
+        for plugin in self._plugins:
+            self.host.loop_of(plugin)  # This refuses a reactor without a loop, even if the plugin has no hooks.
         steps = {hook: self._collect_steps(hook, self._plugins) for hook in HOOKS}
         self.accept: Callable[[IPeer], Awaitable[None] | None] | None = self._combine_checks(steps["accept"])
-        self.before_message: Rewrite | None = _combine_rewrites(steps["before_message"])
-        self.before_publish: Rewrite | None = _combine_rewrites(steps["before_publish"])
+        self.before_message: Rewrite | None = self._combine_rewrites(steps["before_message"])
+        self.before_publish: Rewrite | None = self._combine_rewrites(steps["before_publish"])
         self.before_subscribe: Callable[[Session, str, Any], Awaitable[None] | None] | None = self._combine_checks(
             steps["before_subscribe"]
         )
 
         self.after_message: Callable[[Session, Message], None] | None = self._combine_notifications(
-            steps["after_message"]
+            steps["after_message"], is_about_message=True
         )
         self.session_started: Callable[[Session], None] | None = self._combine_notifications(steps["session_started"])
         self.session_lost: Callable[[Session, str], None] | None = self._combine_notifications(steps["session_lost"])
@@ -276,6 +337,10 @@ class Hooks:
         self.tick: Callable[[float], None] | None = self._combine_ticks(
             self._collect_steps("tick", default_rate_plugins)
         )
+
+        own = {hook for hook in HOOKS if any(not step.sees_in_process for step in steps[hook])}
+        has_pair = "after_message" in own and not own.isdisjoint(("before_publish", "before_subscribe"))
+        self.shares_contexts = has_pair or "before_message" in own
         self._steps_by_hook = {getattr(self, hook): steps[hook] for hook in MESSAGE_HOOKS}
 
     def selects(self, kind: int, name: str) -> bool:
@@ -305,18 +370,18 @@ class Hooks:
     async def start(self, node: INode) -> None:
         """Start all plugins in order. If one fails, stop those already started and raise ``ConfigError``."""
         for number, plugin in enumerate(self._plugins):
+            entry = self._lifecycle_entry(plugin, ErrorKind.START, "start")
             try:
-                await self._call_if_defined(plugin, "start", node)
+                if getattr(plugin, "start", None) is not None:
+                    await entry.start(plugin.start, node)
             except APPLICATION_EXCEPTIONS as error:
-                log.failure("the plugin {name} failed to start", name=plugin.name)
-                if self._error_log is not None and not isinstance(error, CancelledError):
-                    self._error_log.record(plugin.name, ErrorKind.START, "start", error)
                 await self._stop_plugins(self._plugins[:number])
-                advice = asyncio_advice(error)
+                advice = entry.advice_for(error)
                 raise ConfigError(f"the plugin {plugin.name} failed to start: {error}{advice}") from error
             self._started_ids.add(id(plugin))
-            if id(plugin) in self._start_gates:
-                self._start_gates[id(plugin)].open()
+            gate = self.host.start_gate_of(plugin)
+            if gate is not None:
+                gate.open()
 
         for plugin in self._plugins:
             tick = self._combine_ticks(self._collect_steps("tick", [plugin])) if hasattr(plugin, "tick_s") else None
@@ -334,29 +399,28 @@ class Hooks:
     async def stop(self) -> None:
         """Cancel running hooks, then stop all plugins in reverse order."""
         self._timer.stop()
-        for gate in self._start_gates.values():
+        for gate in self.host.start_gates.values():
             gate.abandon()
         for tick_loop in self._tick_loops:
             tick_loop.stop()
         self._tick_loops = []
-        for deferred in list(self._background):
-            deferred.cancel()
+        for background in self._background.values():
+            background.cancel_all()
         await self._stop_plugins(self._plugins)
 
     async def _stop_plugins(self, plugins: Sequence[Any]) -> None:
         for plugin in reversed(plugins):
-            try:
-                # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.
-                await self._runners[id(plugin)].wait_for_cancelled()
-                await self._call_if_defined(plugin, "stop")
-            except APPLICATION_EXCEPTIONS as error:  # the remaining plugins must still be stopped
-                log.failure("the plugin {name} failed to stop{advice}", name=plugin.name, advice=asyncio_advice(error))
+            # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.
+            await self.host.wait_for_cancelled(each for each in self.host.running if each.entry.owner == plugin.name)
+            if getattr(plugin, "stop", None) is not None:
+                stopping = self._lifecycle_entry(plugin, ErrorKind.HOOK, "stop").start(plugin.stop)
+                await stopping.addErrback(discard_reported)  # The remaining plugins must still be stopped.
 
-    async def _call_if_defined(self, plugin: Any, method: str, *args: object) -> None:
-        """Call an optional plugin method, and await its result if it is asynchronous."""
-        function = getattr(plugin, method, None)
-        if function is not None:
-            await self._runners[id(plugin)].call(function, *args)
+    def _lifecycle_entry(self, plugin: Any, kind: ErrorKind, method: str) -> Entry:
+        """Return the entry for a plugin's ``start`` or ``stop``."""
+        owner = "" if id(plugin) in self._built_in_ids else plugin.name
+        text = f"the plugin {plugin.name} failed to {method}"
+        return Entry(self.host, owner, kind, method, loop=self.host.loop_of(plugin), failure_text=text, log=log)
 
     def _collect_steps(self, hook: str, plugins: Iterable[Any]) -> list[PluginHook]:
         steps: list[PluginHook] = []
@@ -367,50 +431,92 @@ class Hooks:
 
             label = f"{plugin.name}.{hook}"
             is_awaited = hook in AWAITED
-            runner = self._runners[id(plugin)]
+            is_built_in = id(plugin) in self._built_in_ids
+            entry = _create_entry(self.host, self._timer, label, None if is_built_in else plugin)
             patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
             selects_route = getattr(plugin, "_selects_route", None)
             if selects_route is not None:
-                steps.append(_SelectiveHook(label, function, self._timer, selects_route))
+                steps.append(_SelectiveHook(label, function, self._timer, selects_route, entry))
             elif patterns is None:
-                steps.append(PluginHook(label, function, self._timer, is_awaited, runner))
+                steps.append(PluginHook(label, function, self._timer, is_awaited, entry))
             else:
-                steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns, runner))
-            steps[-1].sees_in_process = id(plugin) in self._built_in_ids
-            steps[-1].error_log = None if id(plugin) in self._built_in_ids else self._error_log
-            steps[-1].start_gate = self._start_gates.get(id(plugin))
+                steps.append(ScopedHook(label, function, self._timer, is_awaited, patterns, entry))
+            steps[-1].sees_in_process = is_built_in
+            steps[-1].start_gate = self.host.start_gate_of(plugin)
+            if not is_awaited and label not in self._background:
+                self._background[label] = RunningLimit(self.host, f"calls of the hook {label}", BACKGROUND_MAX)
         return steps
 
-    @staticmethod
-    def _combine_checks(steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
+    def _shared_context(self, session: object) -> MessageContext:
+        """Return the context for the hooks of the message that ``session`` has sent."""
+        return self.host.message_of(session) or MessageContext(session)
+
+    def _combine_rewrites(self, steps: list[PluginHook]) -> Rewrite | None:
+        """Combine hooks that may replace the message."""
+        if not steps:
+            return None
+        is_application = not all(step.sees_in_process for step in steps)
+
+        def rewrite(session: Session, message: Message) -> Message | Awaitable[Message]:
+            shared = self._shared_context(session) if is_application else None
+            for number, step in enumerate(steps):
+                result = step.call(shared, (session, message))
+                if result is None:
+                    continue
+                if isinstance(result, Message):
+                    message = result
+                    continue
+                return Deferred.fromCoroutine(run_remaining(result, number + 1, shared, session, message))
+            return message
+
+        async def run_remaining(
+            pending: Awaitable[Result], start: int, shared: MessageContext | None, session: Session, message: Message
+        ) -> Message:
+            message = await pending or message
+            for step in steps[start:]:
+                replacement = step.call(shared, (session, message))
+                if isinstance(replacement, Deferred):
+                    replacement = await replacement
+                message = replacement or message
+            return message
+
+        return rewrite
+
+    def _combine_checks(self, steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
         """Combine hooks that reject a request by raising an exception. Their return values are ignored."""
         if not steps:
             return None
 
         def check(*args: Any) -> Awaitable[None] | None:
+            shared = self._shared_context(args[0])
             for number, step in enumerate(steps):
-                result = step(*args)
+                result = step.call(shared, args)
                 if isinstance(result, Deferred):
-                    return Deferred.fromCoroutine(run_remaining(result, steps[number + 1 :], args))
+                    return Deferred.fromCoroutine(run_remaining(result, steps[number + 1 :], shared, args))
             return None
 
-        async def run_remaining(pending: Awaitable[object], remaining: list[PluginHook], args: tuple[Any, ...]) -> None:
+        async def run_remaining(
+            pending: Awaitable[object], remaining: list[PluginHook], shared: MessageContext, args: tuple[Any, ...]
+        ) -> None:
             await pending
             for step in remaining:
-                result = step(*args)
+                result = step.call(shared, args)
                 if isinstance(result, Deferred):
                     await result
 
         return check
 
-    def _combine_notifications(self, steps: list[PluginHook]) -> Callable[..., None] | None:
+    def _combine_notifications(
+        self, steps: list[PluginHook], is_about_message: bool = False
+    ) -> Callable[..., None] | None:
         """Combine notification hooks, which run in the background and cannot reject anything."""
         if not steps:
             return None
 
         def notify(*args: Any) -> None:
+            shared = self.host.message_of(args[0]) if is_about_message else None
             for step in steps:
-                self._start_notification(step, args)
+                self._start_notification(step, args, shared)
 
         return notify
 
@@ -433,57 +539,26 @@ class Hooks:
     def _finish_tick(self, _: object, step: PluginHook) -> None:
         self._ticking.discard(step)
 
-    def _start_notification(self, step: PluginHook, args: tuple[Any, ...]) -> Deferred[Any] | None:
+    def _start_notification(
+        self, step: PluginHook, args: tuple[Any, ...], shared: MessageContext | None = None
+    ) -> Deferred[Any] | None:
         """Call a notification hook.
 
         If the hook is asynchronous and does not finish at once, track it as a background task and return its Deferred.
         """
-        if len(self._background) >= BACKGROUND_MAX:
+        background = self._background[step.label]
+        if background.is_full and step.applies_to(args) and not background.admits():
             self.errors[step.label] += 1
             return None
 
         try:
-            result = step(*args)
+            result = step.call(shared, args)
         except RelayError:
-            return None  # already counted, and logged unless the plugin itself raised a RelayError
+            return None  # It has been counted and reported.
         if not isinstance(result, Deferred):
             return None
-
-        self._background.add(result)
-
-        def untrack(_: object) -> None:
-            self._background.discard(result)
-
-        result.addBoth(untrack)
-        return result
-
-
-def _combine_rewrites(steps: list[PluginHook]) -> Rewrite | None:
-    """Combine hooks that may replace the message."""
-    if not steps:
-        return None
-
-    def rewrite(session: Session, message: Message) -> Message | Awaitable[Message]:
-        for number, step in enumerate(steps):
-            result = step(session, message)
-            if result is None:
-                continue
-            if isinstance(result, Message):
-                message = result
-                continue
-            return Deferred.fromCoroutine(run_remaining(result, number + 1, session, message))
-        return message
-
-    async def run_remaining(pending: Awaitable[Result], start: int, session: Session, message: Message) -> Message:
-        message = await pending or message
-        for step in steps[start:]:
-            replacement = step(session, message)
-            if isinstance(replacement, Deferred):
-                replacement = await replacement
-            message = replacement or message
-        return message
-
-    return rewrite
+        background.add(result, step.label)
+        return result.addErrback(discard_reported)
 
 
 # Former names, kept for compatibility.

@@ -24,7 +24,7 @@ from relay.node.process.directories import Directories, keep_all_paths, keep_wri
 from relay.node.process.garbage_collection import GC_THRESHOLDS
 from relay.node.process.kept_sockets import KeptListener, claim, close_unclaimed, without_listeners
 from relay.node.process.main import Node, log
-from relay.node.process.reactor import choose_reactor
+from relay.node.process.reactor import choose_reactor, track_application_threads
 from relay.node.process.restart import Launch, take_restart_state
 from relay.node.service import TICK_S
 from relay.util import platforms
@@ -156,6 +156,7 @@ def makeService(options: Options) -> Node:
     parent: Any = options.parent
     if "twisted.internet.reactor" not in sys.modules:
         choose_reactor(config.reactor)
+    track_application_threads()
     platforms.use_utf8_streams()
 
     daemon = platforms.IS_POSIX and parent is not None and not parent.get("nodaemon")

@@ -12,6 +12,7 @@ from twisted.internet.task import deferLater
 
 from relay.app.arguments import encode
 from relay.errors import FilterError
+from relay.hosting.portable_deferred import PortableDeferred
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.events import fields_of
@@ -20,7 +21,7 @@ from relay.wire.protobuf_bodies import is_message
 from relay.wire.trace_context import with_trace_context_of
 
 if TYPE_CHECKING:
-    from relay.app import Application
+    from relay.app.application import Application
     from relay.core.sessions.session import Session
 
 
@@ -144,7 +145,7 @@ class Context:
 
     async def sleep(self, seconds: float) -> None:
         """Wait for ``seconds`` without blocking the reactor."""
-        await deferLater(self._application.clock, seconds)
+        await PortableDeferred(deferLater(self._application.clock, seconds))
 
     def _build_message(
         self, kind: int, name: str, value: Any, metadata: dict[str, str] | None, extras: dict[str, Any] | None = None

@@ -27,6 +27,7 @@ coordination                keys, locks, elections and application configuration
 options                     the client's identity and limits
 protocol                    the state machine: handshake, resume, subscriptions, calls, queues
 driver, callbacks, runtime  connect the state machine to an event loop
+launcher                    starts the application's callbacks
 transports                  framing and adapters for each transport
 direct, files, tunnels      peer-to-peer connections, file transfers and tunnels
 tracing                     OpenTelemetry trace propagation

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterable
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import AsyncIterable, Coroutine
+from typing import TYPE_CHECKING, Any, Final, cast
 
-from relay.client.callbacks import RAISED
 from relay.client.events import Answer, Call, encode
+from relay.client.launcher import FINISHED
 from relay.client.protocol import effects
 from relay.client.runtime import Task
 from relay.wire import kinds
@@ -15,6 +15,7 @@ from relay.wire.message import Fields
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
+    from relay.client.subscriptions import Registration
 
 _PLAIN_RESULT_TYPES: Final = frozenset((bytes, str, dict, list, int, float, bool, type(None)))
 """The types that handlers usually return. Checking for them is much faster than calling ``inspect.isawaitable``."""
@@ -31,20 +32,23 @@ class CallRunner:
     def invoke(self, effect: effects.Invoke) -> None:
         """Run the handler for an incoming call."""
         call = effect.call
+        task = cast("Registration", call.provider)._launcher.start(call.message, self._run_handler, call)
+        if task is not FINISHED and not call.done:
+            self._handler_tasks[call] = task
+
+    def _run_handler(self, call: effects.Call) -> Coroutine[Any, Any, None] | None:
         try:
             result = call.provider.handler(Call(call.message, call.deadline))
-        except RAISED as error:  # Any exception from the handler is reported to the caller.
+        except self._driver.callbacks._raised as error:  # Any exception from the handler is reported to the caller.
             self._reply_with_error(call, error)
-            return
+            return None
 
         if type(result) not in _PLAIN_RESULT_TYPES and (
             inspect.isawaitable(result) or isinstance(result, AsyncIterable)
         ):
-            task = self._driver.runtime.spawn(self._await_and_reply(call, result))
-            if not call.done:
-                self._handler_tasks[call] = task
-        else:
-            self._reply(call, result)
+            return self._await_and_reply(call, result)
+        self._reply(call, result)
+        return None
 
     async def _await_and_reply(self, call: effects.Call, result: Any) -> None:
         try:
@@ -53,7 +57,7 @@ class CallRunner:
                 self._driver.run(lambda now: self._core.calls.reply(call, b"", kinds.RAW, now))
             else:
                 self._reply(call, await result)
-        except Exception as error:  # noqa: BLE001 - reported to the caller
+        except self._driver.callbacks._failures as error:
             self._reply_with_error(call, error)
         except BaseException as error:
             # Something the handler awaited was cancelled, or the program is exiting. A revoked call has already been

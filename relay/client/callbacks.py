@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import inspect
 from asyncio import CancelledError
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol
 
 from relay.client.events import Event
+from relay.client.launcher import CallbackKind, DirectLauncher, Launcher
 from relay.client.log_throttle import ErrorLogThrottle
 from relay.client.protocol.effects import Changed
 from relay.client.runtime import Runtime, Task
@@ -22,14 +23,25 @@ asyncio would close the connection. ``SystemExit`` and similar exceptions propag
 """
 
 
-class ErrorObserver(Protocol):
-    """Is told about every error of the application's code. The node uses one for the clients that run inside it."""
+EXITS: Final = (SystemExit, KeyboardInterrupt)
+"""These are caught too inside the node, where they must end only one call."""
+
+
+class CallbackHost(Protocol):
+    """Runs the callbacks of a client inside the node, and is told about their errors."""
+
+    def launcher(self, kind: CallbackKind, name: str) -> Launcher:
+        """Return the launcher for a callback that the application is registering."""
 
     def callback_failed(self, what: str, error: BaseException) -> None:
         """Note the error of a provider or a callback."""
 
-    def job_failed(self, queue: str, error: BaseException) -> str:
-        """Note the error of a consumer, and return the reason to store with the job."""
+    def job_failed(self, queue: str, error: BaseException, propagates: bool) -> str:
+        """Note the error of a consumer, and return the reason to store with the job.
+
+        Args:
+            propagates: Whether the application's code goes on to receive the exception.
+        """
 
 
 class Callbacks:
@@ -49,9 +61,17 @@ class Callbacks:
         self.on_unclaimed = on_unclaimed
         self.on_recovered = on_recovered
         self._on_notice = on_notice
-        self.observer: ErrorObserver | None = None
+        self._host: CallbackHost | None = getattr(runtime, "callback_host", None)
         self._runtime = runtime
         self._log_throttle = ErrorLogThrottle(runtime.now)
+        exits = () if self._host is None else EXITS
+        self._raised: tuple[type[BaseException], ...] = (*RAISED, *exits)
+        self._failures: tuple[type[BaseException], ...] = (Exception, *exits)  # The same for awaiting.
+        self._launcher = self._create_launcher("callback", "a callback of the client")
+
+    def _create_launcher(self, kind: CallbackKind, name: str) -> Launcher:
+        """Return the launcher for a callback that the application is registering."""
+        return DirectLauncher(self._runtime) if self._host is None else self._host.launcher(kind, name)
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
         """Call ``callback`` unless it is None.
@@ -59,15 +79,21 @@ class Callbacks:
         Exceptions are logged. If the callback returns a coroutine, it runs in the background.
         """
         if callback is not None:
-            result = self.begin(callback, *args)
-            if result is not None:
-                self.spawn(result, f"the callback {callback!r}")
+            self._launcher.start(None, self._call_guarded, callback, *args)
+
+    def _call_guarded(self, callback: Callable[..., Any], *args: object) -> Coroutine[Any, Any, None] | None:
+        result = self.begin(callback, *args)
+        return None if result is None else self.guard(result, f"the callback {callback!r}")
+
+    def _launch(self, coroutine: Coroutine[Any, Any, None]) -> Task:
+        """Run a coroutine that calls the application's code in the background. It must handle that code's errors."""
+        return self._launcher.start(None, lambda: coroutine)
 
     def begin(self, callback: Callable[..., Any], *args: object) -> Awaitable[Any] | None:
         """Call ``callback`` and return its result if that is awaitable. Exceptions are logged."""
         try:
             result = callback(*args)
-        except RAISED as error:
+        except self._raised as error:
             self.report(f"the callback {callback!r}", error)
             return None
         return result if result is not None and inspect.isawaitable(result) else None
@@ -83,7 +109,7 @@ class Callbacks:
         """Await ``awaitable`` and log any exception."""
         try:
             await awaitable
-        except Exception as error:  # noqa: BLE001 - application code may raise anything
+        except self._failures as error:
             self.report(what, error)
 
     def spawn(self, awaitable: Awaitable[Any], what: str) -> Task:
@@ -100,14 +126,16 @@ class Callbacks:
         return for_caller(raised, procedure)
 
     def report(self, what: str, error: BaseException) -> None:
-        """Pass an error to the observer, and log it."""
-        if self.observer is not None:
-            self.observer.callback_failed(what, error)
+        """Pass an error to the host, and log it."""
+        if self._host is not None:
+            self._host.callback_failed(what, error)
         self.log_error(what, error)
 
-    def note_failed_job(self, queue: str, error: BaseException) -> str:
-        """Pass a consumer's error to the observer, and return the reason to store with the job."""
-        return f"{type(error).__name__}: {error}" if self.observer is None else self.observer.job_failed(queue, error)
+    def note_failed_job(self, queue: str, error: BaseException, propagates: bool = False) -> str:
+        """Pass a consumer's error to the host, and return the reason to store with the job."""
+        if self._host is None:
+            return f"{type(error).__name__}: {error}"
+        return self._host.job_failed(queue, error, propagates)
 
     def log_error(self, what: str, error: BaseException) -> None:
         """Log an error, subject to a rate limit."""

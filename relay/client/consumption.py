@@ -230,7 +230,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
     def _note_failure(self, error: BaseException) -> str:
         """Note that handling a message has failed, and return the reason to store with it."""
-        return self._driver.callbacks.note_failed_job(self.queue, error)
+        return self._driver.callbacks.note_failed_job(self.queue, error, propagates=True)
 
     def give_back(self, delivery: Delivery, reason: str) -> None:
         """Put a message back in the queue because its handler failed. This does not wait for the response."""

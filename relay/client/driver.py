@@ -271,7 +271,7 @@ class Driver:
             self._effect_queue.append(effects.Reject(waiter, DeadlineExceeded(text, outcome="not_done")))
 
         deadline = self.run(lambda now: self.core.deadlines.add(now + timeout_s, expire))
-        task = self.runtime.spawn(fetch())
+        task = self.callbacks._launch(fetch())
         try:
             token: str = await waiter
             return token

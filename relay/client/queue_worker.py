@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import inspect
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from relay.client.callbacks import RAISED
 from relay.client.queue_leases import PROCESSING, UNATTENDED
 
 if TYPE_CHECKING:
@@ -39,6 +38,8 @@ class QueueWorker:
         self._consumption = consumption
         self._handler = handler
         self._has_explicit_acks = explicit
+        self._launcher = driver.callbacks._create_launcher("consumer", consumption.queue)
+        self._description = f"the handler of {consumption!r}"
         self._is_catching_up = False
         self.behind: deque[Delivery] = deque()
 
@@ -52,7 +53,7 @@ class QueueWorker:
         self._run_handler(delivery)
         if self._driver.runtime.now() - started_at > TURN_S:
             self._is_catching_up = True
-            self._spawn(self._catch_up())
+            self._driver.callbacks.spawn(self._catch_up(), self._description)
 
     async def _catch_up(self) -> None:
         runtime = self._driver.runtime
@@ -71,23 +72,23 @@ class QueueWorker:
             self._is_catching_up = False
 
     def _run_handler(self, delivery: Delivery) -> None:
+        self._launcher.start(delivery.message, self._begin_handler, delivery)
+
+    def _begin_handler(self, delivery: Delivery) -> Coroutine[Any, Any, None] | None:
         delivery.stage = PROCESSING
         try:
             result = self._handler(delivery)
-        except RAISED as error:  # The message will be redelivered.
+        except self._driver.callbacks._raised as error:  # The message will be redelivered.
             self._handle_failure(delivery, error)
-            return
+            return None
 
         if not inspect.isawaitable(result):
             self._handle_success(delivery)
-        elif self._has_explicit_acks:
-            self._spawn(self._await_handler(result, delivery))
-        else:
-            self._driver.core.consumers.busy += 1
-            self._spawn(self._await_and_settle(result, delivery))
-
-    def _spawn(self, coroutine: Awaitable[None]) -> None:
-        self._driver.callbacks.spawn(coroutine, f"the handler of {self._consumption!r}")
+            return None
+        if self._has_explicit_acks:
+            return self._driver.callbacks.guard(self._await_handler(result, delivery), self._description)
+        self._driver.core.consumers.busy += 1
+        return self._driver.callbacks.guard(self._await_and_settle(result, delivery), self._description)
 
     async def _await_handler(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
@@ -98,7 +99,7 @@ class QueueWorker:
     async def _await_and_settle(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
-        except Exception as error:  # noqa: BLE001 - the handler may raise anything
+        except self._driver.callbacks._failures as error:
             self._handle_failure(delivery, error)
         except BaseException:
             self._consumption.give_back(delivery, "the handler was cancelled")
@@ -116,7 +117,7 @@ class QueueWorker:
             self._consumption.acknowledge(delivery)
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
-        failed = f"the handler of {self._consumption!r} failed"
+        failed = f"{self._description} failed"
         reason = self._driver.callbacks.note_failed_job(self._consumption.queue, error)
         if self._has_explicit_acks:
             self._driver.callbacks.log_error(failed, error)

@@ -8,7 +8,7 @@ iterator buffers at most ``events_max`` messages.
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Self
 
@@ -47,7 +47,10 @@ class MessageStream(MessageIterator[Event]):
 
         If so, the event that was returned last counts as unhandled until the loop requests the next one.
         """
-        if callback is not None and inspect.iscoroutinefunction(callback):
+        if callback is None:
+            return
+        self._launcher = driver.callbacks._create_launcher("callback", repr(self))
+        if inspect.iscoroutinefunction(callback):
             # Run coroutine callbacks one at a time, in order. Synchronous ones are called immediately.
             self._callback = None
             driver.callbacks.spawn(self._consume(callback), f"the callback of {self!r}")
@@ -57,10 +60,7 @@ class MessageStream(MessageIterator[Event]):
         if self._ended:
             return
         if self._callback is not None:
-            awaitable = self._driver.callbacks.begin(self._callback, event)
-            if awaitable is not None:
-                self._events_in_progress[event] = None
-                self._driver.callbacks.spawn(self._await_callback(awaitable, event), f"the callback {self._callback!r}")
+            self._launcher.start(event.message, self._begin_callback, self._callback, event)
         elif len(self._items) >= self._driver.core.options.events_max:
             self.end(Full(f"{len(self._items)} messages are unread in {self!r}; read faster or raise events_max"))
             self.cancel()
@@ -97,6 +97,13 @@ class MessageStream(MessageIterator[Event]):
             self.end(None)
             self.cancel()
 
+    def _begin_callback(self, callback: Callback, event: Event) -> Coroutine[Any, Any, None] | None:
+        awaitable = self._driver.callbacks.begin(callback, event)
+        if awaitable is None:
+            return None
+        self._events_in_progress[event] = None
+        return self._driver.callbacks.guard(self._await_callback(awaitable, event), f"the callback {callback!r}")
+
     async def _await_callback(self, awaitable: Awaitable[Any], event: Event) -> None:
         try:
             await awaitable
@@ -104,8 +111,11 @@ class MessageStream(MessageIterator[Event]):
             del self._events_in_progress[event]
 
     async def _consume(self, callback: Callback) -> None:
+        def handle(event: Event) -> Awaitable[None]:
+            return self._driver.callbacks.guard(callback(event), f"the callback of {self!r}")
+
         async for event in self:
-            await self._driver.callbacks.guard(callback(event), f"the callback of {self!r}")
+            await self._launcher.run(event.message, handle, event)
 
 
 class Confirmable:
@@ -399,6 +409,7 @@ class Registration(Confirmable):
         super().__init__(driver)
         self.name = name
         self.handler = handler
+        self._launcher = driver.callbacks._create_launcher("provider", name)
         self._on_end = on_end
         self._ended = False
 
@@ -413,7 +424,8 @@ class Registration(Confirmable):
 
     def deliver(self, event: Event) -> None:
         """Run the handler for a push to the procedure's name, and discard its result."""
-        self._driver.callbacks.call(self.handler, Call(event.message, float("inf")))
+        call = Call(event.message, float("inf"))
+        self._launcher.start(event.message, self._driver.callbacks._call_guarded, self.handler, call)
 
     async def unregister(self) -> None:
         """Stop providing the procedure. Calls in progress continue."""

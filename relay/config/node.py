@@ -106,6 +106,10 @@ class Handlers(Section, frozen=True, kw_only=True):
         Positive, Meta(description="a hook or handler that runs longer than this is logged")
     ] = 100
     running_max: Annotated[Positive, Meta(description="handlers that may run concurrently")] = 10_000
+    hook_timeout_s: Annotated[
+        Seconds,
+        Meta(description="a plugin's hook is cancelled after this time, and refuses what it guards; 0: never"),
+    ] = 0
 
 
 class Log(Section, frozen=True, kw_only=True):

@@ -16,6 +16,7 @@ from relay.core.channels.history_requests import next_cursor
 from relay.core.rpc.pending_calls import NodeCall
 from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
+from relay.hosting.portable_deferred import PortableDeferred
 from relay.interfaces import IConnectableNode
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import internode, kinds
@@ -57,6 +58,7 @@ class NodeApi:
     """Lets code in the node publish, push, call clients and manage subscriptions. There is one per node.
 
     Messages sent through this API have no sender. Receivers see ``from_…`` fields only if the caller sets them.
+    Each Deferred that has to wait is a ``PortableDeferred``, so that any asyncio task can await it.
     """
 
     def __init__(
@@ -75,7 +77,7 @@ class NodeApi:
 
     def connect(self, **settings: Any) -> Deferred[Any]:
         """Open a client that is connected in process."""
-        return self._connect(**settings)
+        return PortableDeferred(self._connect(**settings))
 
     def push_session(self, session: Session, message: Message) -> None:
         """Send a push to one session. Raises ``NoReceiver`` when it has ended."""
@@ -107,7 +109,7 @@ class NodeApi:
         except Exception:
             pending.finish()
             raise
-        return pending.deferred
+        return PortableDeferred(pending.deferred)
 
     pull_session = call_session  # The protocol's name for a call.
 
@@ -131,7 +133,7 @@ class NodeApi:
         """
         counted: Deferred[DeliveryTally] = Deferred()
         addressed, reached, is_forwarded = self._push_user(realm, user, device, message, counted.callback)
-        tally = await counted if is_forwarded else DeliveryTally()
+        tally = await PortableDeferred(counted) if is_forwarded else DeliveryTally()
         if isinstance(tally.error, NotHandedOn):
             raise tally.error
         return addressed + tally.addressed, reached + tally.reached
@@ -165,7 +167,8 @@ class NodeApi:
         if not isinstance(message, Message):
             return self._publish_value(*args, **options)
         realm = args[0] if args else options["realm"]
-        return self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
+        reached = self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
+        return PortableDeferred(reached) if isinstance(reached, Deferred) else reached
 
     def _publish_value(
         self,
@@ -190,8 +193,8 @@ class NodeApi:
         reached = self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
         stored = self._hub.stored_subscriptions
         if stored.counts and stored.matches(realm, message.name):
-            return Deferred.fromCoroutine(self._wait_for_sessions(message, reached))
-        return reached
+            reached = Deferred.fromCoroutine(self._wait_for_sessions(message, reached))
+        return PortableDeferred(reached) if isinstance(reached, Deferred) else reached
 
     async def _wait_for_sessions(self, message: Message, reached: int | Deferred[int]) -> int:
         count = await reached if isinstance(reached, Deferred) else reached
@@ -211,7 +214,8 @@ class NodeApi:
         realm: str = DEFAULT_REALM,
     ) -> Deferred[History]:
         """Read a channel's history."""
-        return Deferred.fromCoroutine(self._read_history(channel, after, before, since_time, limit, backwards, realm))
+        reading = self._read_history(channel, after, before, since_time, limit, backwards, realm)
+        return PortableDeferred(Deferred.fromCoroutine(reading))
 
     async def _read_history(
         self, channel: str, after: int, before: int, since_time: int, limit: int, backwards: bool, realm: str
@@ -249,7 +253,7 @@ class NodeApi:
 
     def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
         """Execute an admin operation."""
-        return Deferred.fromCoroutine(self._operate(operation, request, realm))
+        return PortableDeferred(Deferred.fromCoroutine(self._operate(operation, request, realm)))
 
     def bind(self, session: Session, user: str) -> None:
         """Bind a session to ``user``, replacing any earlier binding. An empty ``user`` unbinds it."""

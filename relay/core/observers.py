@@ -10,13 +10,13 @@ sent as a result.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from msgspec import structs
 
 from relay.core.internode.peers import OnRouted
+from relay.hosting.contexts import CURRENT_TRACE as CURRENT_TRACE
 from relay.wire import kinds
 from relay.wire.internode import Target
 
@@ -24,9 +24,6 @@ if TYPE_CHECKING:
     from relay.core.hub import AcceptCallback, Hub
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
-
-CURRENT_TRACE: Final[ContextVar[str]] = ContextVar("traceparent", default="")
-"""The ``traceparent`` of the message being handled, or "" outside a trace. Observers set it in ``accepted``."""
 
 
 def call_in_trace(traceparent: str, function: Callable[..., object], *args: object) -> None:

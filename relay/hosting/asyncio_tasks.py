@@ -4,7 +4,7 @@ Libraries such as httpx need a current task, so converting their futures to Defe
 fails when its coroutine yields a Deferred. ``DeferredAwareCoroutine`` stands between the two, and gives the task a
 future in place of each Deferred:
 
-    caller's Deferred ──cancel──▶ task ──cancel──▶ _DeferredWaiter ──cancel──▶ the Deferred that is awaited
+    caller's Deferred ──cancel──▶ task ──cancel──▶ DeferredWaiter ──cancel──▶ the Deferred that is awaited
 
 ``TaskGroup`` and ``gather`` create their tasks through the loop, so the loop gets a task factory that wraps every
 coroutine in the same way. A coroutine that awaits no Deferred behaves as it does without the wrapper.
@@ -13,20 +13,16 @@ coroutine in the same way. A coroutine that awaits no Deferred behaves as it doe
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import Callable, Coroutine, Generator
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-if TYPE_CHECKING:
-    from relay.hosting.call_timing import CallTimer
-
 T = TypeVar("T")
 
 
-class _DeferredWaiter(asyncio.Future[None]):
+class DeferredWaiter(asyncio.Future[None]):
     """A future that is done when a Deferred has fired. The result stays in the Deferred, where ``await`` reads it."""
 
     def __init__(self, deferred: Deferred[Any]) -> None:
@@ -54,19 +50,13 @@ class _DeferredWaiter(asyncio.Future[None]):
 
 
 class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
-    """Wraps the coroutine of an asyncio task, so that it can await Deferreds.
+    """Wraps the coroutine of an asyncio task, so that it can await Deferreds."""
 
-    Args:
-        timer: Records the time that each step takes, under ``label``.
-    """
+    __slots__ = ("_coroutine", "_waiter")
 
-    __slots__ = ("_coroutine", "_label", "_timer", "_waiter")
-
-    def __init__(self, coroutine: Coroutine[Any, Any, T], timer: CallTimer | None = None, label: str = "") -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         self._coroutine = coroutine
-        self._timer = timer
-        self._label = label
-        self._waiter: _DeferredWaiter | None = None
+        self._waiter: DeferredWaiter | None = None
 
     def __getattr__(self, name: str) -> Any:
         # asyncio and anyio inspect a task's coroutine through attributes such as ``cr_frame``.
@@ -107,19 +97,10 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
 
     def _step(self, resume: Callable[..., Any], *args: Any) -> Any:
         self._waiter = None
-        timer = self._timer
-        if timer is None:
-            awaited = resume(*args)
-        else:
-            started_at = timer.now()
-            try:
-                awaited = resume(*args)
-            finally:
-                timer.record_duration(self._label, timer.now() - started_at)
-
+        awaited = resume(*args)
         if not isinstance(awaited, Deferred):
             return awaited
-        self._waiter = _DeferredWaiter(awaited)
+        self._waiter = DeferredWaiter(awaited)
         # This marks the future as awaited, which the task checks. A bare yield resumes the task if it is done already.
         return next(self._waiter.__await__(), None)
 
@@ -151,54 +132,7 @@ def allow_deferreds_in_tasks(loop: asyncio.AbstractEventLoop) -> None:
         loop.set_task_factory(_TaskFactory(factory))
 
 
-def start_task(
-    loop: asyncio.AbstractEventLoop, coroutine: Coroutine[Any, Any, T], timer: CallTimer | None, label: str
-) -> asyncio.Task[T | Failure]:
-    """Start a task for ``coroutine``. Pass it to ``wait_for_task`` to get the result."""
-    wrapped = DeferredAwareCoroutine(_catch_exit(coroutine), timer, label)
-    return loop.create_task(wrapped, name=label or None)
-
-
-async def wait_for_task(task: asyncio.Task[T | Failure]) -> T:
-    """Wait for ``task`` in a Twisted coroutine, and pass each cancellation on to it.
-
-    This returns only when the task has ended. If it was cancelled, Twisted's ``CancelledError`` is raised.
-    """
-    while not task.done():
-        try:
-            await _when_done(task)
-        except CancelledError:
-            _cancel_once_started(task)
-
-    if task.cancelled():
-        raise CancelledError
-    try:
-        result = task.result()
-    finally:
-        del task  # The task refers to its exception, whose traceback refers to this frame.
-    if isinstance(result, Failure):
-        result.raiseException()
-    return result
-
-
-def _when_done(task: asyncio.Task[Any]) -> Deferred[None]:
-    done: Deferred[None] = Deferred()
-    task.add_done_callback(lambda _: done.callback(None))
-    return done
-
-
-def _cancel_once_started(task: asyncio.Task[Any]) -> None:
-    """Cancel ``task``, but let it reach its first ``await``, as a coroutine that Twisted runs always does."""
-    coroutine: Any = task.get_coro()
-    if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
-        task.get_loop().call_soon(task.cancel)
-    else:
-        task.cancel()
-
-
-async def _catch_exit(coroutine: Coroutine[Any, Any, T]) -> T | Failure:
-    """Return the exceptions that would stop the event loop if they left a task."""
-    try:
-        return await coroutine
-    except (SystemExit, KeyboardInterrupt):
-        return Failure()
+def running_task() -> asyncio.Task[Any] | None:
+    """Return the task that is running, or None. Unlike ``asyncio.current_task``, this works without a running loop."""
+    loop = asyncio._get_running_loop()
+    return None if loop is None else asyncio.current_task(loop)

@@ -13,7 +13,6 @@ reactor before it first suspended.
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from collections.abc import Callable
 from typing import Any, Final
@@ -21,9 +20,7 @@ from typing import Any, Final
 import attrs
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
-from relay.hosting.plugin_runner import asyncio_advice
 from relay.util.log_throttle import LogThrottle
 
 WATCH_S_MIN: Final = 0.01
@@ -46,12 +43,13 @@ class CallTimer:
     Attributes:
         seconds: The time for which the reactor was blocked, by label.
         errors: The number of failed calls, by label.
+        throttle: Limits the log entries about those calls.
     """
 
     def __init__(self, clock: IReactorTime, slow_operation_ms: int) -> None:
-        self._clock = clock
+        self.clock = clock
         self.slow_s = slow_operation_ms / 1000
-        self._throttle = LogThrottle(clock)
+        self.throttle = LogThrottle(clock)
         self._watched: dict[TimedCall, None] = {}
         self._timer: IDelayedCall | None = None
         self.seconds: defaultdict[str, float] = defaultdict(float)
@@ -73,13 +71,12 @@ class CallTimer:
             self._log_slow_call(label, seconds, seconds)
 
     def begin(self, label: str, started_at: float) -> TimedCall:
-        """Start watching a call that has suspended, and record its time so far."""
+        """Start watching a call that has suspended. Its time so far has been recorded already."""
         blocked_s = self.now() - started_at
-        self.seconds[label] += blocked_s
         operation = TimedCall(label, started_at, blocked_s)
         self._watched[operation] = None
         if self._timer is None:
-            self._timer = self._clock.callLater(self.slow_s, self._log_overdue)
+            self._timer = self.clock.callLater(self.slow_s, self._log_overdue)
         return operation
 
     def end(self, operation: TimedCall) -> None:
@@ -88,18 +85,6 @@ class CallTimer:
         total_s = self.now() - operation.started_at
         if total_s >= self.slow_s:
             self._log_slow_call(operation.label, total_s, operation.blocked_s)
-
-    def record_failure(self, label: str, description: str, failure: Failure | None = None) -> None:
-        """Count an unexpected exception and log it, with rate limiting.
-
-        If ``failure`` is omitted, the exception currently being handled is used.
-        """
-        self.errors[label] += 1
-        suppressed = self._throttle.check(f"failed {label}")
-        if suppressed is not None:
-            advice = asyncio_advice(sys.exception() if failure is None else failure.value)
-            text = "{what} {label} failed ({others} more suppressed){advice}"
-            log.failure(text, failure, what=description, label=label, others=suppressed, advice=advice)
 
     def stop(self) -> None:
         """Stop watching all calls."""
@@ -110,7 +95,7 @@ class CallTimer:
 
     def _log_slow_call(self, label: str, total_s: float, blocked_s: float) -> None:
         self.slow_calls += 1
-        suppressed = self._throttle.check(f"slow {label}")
+        suppressed = self.throttle.check(f"slow {label}")
         if suppressed is not None:
             log.warn(
                 "slow: {label} took {total_ms:.0f} ms, and blocked the node for {blocked_ms:.0f} ms"
@@ -128,11 +113,11 @@ class CallTimer:
         for operation in list(self._watched):
             remaining_s = operation.started_at + self.slow_s - now
             if remaining_s > 0:
-                self._timer = self._clock.callLater(max(remaining_s, WATCH_S_MIN), self._log_overdue)
+                self._timer = self.clock.callLater(max(remaining_s, WATCH_S_MIN), self._log_overdue)
                 return
 
             del self._watched[operation]
-            suppressed = self._throttle.check(f"lasting {operation.label}")
+            suppressed = self.throttle.check(f"lasting {operation.label}")
             if suppressed is not None:
                 log.warn(
                     "slow: {label} is still running after {ms:.0f} ms ({others} more suppressed)",

@@ -42,6 +42,7 @@ class ErrorKind(StrEnum):
     CALLBACK = "callback"
     TASK = "task"
     COMPONENT = "component"
+    ROOM = "room"
 
 
 class ErrorEntry(msgspec.Struct):

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from relay.errors import Unavailable
-from relay.hosting.plugin_runner import uses_asyncio
+from relay.hosting.asyncio_choice import uses_asyncio
 
 HOLD_S_MAX: Final = 10.0
 
@@ -78,5 +78,5 @@ def create_start_gates(plugins: Iterable[Any], clock: IReactorTime) -> StartGate
     return {
         id(plugin): StartGate(plugin.name, clock)
         for plugin in plugins
-        if uses_asyncio(plugin) and getattr(plugin, "start", None) is not None
+        if uses_asyncio(type(plugin)) and getattr(plugin, "start", None) is not None
     }

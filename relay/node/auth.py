@@ -237,8 +237,7 @@ class AuthService(NodeService):
             factories=[integration.authenticators for integration in BUILTIN_INTEGRATIONS],
             hook_format=hook_format,
             login_time=self.revocations.login_time,
-            start_gates=core.start_gates,
-            error_log=core.errors,
+            host=core.host,
             skew=core.hub.clock_skew,
         )
 

@@ -6,16 +6,17 @@ from collections.abc import Sequence
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.app.settings import PluginSettings, change_listeners
 from relay.config import Config
-from relay.hosting.error_log import ErrorKind, ErrorLog
-from relay.hosting.plugin_runner import PluginRunner, asyncio_advice, runner_for
+from relay.hosting.entry import Entry
+from relay.hosting.error_log import ErrorKind
+from relay.hosting.host import Host
+from relay.hosting.invocation import discard_reported
 from relay.node.application_secrets import SecretMasker
 from relay.node.checks.plugin_settings import convert_settings, declaration_of
-from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
 log = Logger()
 
@@ -31,9 +32,8 @@ class SettingsDistributor:
         self,
         plugins: Sequence[Any],
         config: Config,
-        reactor: object,
+        host: Host,
         secrets: SecretMasker | None = None,
-        errors: ErrorLog | None = None,
     ) -> None:
         self._secrets = secrets or SecretMasker()
         self._plugins = plugins
@@ -44,8 +44,7 @@ class SettingsDistributor:
         for plugin in plugins:
             declared = declaration_of(plugin)
             if declared is not None:
-                runner = runner_for(plugin, reactor)
-                self._holders[plugin.name] = _SettingsHolder(plugin, *declared, settings[plugin.name], runner, errors)
+                self._holders[plugin.name] = _SettingsHolder(plugin, *declared, settings[plugin.name], host)
 
     def check(self, config: Config) -> None:
         """Raise ``ConfigError`` if the settings in ``config`` are invalid."""
@@ -81,13 +80,19 @@ class _SettingsHolder:
         attribute: str,
         declaration: PluginSettings[Any],
         settings: msgspec.Struct,
-        runner: PluginRunner,
-        errors: ErrorLog | None,
+        host: Host,
     ) -> None:
-        self._errors = errors
         self._plugin = plugin
         self._attribute = attribute
-        self._runner = runner
+        self._entry = Entry(
+            host,
+            plugin.name,
+            ErrorKind.HOOK,
+            f"{attribute}.changed",
+            loop=host.loop_of(plugin),
+            failure_text=f"the plugin {plugin.name} failed to apply its new settings",
+            log=log,
+        )
         self._reported = self._current = vars(plugin)[attribute] = settings
         self._listeners = change_listeners(plugin, declaration)
         self._is_started = False
@@ -119,17 +124,6 @@ class _SettingsHolder:
             previous = self._reported
             self._reported = self._current
             for listener in self._listeners:
-                await self._call(listener, previous)
+                if not self._is_stopped:
+                    await self._entry.start(listener, previous).addErrback(discard_reported)
         self._is_reporting = False
-
-    async def _call(self, listener: Any, previous: msgspec.Struct) -> None:
-        if self._is_stopped:
-            return
-        try:
-            await self._runner.call(listener, previous)
-        except APPLICATION_EXCEPTIONS as error:
-            if not (self._is_stopped and isinstance(error, CancelledError)):
-                if self._errors is not None:
-                    self._errors.record(self._plugin.name, ErrorKind.HOOK, f"{self._attribute}.changed", error)
-                text = "the plugin {name} failed to apply its new settings{advice}"
-                log.failure(text, name=self._plugin.name, advice=asyncio_advice(error))

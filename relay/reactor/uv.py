@@ -23,6 +23,7 @@ or ``trial --reactor=uv``.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
 import socket
 import time
@@ -80,6 +81,8 @@ class UvReactor(AsyncioSelectorReactor):
         self._log_context = LazyLogContext(self.turn)
         self._wake_at = math.inf  # when _onTimer is due, in seconds of the reactor; -inf while it runs
         self._timer: asyncio.TimerHandle | None = None
+        # All delayed calls share one timer, so they must not run in the context of whichever code happened to set it.
+        self._context = contextvars.copy_context()
         super().__init__(loop)
 
     # IReactorTurn
@@ -96,7 +99,7 @@ class UvReactor(AsyncioSelectorReactor):
 
         Call this only from the reactor thread. Callbacks run in the order in which they were added.
         """
-        self.turn.loop.call_soon(callable)
+        self.turn.loop.call_soon(callable, context=self._context.copy())
 
     # IReactorTCP, IReactorSSL, IReactorUNIX, IReactorUDP, IReactorMulticast and IReactorSocket
     # A backlog is passed to the operating system unchanged.
@@ -295,6 +298,7 @@ class UvReactor(AsyncioSelectorReactor):
 
     def run(self, installSignalHandlers: bool = True) -> None:
         """Run until ``stop``."""
+        self._context = contextvars.copy_context()
         context.call(self._log_context.pushed(), super().run, installSignalHandlers)
 
     def _signalsFactory(self) -> Signals:
@@ -331,7 +335,7 @@ class UvReactor(AsyncioSelectorReactor):
         self._wake_at = when
         # Round up, because a timer that fires early would be rescheduled repeatedly until it is due.
         ticks = math.ceil((when - self.seconds()) / _TICK_S)
-        self._timer = self.turn.loop.call_later(max(0, ticks) * _TICK_S, self._onTimer)
+        self._timer = self.turn.loop.call_later(max(0, ticks) * _TICK_S, self._onTimer, context=self._context.copy())
 
     def _onTimer(self) -> None:
         self._wake_at = -math.inf

@@ -1,6 +1,6 @@
 """Starts coroutines eagerly, creating a Deferred only for those that suspend.
 
-Most application coroutines never suspend. Running one as a plain call costs 0.3 µs, compared with 2 µs for a Deferred.
+Many coroutines never suspend. Running one as a plain call costs 0.3 µs, compared with 2 µs for a Deferred.
 """
 
 from __future__ import annotations
@@ -8,13 +8,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from types import coroutine as generator_coroutine
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
-
-if TYPE_CHECKING:
-    from relay.hosting.call_timing import CallTimer
 
 T = TypeVar("T")
 
@@ -26,21 +23,21 @@ caught, because it must propagate when a coroutine is closed.
 """
 
 
-def run_eagerly(
-    coroutine: Coroutine[Any, Any, T], operations: CallTimer | None = None, label: str = ""
-) -> T | Deferred[T]:
+CANCELLATIONS: Final = (CancelledError, asyncio.CancelledError)
+
+
+def run_eagerly(coroutine: Coroutine[Any, Any, T]) -> T | Deferred[T]:
     """Run a coroutine until it first suspends. Return its result if it finished, or else a Deferred for the result.
 
-    An exception that is raised before the first suspension propagates to the caller. The time that the coroutine spends
-    running after its first suspension is recorded under ``label`` in the timer ``operations``. Cancelling the Deferred
-    cancels whatever the coroutine is awaiting, so that ``CancelledError`` is raised inside the coroutine.
+    An exception that is raised before the first suspension propagates to the caller. Cancelling the Deferred cancels
+    whatever the coroutine is awaiting, so that ``CancelledError`` is raised inside the coroutine.
     """
     try:
         awaited = coroutine.send(None)
     except StopIteration as stop:
         result: T = stop.value
         return result
-    return Deferred.fromCoroutine(_continue(coroutine, awaited, operations, label))
+    return Deferred.fromCoroutine(_continue(coroutine, awaited))
 
 
 def shield(coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure], object]) -> Deferred[T]:
@@ -61,11 +58,8 @@ def shield(coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure
 
 
 @generator_coroutine
-def _continue(
-    coroutine: Coroutine[Any, Any, T], awaited: Any, timer: CallTimer | None, label: str
-) -> Generator[Any, Any, T]:
+def _continue(coroutine: Coroutine[Any, Any, T], awaited: Any) -> Generator[Any, Any, T]:
     """Continue running a coroutine that has suspended once. ``awaited`` is the value that it yielded then."""
-    resumed_at: float | None = None
     while True:
         try:
             try:
@@ -74,15 +68,9 @@ def _continue(
                 coroutine.close()
                 raise
             except BaseException as error:  # noqa: BLE001 - every exception is thrown into the coroutine
-                resumed_at = None if timer is None else timer.now()
                 awaited = coroutine.throw(error)
             else:
-                resumed_at = None if timer is None else timer.now()
                 awaited = coroutine.send(value)
         except StopIteration as stop:
             result: T = stop.value
             return result
-        finally:
-            if timer is not None and resumed_at is not None:
-                timer.record_duration(label, timer.now() - resumed_at)
-                resumed_at = None

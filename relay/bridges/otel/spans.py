@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from opentelemetry.context import Context
+from opentelemetry.context import Context, attach
 from opentelemetry.trace import (
     Link,
     NonRecordingSpan,
@@ -40,7 +40,7 @@ from opentelemetry.trace import (
 from zope.interface import implementer
 
 from relay.config.tracing import Tracing
-from relay.core.observers import CURRENT_TRACE, MessageObserver
+from relay.core.observers import CURRENT_TRACE, MessageObserver, call_in_trace
 from relay.errors import RelayError
 from relay.interfaces import ILocalProvider, IResponder
 from relay.wire import kinds
@@ -108,11 +108,14 @@ class SpanRecorder(MessageObserver):
         """The ``traceparent`` of each span that awaits a response, by session and ``seq``."""
         self._unanswered: deque[str] = deque()
         """The ``traceparent`` of each span that expects no response."""
+        self._handler_span: Span | None = None
+        """The span of the handler that is being called at this moment."""
 
     def install(self) -> None:
         """Start tracing. Call this after all local procedures have been registered."""
         hub = self._hub
         hub.observers.add(self)
+        hub.hooks.host.follow_traces(self._make_span_current)
         hub.sample_gap = self._next_gap()
         for name, provider in hub.local_providers.items():
             hub.local_providers[name] = TracedProvider(name, provider, self)
@@ -123,6 +126,7 @@ class SpanRecorder(MessageObserver):
         """Stop tracing and end all open spans."""
         hub = self._hub
         hub.observers.remove(self)
+        hub.hooks.host.follow_traces(None)
         hub.sample_gap = None
         for name, provider in hub.local_providers.items():
             if isinstance(provider, TracedProvider):
@@ -257,6 +261,15 @@ class SpanRecorder(MessageObserver):
         span_context = span.get_span_context()
         return (span, _format_traceparent(span_context)) if span.is_recording() else None
 
+    def call_in_span(self, span: Span, function: Callable[..., None], *args: object) -> None:
+        """Call ``function``, so that ``span`` is the current span of the handler that it invokes."""
+        previous = self._handler_span
+        self._handler_span = span
+        try:
+            call_in_trace(CURRENT_TRACE.get() or _format_traceparent(span.get_span_context()), function, *args)
+        finally:
+            self._handler_span = previous
+
     def start_webhook_span(self, webhook: str, events: list[bytes]) -> WebhookSpan | None:
         """Start a span for a webhook request.
 
@@ -276,6 +289,15 @@ class SpanRecorder(MessageObserver):
         return WebhookSpan(span) if span.is_recording() else None
 
     # --- inside ---------------------------------------------------------------------------------------------------
+
+    def _make_span_current(self, traceparent: str) -> None:
+        """Set OpenTelemetry's current span in the new context of an invocation, which is discarded afterwards."""
+        if self._handler_span is not None:
+            attach(set_span_in_context(self._handler_span))
+        elif traceparent in self._open_spans:
+            attach(set_span_in_context(self._open_spans[traceparent].span))
+        elif (parent := read_parent(traceparent)) is not None:
+            attach(set_span_in_context(NonRecordingSpan(_span_context(parent, {}))))
 
     def _should_start_trace(self) -> bool:
         """Count a message that has no trace, and return whether it is the one that should start a new trace."""
@@ -411,7 +433,7 @@ class TracedProvider:
             self.provider.pull(session, message, answer)
         else:
             span, traced_message = started
-            self.provider.pull(session, traced_message, TracedResponder(answer, span))
+            self._spans.call_in_span(span, self.provider.pull, session, traced_message, TracedResponder(answer, span))
 
     def push(self, session: Session, message: Message) -> None:
         """Handle a one-way message in a span."""
@@ -422,7 +444,7 @@ class TracedProvider:
 
         span, traced_message = started
         try:
-            self.provider.push(session, traced_message)
+            self._spans.call_in_span(span, self.provider.push, session, traced_message)
         except RelayError as error:
             _record_error(span, error)
             raise

@@ -305,7 +305,7 @@ class ConversationListener:
             # On Twisted, the handler can finish and remove its key before spawn() returns.
             key = object()
             self._handler_tasks[key] = None
-            task = self._driver.runtime.spawn(self._handle_call(key, message))
+            task = self._driver.callbacks._launch(self._handle_call(key, message))
             if key in self._handler_tasks:
                 self._handler_tasks[key] = task
         elif message.seq in self._pending_calls:
@@ -370,7 +370,7 @@ class ConversationListener:
         try:
             try:
                 self.send(await self._run_handler(request))
-            except Exception as error:  # noqa: BLE001 - reported to the caller
+            except self._driver.callbacks._failures as error:
                 if self._get_paths().over:
                     return
                 self._send_error(request, self._driver.callbacks._error_for_caller(request.name, error))

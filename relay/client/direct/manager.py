@@ -136,7 +136,7 @@ class ConversationManager:
         direct = self._start_conversation(invite, calling=False)
         runtime = self._driver.runtime
         # Deferred until this reply is sent, because until then the node rejects the conversation's messages.
-        runtime.call_at(runtime.now(), lambda: self._spawn(self._run_handler(handler, direct)))
+        runtime.call_at(runtime.now(), partial(self._start_handler, handler, direct))
         return CallAccepted(_WAYS)
 
     def _handle_rejoin(self, request: Call) -> None:
@@ -155,6 +155,10 @@ class ConversationManager:
                 rejoiner.accept(peer)
                 return
         raise NoReceiver("this client is not in that conversation")
+
+    def _start_handler(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
+        callbacks = self._driver.callbacks
+        callbacks._launch(callbacks.guard(self._run_handler(handler, direct), "the handler of a conversation"))
 
     async def _run_handler(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
         if direct.paths.over:

@@ -2,6 +2,7 @@
 
 verification            decides what an answer proves, and for which purpose; the entry point
 chain                   tries plugins and authenticators in order
+plugin_hook             a plugin's ``authenticate`` hook
 anonymous               clients without credentials
 static, passwords       configured users with scrypt password hashes
 password_pool           schedules password checks and remembers their results

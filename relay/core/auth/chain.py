@@ -27,7 +27,6 @@ from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
 from twisted.web.iweb import IAgent
-from zope.interface import implementer
 
 from relay.config import Config, Listener
 from relay.config._credentials import CREDENTIAL_KINDS
@@ -48,15 +47,15 @@ from relay.core.auth.grant import Declined, Decoy
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.jwt_keys import KeysUnavailable
 from relay.core.auth.password_pool import PasswordCheckPool
+from relay.core.auth.plugin_hook import PluginAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.sources import ConfiguredAuthenticator, CredentialSources
 from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
-from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated, Unavailable
-from relay.hosting.error_log import ErrorKind, ErrorLog
-from relay.hosting.plugin_runner import asyncio_advice, runner_for, uses_asyncio
-from relay.hosting.start_gate import NO_GATES, StartGate, StartGates
+from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated
+from relay.hosting.host import Host
+from relay.hosting.invocation import Invocation, discard_reported
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.log_throttle import LogThrottle
@@ -193,15 +192,13 @@ class AuthenticatorChain:
         factories: Iterable[Callable[[Auth, Callable[[], float]], Iterable[ConfiguredAuthenticator]]] = (),
         hook_format: Callable[[str], HookFormat] | None = None,
         login_time: Callable[[], float] | None = None,
-        start_gates: StartGates = NO_GATES,
-        error_log: ErrorLog | None = None,
+        host: Host | None = None,
         skew: ClockSkew = NO_SKEW,
     ) -> None:
         def earliest_time() -> float:
             return unix_time() - skew.behind_s()
 
         self._skew = skew
-        self._error_log = error_log
         self._pending_max = config.pending_max
         self._login_time = login_time or unix_time
         self._check_not_revoked = check
@@ -209,8 +206,9 @@ class AuthenticatorChain:
         self.pending = 0
         self.failures = 0
 
+        host = host or Host(reactor)
         self._chain: list[IAuthenticator] = [
-            _plugin_authenticator(plugin, reactor, start_gates.get(id(plugin)))
+            PluginAuthenticator(plugin, host, log, self._log_throttle)
             for plugin in plugins
             if getattr(plugin, "authenticate", None)
         ]
@@ -341,7 +339,7 @@ class AuthenticatorChain:
             except RelayError:
                 raise
             except APPLICATION_EXCEPTIONS as error:
-                raise self._record_failure(index, error, attempt.hello) from error
+                raise self._record_failure(index) from error
 
             if isinstance(result, Identity):
                 return self._finalize(index, result, attempt, peer)
@@ -369,6 +367,8 @@ class AuthenticatorChain:
                 if hasattr(pending_identity, method):
                     getattr(pending_identity, method)()
                     break
+            if isinstance(pending_identity, Invocation):
+                pending_identity.addErrback(discard_reported)
             raise AuthUnavailable("too many logins at once (auth.pending_max); try again")
         return self._wait(pending_identity, index, attempt, peer)
 
@@ -384,7 +384,7 @@ class AuthenticatorChain:
         except (RelayError, CancelledError):
             raise
         except APPLICATION_EXCEPTIONS as error:
-            raise self._record_failure(index, error, attempt.hello) from error
+            raise self._record_failure(index) from error
         finally:
             self.pending -= 1
 
@@ -420,41 +420,15 @@ class AuthenticatorChain:
         self._check_not_revoked(completed)
         return completed
 
-    def _record_failure(self, index: int, error: BaseException, hello: Hello) -> AuthUnavailable:
-        """Log an authenticator's unexpected exception. Must be called while that exception is being handled."""
+    def _record_failure(self, index: int) -> AuthUnavailable:
+        """Count an authenticator's unexpected exception. Must be called while that exception is being handled."""
         self.failures += 1
-        name = self._chain[index].name
-        if self._error_log is not None and index < self._plugin_count:
-            self._error_log.record(name, ErrorKind.HOOK, "authenticate", error, hello.token, hello.password)
-        suppressed = self._log_throttle.check(name)
-        if suppressed is not None:
-            text = "the authenticator {name} failed ({others} more suppressed){advice}"
-            log.failure(text, name=name, others=suppressed, advice=asyncio_advice(error))
+        if index >= self._plugin_count:  # A plugin's has been reported by its entry.
+            name = self._chain[index].name
+            suppressed = self._log_throttle.check(name)
+            if suppressed is not None:
+                log.failure("the authenticator {name} failed ({others} more suppressed)", name=name, others=suppressed)
         return AuthUnavailable()
-
-
-@implementer(IAuthenticator)
-class _AsyncioAuthenticator:
-    """Runs the ``authenticate`` hook of a plugin that has ``@use_asyncio``."""
-
-    def __init__(self, plugin: Any, reactor: IReactor, start_gate: StartGate | None) -> None:
-        self.name: str = plugin.name
-        self._plugin = plugin
-        self._runner = runner_for(plugin, reactor)
-        self._start_gate = start_gate
-
-    async def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
-        if self._start_gate is not None:
-            try:
-                await self._start_gate.wait()
-            except Unavailable as error:
-                raise AuthUnavailable(str(error)) from error
-        identity: Identity | None = await self._runner.call(self._plugin.authenticate, hello, peer)
-        return identity
-
-
-def _plugin_authenticator(plugin: Any, reactor: IReactor, start_gate: StartGate | None) -> Any:
-    return _AsyncioAuthenticator(plugin, reactor, start_gate) if uses_asyncio(plugin) else plugin
 
 
 def _enables_anonymous(listener: Listener) -> bool:

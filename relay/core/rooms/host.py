@@ -10,8 +10,7 @@ node never restarts the room.
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from typing import Any, Final
@@ -38,6 +37,7 @@ from relay.core.rooms.messages import (
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
 from relay.core.rooms.transport import LOCAL
+from relay.hosting.invocation import Invocation
 from relay.rooms import Member
 from relay.util.node_ids import NodeMask
 from relay.wire import rooms
@@ -385,7 +385,7 @@ class RoomHost:
         runner.check_entry(match)
         member = Member(self._environment.random_id(6), match.user, match.wish.spectator, match.wish.info)
         admission = runner.call("admit", member)
-        if not inspect.isawaitable(admission):
+        if not isinstance(admission, Invocation):
             return runner.enter(member, match)
 
         with self._delay_retries(match.join_id):
@@ -395,7 +395,7 @@ class RoomHost:
         return seat
 
     async def _enter_when_admitted(
-        self, runner: RoomRunner, match: messages.MatchRequest, member: Member, admission: Awaitable[object]
+        self, runner: RoomRunner, match: messages.MatchRequest, member: Member, admission: Invocation
     ) -> Seat | None:
         """Wait for ``admit`` and return the seat, or None if the room has migrated meanwhile."""
         runner.reserve_seat(match)

@@ -79,6 +79,8 @@ class RoomManager:
         self._moving = DeferredLock()
         self._next: IDelayedCall | None = None
         environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub))
+        for room_type in classes.by_pattern.values():
+            environment.entry_for(room_type.room_class, "admit")  # This refuses @use_asyncio without an event loop.
         self.host = RoomHost(environment, classes, draining)
         self.gateway = RoomGateway(hub, channels, nodes, connections)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes, random_id)

@@ -29,6 +29,7 @@ from relay.core.internode.outbound import (
     target_of,
 )
 from relay.core.rpc.pending_calls import REQUEST_FLAGS, PendingCall, RoutedCall, check_supported, may_decline
+from relay.hosting.contexts import MessageContext
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -55,12 +56,14 @@ class CallPlan(msgspec.Struct, frozen=True):
 
     Attributes:
         include_local: Whether to consider this node's providers.
+        message_context: What hooks have set for the call, in case an ``@unknown`` handler gets it after all.
     """
 
     router: RemoteCallRouter
     target: Target
     deadline_s: float
     include_local: bool = True
+    message_context: MessageContext | None = None
 
 
 def found_no_receiver(reply: Message) -> bool:
@@ -240,7 +243,11 @@ class RemoteCallRouter:
         node_mask = remote_nodes.choose_provider(realm.name, name, local_offer, message, tried_mask)
         if not node_mask:
             return False
-        self._start_call(session, message, self.plan(name, deadline_s, include_local), node_mask, tried_mask)
+        plan = self.plan(name, deadline_s, include_local)
+        host = self._hub.hooks.host
+        if host.message is not None:
+            plan = msgspec.structs.replace(plan, message_context=host.message_of(session))
+        self._start_call(session, message, plan, node_mask, tried_mask)
         return True
 
     def plan(self, procedure: str, deadline_s: float, include_local: bool = True) -> CallPlan:
@@ -288,7 +295,8 @@ class RemoteCallRouter:
             return False
         else:
             call.finish()
-            self._call_locally(call.caller, message, name, plan.deadline_s, call.tried_mask)
+            arguments = (call.caller, message, name, plan.deadline_s, call.tried_mask)
+            self._hub.hooks.host.call_for_message(plan.message_context, self._call_locally, *arguments)
         return True
 
     def _retry_session(self, call: OutboundRemoteCall) -> bool:

@@ -25,6 +25,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.authorization import authorize, require
 from relay.core.sessions.session import buffered_bytes
+from relay.hosting.contexts import MessageContext
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -216,10 +217,11 @@ class Wills:
         a will is often published at just that time.
         """
         hub = self._hub
+        shared = MessageContext(session)
         try:
             for hook in (hub.hooks.before_message, hub.hooks.before_publish):
                 if hook is not None:
-                    result = hook(session, message)
+                    result = hub.hooks.host.call_for_message(shared, hook, session, message)
                     message = hub.check_size(result if isinstance(result, Message) else await result)
             if session.ended:
                 session.realm = hub.realms.get(session.realm.name, session.realm)  # it may have been recreated

@@ -14,7 +14,7 @@ from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.source_overlap import source_overlaps
 from relay.errors import ConfigError, RelayError
-from relay.hosting.plugin_runner import CLEANUP_S_MAX
+from relay.hosting.host import CLEANUP_S_MAX
 from relay.interfaces.problems import Problem
 from relay.node.checks.config_sources import code_overlaps
 from relay.node.config_sources.directory import MARKER, DirectorySource

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final
 from autobahn.twisted.rawsocket import WampRawSocketClientFactory, WampRawSocketClientProtocol
 from autobahn.twisted.wamp import ApplicationSession
 from autobahn.wamp import message as wamp
-from autobahn.wamp.exception import ApplicationError
 from autobahn.wamp.serializer import JsonSerializer
 from autobahn.wamp.types import ComponentConfig
 from twisted.logger import Logger
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from relay.config.components import Component
     from relay.core.identity import Identity
     from relay.core.sessions.admission import ConnectionAdmission
+    from relay.node.in_process.component_callbacks import ComponentCallbacks
 
 log = Logger(namespace="relay.components")
 
@@ -59,7 +59,7 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
     Args:
         shares_procedures: Whether other nodes run the component too.
         on_lost: Called when the connection has closed.
-        on_error: Called with a description of the code that has failed, and its error.
+        callbacks: Runs the instance's code, and reports its errors.
 
     Attributes:
         node_side: The core's end of the connection.
@@ -76,13 +76,13 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
         admission: ConnectionAdmission,
         shares_procedures: bool,
         on_lost: Callable[[], None],
-        on_error: Callable[[str, BaseException | Failure], None],
+        callbacks: ComponentCallbacks,
     ) -> None:
         super().__init__()
         self._realm = component.realm
         self._shares_procedures = shares_procedures
         self._on_lost = on_lost
-        self._on_error = on_error
+        self._callbacks = callbacks
         self._is_lost = False
         self._is_joined = False
         self.has_left = False
@@ -95,11 +95,9 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
             self._instance.on("join", self._joined)
             self._instance.on("ready", self._ready)
             self._instance.on("leave", self._left)
-            # Autobahn passes every exception of the component's code to this method, which it may have overridden.
-            self._handle_user_error = self._instance.onUserError
-            self._instance.onUserError = self._report_user_error
+            callbacks.adapt(self._instance)
         except APPLICATION_EXCEPTIONS as error:
-            on_error("the constructor", error)
+            callbacks.report("the constructor", error)
             log.failure("creating the component {name} failed", name=component.classname)
             raise ConfigError(f"components, {component.classname!r}: {type(error).__name__}: {error}") from error
 
@@ -119,14 +117,6 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
             self._instance.leave()
         else:
             self.transport.loseConnection()
-
-    def _report_user_error(self, failure: Failure | BaseException, description: str) -> Any:
-        # For a procedure, Autobahn's description is only the error's message.
-        if description.startswith("While "):
-            self._on_error(description.removeprefix("While ").removeprefix("firing "), failure)
-        elif not isinstance(getattr(failure, "value", failure), ApplicationError):  # That is an answer to the caller.
-            self._on_error("a procedure", failure)
-        return self._handle_user_error(failure, description)
 
     def _joined(self, *_: object) -> None:
         self._is_joined = True
@@ -153,6 +143,7 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
             msg.force_reregister = None
         elif isinstance(msg, wamp.Goodbye):
             self._record_leaving()
+        self._callbacks.adapt_request(self._instance, msg)
         super().send(msg)
 
     def close(self) -> None:
@@ -164,7 +155,10 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
         if not self.node_side.is_closed:
             self.has_left = True
 
+    def stringReceived(self, payload: bytes) -> None:  # noqa: N802 - Twisted's name
+        self._callbacks.call_in_new_context(super().stringReceived, payload)
+
     def connectionLost(self, reason: Failure) -> None:
         self._is_lost = True
-        super().connectionLost(reason)
+        self._callbacks.call_in_new_context(super().connectionLost, reason)
         self._on_lost()

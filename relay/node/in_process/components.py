@@ -7,7 +7,6 @@ an instance in each worker would change what they do.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import attrs
@@ -19,11 +18,11 @@ from relay.config.auth import Permit
 from relay.config.components import TRUSTED_ROLE, Component
 from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
 from relay.errors import ConfigError
-from relay.hosting.error_log import ErrorKind
 from relay.node.admission import AdmissionService
 from relay.node.checks.components import find_component_role
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
+from relay.node.in_process.component_callbacks import ComponentCallbacks
 from relay.node.in_process.component_session import ComponentConnection, import_component
 from relay.node.service import NodeService, NodeServices, wait_while
 
@@ -110,7 +109,7 @@ class ComponentRunner:
             self._node[AdmissionService].admission,
             shares_procedures=has_other_nodes(self._node.config),
             on_lost=self._connection_lost,
-            on_error=partial(self._node[CoreService].errors.record, self.name, ErrorKind.COMPONENT),
+            callbacks=ComponentCallbacks(self._node[CoreService].host, self.name, self.session_class),
         )
 
     def apply_role(self, config: Config) -> None:

@@ -2,59 +2,54 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Generator
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import succeed
 
 from relay.client.api import Client, open_client
 from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
-from relay.client.runtime import Task
+from relay.client.runtime import Task, Waiter
 from relay.client.transports.adapter import TransportAdapter
-from relay.client.tx import TwistedRuntime, _StreamProtocol
+from relay.client.tx import TwistedRuntime, _DeferredWaiter, _StreamProtocol, log
 from relay.core.sessions.in_process import IN_PROCESS
 from relay.dialects.relay_v1 import BinaryStream
-from relay.hosting.error_log import ErrorKind, ErrorLog, describe_exception
+from relay.hosting.entry import Entry
+from relay.hosting.error_log import ErrorKind
+from relay.hosting.error_records import without_forwarding
+from relay.hosting.invocation import Invocation, current_loop, discard_reported
+from relay.hosting.portable_deferred import wait_in_any_task
+from relay.node.in_process.callback_host import NodeCallbackHost, is_cancellation
 from relay.protocols.in_process import connect_in_process
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity
     from relay.core.sessions.admission import ConnectionAdmission
-    from relay.hosting.plugin_runner import PluginRunner
     from relay.util.reactor_interface import IReactor
 
 ADDRESS: Final = Address(IN_PROCESS, "", 0, "")
-CANCELLATIONS: Final = (CancelledError, asyncio.CancelledError, GeneratorExit)
 
 
-class ClientErrors:
-    """Records the errors of one client under the name of its ``owner``, which is usually a plugin."""
+class _PortableWaiter(_DeferredWaiter):
+    """A ``Waiter`` that any asyncio task can await too."""
 
-    def __init__(self, errors: ErrorLog, owner: str) -> None:
-        self._errors = errors
-        self.owner = owner
+    __slots__ = ()
 
-    def callback_failed(self, what: str, error: BaseException) -> None:
-        """Record the error of a provider or a callback."""
-        self._errors.record(self.owner, ErrorKind.CALLBACK, what, error)
-
-    def job_failed(self, queue: str, error: BaseException) -> str:
-        """Record the error of a consumer. Return it masked, because whoever manages the queue can read the reason."""
-        if not isinstance(error, CANCELLATIONS):
-            self._errors.record(self.owner, ErrorKind.CONSUMER, queue, error)
-        return self._errors.clean(describe_exception(error))
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return wait_in_any_task(self._deferred)
 
 
 class InProcessRuntime(TwistedRuntime):
     """The event loop adapter of one in-process client, all of whose sessions have ``identity``.
 
     Args:
-        runner: Runs the application's coroutines, as Deferreds or as asyncio tasks.
-        observer: Records the errors of the application's code. It is None for the node's own clients.
+        owner: The name under which the client's work and errors are listed, or None for the node's own clients.
+
+    Attributes:
+        callback_host: Runs the application's callbacks. It is None for the node's own clients.
     """
 
     def __init__(
@@ -63,40 +58,57 @@ class InProcessRuntime(TwistedRuntime):
         admission: ConnectionAdmission,
         identity: Identity,
         options: ClientOptions | None,
-        runner: PluginRunner,
-        observer: ClientErrors | None = None,
+        owner: str | None,
     ) -> None:
-        self.observer = observer
         options = options or ClientOptions()
         frame_bytes_max = max(options.frame_bytes_max, 2 * admission.hub.config.limits.frame_bytes_max)
         options = msgspec.structs.replace(options, resume=False, frame_bytes_max=frame_bytes_max)
         super().__init__(reactor, options, _keeps_clock=True)  # An embedded node must not change the reactor.
         self._admission = admission
         self._identity = identity
-        self._runner = runner
-        self._tasks: set[Deferred[None]] = set()
+        self._tasks: set[Invocation] = set()
+
+        host = self._host = admission.hub.hooks.host
+        loop = current_loop()
+        self.callback_host = None
+        if owner is not None and host.errors is not None:
+            self.callback_host = NodeCallbackHost(host, host.errors, owner, loop, self._track)
+        text = "a background task failed"
+        self._background = Entry(
+            host, "", ErrorKind.CALLBACK, "client", loop=loop, is_expected=is_cancellation, failure_text=text, log=log
+        )
 
     async def connect(self, **callbacks: Any) -> Client:
         """Return the client once it has a session."""
         client = await open_client(self, random.random, (ADDRESS,), options=self._options, **callbacks)
         # Otherwise a plugin that consumes in ``start`` would stop a node that has started before its peers or Redis.
         client._core.consumers._outlasts_outages = True
-        client._driver.callbacks.observer = self.observer
         return client
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
         connect_in_process(self._admission, self._identity, lambda _: BinaryStream(preface=True), _StreamProtocol(line))
         return succeed(None)
 
+    def waiter(self) -> Waiter:
+        return _PortableWaiter()
+
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:
-        task = self._runner.call(lambda: coroutine)
-        self._tasks.add(task)
-        task.addErrback(self._log_failure)
-        task.addCallback(lambda _: self._tasks.discard(task))
+        task = self._background.start(lambda: coroutine)
+        self._track(task)
         return task
+
+    def report(self, what: str, error: BaseException) -> None:
+        with without_forwarding(error):
+            super().report(what, error)
 
     async def cancel_tasks(self) -> None:
         """Cancel the callbacks and handlers that are still running."""
-        for task in list(self._tasks):
+        tasks = list(self._tasks)
+        for task in tasks:
             task.cancel()
-        await self._runner.wait_for_cancelled()
+        await self._host.wait_for_cancelled(tasks)
+
+    def _track(self, task: Invocation) -> None:
+        self._tasks.add(task)
+        task.addErrback(discard_reported)
+        task.addCallback(lambda _: self._tasks.discard(task))

@@ -21,7 +21,6 @@ from twisted.logger import Logger
 from relay.config.auth import Permit
 from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
 from relay.errors import ConfigError, LimitExceeded, Unavailable
-from relay.hosting.plugin_runner import current_runner
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
@@ -84,9 +83,9 @@ class InProcessService(NodeService):
         procedures: dict[str, set[str]] = {}
         for client, runtime in self._clients.items():
             session = sessions.get(client.welcome.session)
-            if runtime.observer is not None and session is not None and session.registrations:
+            if runtime.callback_host is not None and session is not None and session.registrations:
                 names = (registration.procedure.name for registration in session.registrations.values())
-                procedures.setdefault(runtime.observer.owner, set()).update(names)
+                procedures.setdefault(runtime.callback_host.owner, set()).update(names)
         return procedures
 
     def _find_calling_plugin(self) -> str:
@@ -120,19 +119,18 @@ class InProcessService(NodeService):
         self, identity: Identity, options: ClientOptions | None, callbacks: dict[str, Any], owner: str | None
     ) -> Client:
         # Imported lazily: the client adds to start-up time, and many nodes have no use for it.
-        from relay.node.in_process.runtime import ClientErrors, InProcessRuntime
+        from relay.node.in_process.runtime import InProcessRuntime
 
         if not self.running:
             raise Unavailable("the node is not running; connect in a plugin's start, or later", outcome="not_done")
-        if len(self._clients) + len(self._connecting) >= CLIENTS_MAX:
+        if owner is not None and len(self._clients) + len(self._connecting) >= CLIENTS_MAX:
             raise LimitExceeded(
                 f"this process has {CLIENTS_MAX} in-process clients; close those that you are done with"
             )
 
-        observer = None if owner is None else ClientErrors(self._node[CoreService].errors, owner)
         admission = self._node[AdmissionService].admission
-        # Nothing has been awaited yet, so the current runner is still that of the caller.
-        runtime = InProcessRuntime(self._node.reactor, admission, identity, options, current_runner(), observer)
+        # Nothing has been awaited yet, so the runtime can still see whether the caller uses asyncio.
+        runtime = InProcessRuntime(self._node.reactor, admission, identity, options, owner)
         client = await runtime.connect(**callbacks)
 
         self._clients[client] = runtime

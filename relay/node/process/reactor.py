@@ -7,6 +7,15 @@ from twisted.python import usage
 from relay.util import platforms
 
 
+def track_application_threads() -> None:
+    """Count the threads of ``asyncio.to_thread`` as the application's work. This is not for an embedded node."""
+    from twisted.internet import reactor
+
+    from relay.hosting.threads import track_default_executor
+
+    track_default_executor(reactor)
+
+
 def choose_reactor(name: str) -> None:
     """Install the reactor called ``name``.
 

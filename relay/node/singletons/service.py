@@ -73,6 +73,6 @@ class SingletonService(NodeService):
         light = LightElections(core.hub.peer_requests, core.node_id, node.reactor)
         for plugin, name, method in self._methods:
             elections = light if method.is_light else strict
-            self._tasks.append(SingletonTask(name, plugin, method, elections, node.reactor, core.errors))
+            self._tasks.append(SingletonTask(name, plugin, method, elections, node.reactor, core.host))
         for task in self._tasks:
             task.start()

@@ -24,8 +24,9 @@ from relay.client.options import ClientOptions
 from relay.client.runtime import OneShotEvent
 from relay.client.tx import TwistedRuntime
 from relay.errors import RelayError
-from relay.hosting.error_log import ErrorKind, ErrorLog, describe_exception
-from relay.hosting.plugin_runner import CLEANUP_S_MAX, asyncio_advice, runner_for
+from relay.hosting.entry import Entry
+from relay.hosting.error_log import ErrorKind, describe_exception
+from relay.hosting.host import CLEANUP_S_MAX, Host
 from relay.node.singletons.elections import Elections
 from relay.util.backoff import Backoff
 from relay.util.reactor_interface import IReactor
@@ -78,9 +79,9 @@ class SingletonTask:
         method: SingletonMethod,
         elections: Elections,
         reactor: IReactor,
-        errors: ErrorLog | None = None,
+        host: Host | None = None,
     ) -> None:
-        self._errors = errors
+        host = host or Host(reactor)
         self._name = name
         self._election = "singleton." + ".".join(to_segment(part.replace("/", "_")) for part in name.split("."))
         self._plugin = plugin
@@ -88,7 +89,9 @@ class SingletonTask:
         self._elections = elections
         self._reactor = reactor
         self._runtime = TwistedRuntime(reactor, ClientOptions())
-        self._runner = runner_for(plugin, reactor)
+        owner, _, source = name.partition(".")
+        text = f"the task {name} failed"
+        self._entry = Entry(host, owner, ErrorKind.TASK, source, loop=host.loop_of(plugin), failure_text=text, log=log)
         self._phase = Phase.WAITING
         self._failures = 0
         self._last_error = ""
@@ -139,7 +142,8 @@ class SingletonTask:
                 except LeaseLost as error:
                     log.warn("the task {name} was cancelled: {error}", name=self._name, error=str(error))
                 except RelayError as error:
-                    self._record_failure(Failure(error))
+                    self._count_failure(Failure(error))
+                    self._entry.report(error, self._entry.new_context(), failure_text="")
                     log.error("the task {name} cannot join its election: {error}", name=self._name, error=str(error))
                     if not self._is_stopping:
                         await deferLater(self._reactor, backoff.next_s())
@@ -168,7 +172,7 @@ class SingletonTask:
     async def _run_once(self, token: FencingToken | None) -> bool:
         """Call the method, and return whether it has succeeded. If this is cancelled, wait for the method to end."""
         arguments = (self._plugin, token) if self._method.takes_token else (self._plugin,)
-        running = self._runner.call(self._method.function, *arguments)
+        running = self._entry.start(self._method.function, *arguments)
 
         ended = OneShotEvent(self._runtime)
         failures: list[Failure] = []
@@ -188,17 +192,12 @@ class SingletonTask:
 
         for failure in failures:
             if not (was_cancelled and failure.check(CancelledError)):
-                self._record_failure(failure)
-                advice = asyncio_advice(failure.value)
-                log.failure("the task {name} failed{advice}", failure, name=self._name, advice=advice)
+                self._count_failure(failure)
         if was_cancelled:
             raise CancelledError
         return not failures
 
-    def _record_failure(self, failure: Failure) -> None:
+    def _count_failure(self, failure: Failure) -> None:
         assert failure.value is not None
         self._failures += 1
         self._last_error = describe_exception(failure.value)
-        if self._errors is not None:
-            plugin, _, method = self._name.partition(".")
-            self._errors.record(plugin, ErrorKind.TASK, method, failure)

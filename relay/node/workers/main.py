@@ -33,7 +33,7 @@ from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogLevelFilter, LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
-from relay.node.process.reactor import choose_reactor
+from relay.node.process.reactor import choose_reactor, track_application_threads
 from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.service import TICK_S, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_from_fd, receive, send
@@ -192,6 +192,7 @@ def main() -> None:
     sockets = SharedSockets()
     config = unpack_config(message, files, sockets)
     choose_reactor(config.reactor)
+    track_application_threads()
     from twisted.internet import reactor
 
     levels = LogLevelFilter(config.log)

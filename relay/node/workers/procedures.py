@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
-from relay.app import FORWARDED_CALLER_ID
+from relay.app.replies import FORWARDED_CALLER_ID
 from relay.app.routing import routes_of
 from relay.cluster.coordination.key_group import KeyGroupProcedures
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures

@@ -149,7 +149,7 @@ EXCEPTIONS = {
     "relay.core.sessions.admission assigns router.subscribe_with_token": "admission verifies tokens, and is built last",
     "relay.core.auth.chain reads config.redis": "redis.users is a source of credentials in any deployment",
     "relay.core.wamp.meta_events assigns self._hub.realm_observer": "it exists only while it has subscribers",
-    "relay.node.in_process.component_session assigns self._instance.onUserError": "Autobahn has no event for it",
+    "relay.node.in_process.component_callbacks assigns instance.onUserError": "Autobahn has no event for it",
     "relay.reactor.datagram assigns receiver.when_closed": "the callback exists only once the port is closing",
     "relay.store.wal.threads assigns self._log.on_work": "the simulator runs the log without threads",
 }

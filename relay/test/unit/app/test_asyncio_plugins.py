@@ -15,7 +15,11 @@ from relay.config import Auth, Handlers
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import ApplicationError, Cancelled, ConfigError, Denied, InternalError, Unauthenticated, Unavailable
 from relay.hooks import Hooks
-from relay.hosting.plugin_runner import CLEANUP_S_MAX, EAGER, current_runner, runner_for, uses_asyncio
+from relay.hosting.asyncio_choice import uses_asyncio
+from relay.hosting.entry import Entry
+from relay.hosting.error_log import ErrorKind
+from relay.hosting.host import CLEANUP_S_MAX
+from relay.hosting.invocation import current_loop
 from relay.test.support.asyncio_clock import LoopClock
 from relay.test.support.fakes_app import FakePeer, identity
 from relay.test.support.fixtures.app import AppTestCase
@@ -164,12 +168,12 @@ class HandlerTests(AsyncioTestCase):
         async def run():
             return 7
 
-        runner_for(OnAsyncio(), self.clock)
+        self.app.host.loop_of(OnAsyncio())
         self.serve(run, Plain)
         self.assertEqual(self.result("run"), 7)
 
     def test_other_plugin_keeps_twisteds_cancellation(self):
-        runner_for(OnAsyncio(), self.clock)
+        self.app.host.loop_of(OnAsyncio())
         self.cancel(self.start(self.wait_at_gate, Plain))
         self.assertEqual(self.events, ["gate cancelled", CancelledError])
 
@@ -278,7 +282,9 @@ class CancellationTests(AsyncioTestCase):
             finally:
                 await asyncio.sleep(1)
 
-        result = runner_for(OnAsyncio(), self.clock).call(work)
+        result = Entry(self.app.host, "shop", ErrorKind.TASK, "work", loop=self.app.host.loop_of(OnAsyncio())).start(
+            work
+        )
         self.clock.settle()
         result.cancel()
         self.clock.settle()
@@ -400,10 +406,10 @@ class AuthenticatorTests(AsyncioTestCase):
 
 class ChoiceTests(AsyncioTestCase):
     def test_subclass_inherits_the_choice(self):
-        self.assertTrue(uses_asyncio(type("Subclass", (OnAsyncio,), {})()))
+        self.assertTrue(uses_asyncio(type("Subclass", (OnAsyncio,), {})))
 
     def test_choice_survives_a_decorator_that_copies_the_class(self):
-        self.assertTrue(uses_asyncio(attrs.define(use_asyncio(type("Copied", (), {})))()))
+        self.assertTrue(uses_asyncio(attrs.define(use_asyncio(type("Copied", (), {})))))
 
     def test_function_cannot_be_decorated(self):
         with self.assertRaisesRegex(TypeError, "decorates the class of a plugin"):
@@ -426,20 +432,22 @@ class ChoiceTests(AsyncioTestCase):
         self.start(lambda: asyncio.sleep(0))
         self.assertEqual(self.events, ["created"])
 
-    def test_current_runner_in_a_child_task(self):
+    def test_current_loop_in_a_child_task(self):
         async def child():
-            return current_runner()
+            self.events.append(current_loop())
 
-        runner = runner_for(OnAsyncio(), self.clock)
-        result = runner.call(lambda: asyncio.create_task(child()))
-        self.clock.settle()
-        self.assertIs(self.successResultOf(result), runner)
+        async def run():
+            await asyncio.create_task(child())
 
-    def test_current_runner_in_a_callback(self):
-        runner = runner_for(OnAsyncio(), self.clock)
-        runner.call(self.clock.loop.call_soon, lambda: self.events.append(current_runner()))
-        self.clock.settle()
-        self.assertEqual(self.events, [EAGER])
+        self.start(run)
+        self.assertEqual(self.events, [self.clock.loop])
+
+    def test_current_loop_in_a_callback(self):
+        async def run():
+            self.clock.loop.call_soon(lambda: self.events.append(current_loop()))
+
+        self.start(run)
+        self.assertEqual(self.events, [None])
 
 
 class AdviceTests(AsyncioTestCase):

@@ -4,7 +4,7 @@ import math
 from types import SimpleNamespace
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred, succeed
+from twisted.internet.defer import Deferred, ensureDeferred, maybeDeferred, succeed
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -46,7 +46,7 @@ def create_service(core):
         router=core.router,
         sessions=core.sessions,
         plugins=(),
-        start_gates={},
+        host=None,
         errors=None,
         is_time_trusted=lambda: True,
     )
@@ -209,7 +209,7 @@ class CutOffTests(AssembledNodeCase):
         self.service = node[AuthService]
         self.service.reconfigure(node.config)
         self.service.await_revocations = self.refuse
-        return Deferred.fromCoroutine(self.log_in(token="the application's own"))
+        return maybeDeferred(self.log_in, token="the application's own")
 
     def test_guest_with_a_name_is_accepted(self):
         self.start()

@@ -19,6 +19,7 @@ from relay.cli.config_check import examine
 from relay.config import Config
 from relay.config.loader.load import load
 from relay.errors import ConfigError
+from relay.hosting.host import Host
 from relay.node.config_view import list_settings
 from relay.node.core import CoreService
 from relay.node.listeners import ListenersService
@@ -100,7 +101,7 @@ class FileTestCase(SynchronousTestCase):
     def settings(self, *lines):
         self.write(*lines)
         plugin = Fleet()
-        SettingsDistributor([plugin], load(self.file, self.environ), Clock())
+        SettingsDistributor([plugin], load(self.file, self.environ), Host(Clock()))
         return plugin.options
 
     def errors(self, *lines):
@@ -144,7 +145,7 @@ class ValueTests(FileTestCase):
         self.environ["VALUE"] = "$ODD"
         self.write("region: north", "key: {env: VALUE}")
         plugin = Fleet()
-        SettingsDistributor([plugin], config_from_fd(config_to_fd(load(self.file, self.environ))), Clock())
+        SettingsDistributor([plugin], config_from_fd(config_to_fd(load(self.file, self.environ))), Host(Clock()))
         self.assertEqual(plugin.options.key, "$ODD")
 
 
@@ -210,7 +211,7 @@ class CheckTests(FileTestCase):
 
     def test_node_does_not_start(self):
         with self.assertRaisesRegex(ConfigError, "plugin_settings.fleet: region is missing"):
-            SettingsDistributor([Fleet()], Config(), Clock())
+            SettingsDistributor([Fleet()], Config(), Host(Clock()))
 
 
 class MaskingTests(FileTestCase):
@@ -315,7 +316,7 @@ class DeclarationTests(SynchronousTestCase):
             more = PluginSettings(Depot)
 
         with self.assertRaisesRegex(ConfigError, r"several PluginSettings \(options, more\)"):
-            SettingsDistributor([Twice()], Config(), Clock())
+            SettingsDistributor([Twice()], Config(), Host(Clock()))
 
     def test_slots(self):
         class Slotted:
@@ -324,7 +325,7 @@ class DeclarationTests(SynchronousTestCase):
             options = PluginSettings(Depot)
 
         with self.assertRaisesRegex(ConfigError, "remove __slots__"):
-            SettingsDistributor([Slotted()], Config(), Clock())
+            SettingsDistributor([Slotted()], Config(), Host(Clock()))
 
 
 def in_region(region):
@@ -334,7 +335,7 @@ def in_region(region):
 class ChangeTests(SynchronousTestCase):
     def setUp(self):
         self.plugin = Fleet()
-        self.distributor = SettingsDistributor([self.plugin, Older()], in_region("north"), Clock())
+        self.distributor = SettingsDistributor([self.plugin, Older()], in_region("north"), Host(Clock()))
 
     def test_plugin_gets_the_old_settings_and_sees_the_new(self):
         self.distributor.start()
@@ -385,7 +386,7 @@ class ChangeTests(SynchronousTestCase):
         clock = LoopClock()
         self.addCleanup(clock.close)
         plugin = Subclass()
-        distributor = SettingsDistributor([plugin], in_region("north"), clock)
+        distributor = SettingsDistributor([plugin], in_region("north"), Host(clock))
         distributor.start()
         distributor.apply(in_region("south"))
         clock.settle()

@@ -354,7 +354,6 @@ class OrderTests(AuthTestCase):
 
         self.assertRaises(AuthUnavailable, authentication.identify, Hello(), self.peer)
         self.assertEqual(plugin.cancelled, [plugin.gates[2]])
-        self.failureResultOf(plugin.gates[2], CancelledError)
 
         for gate, login in zip(plugin.gates[:2], waiting, strict=True):
             gate.callback(fakes_app.identity())

@@ -1,0 +1,481 @@
+"""Registers a node's handlers, and passes calls and pushes to them.
+
+A handler is called through its ``Entry``, which reports its unexpected exceptions. Calls are the hot path, so the first
+half of ``Entry.invoke`` is inlined here, and the time that is recorded includes encoding the reply.
+"""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Callable, Hashable, Iterable
+from functools import partial
+from inspect import isasyncgenfunction
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import CancelledError
+from twisted.internet.interfaces import IReactorTime
+from twisted.python.failure import Failure
+
+from relay.app.context import Context, check_plain
+from relay.app.providers import Method, Route, UnknownRoutes
+from relay.app.replies import FORWARDED_CALLER_ID, send_reply, stream_replies
+from relay.app.routing import RouteSpec, routes_of
+from relay.config import Handlers
+from relay.errors import Cancelled, ConfigError, InternalError, RelayError, Unavailable
+from relay.hosting.call_timing import CallTimer
+from relay.hosting.entry import Entry
+from relay.hosting.error_log import ErrorKind
+from relay.hosting.host import Host
+from relay.hosting.invocation import Invocation
+from relay.hosting.limits import RunningLimit
+from relay.hosting.start_gate import StartGate
+from relay.interfaces import ILocalProvider, INode, IResponder
+from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.wire import kinds
+from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.metrics import Metrics
+    from relay.core.sessions.session import Session
+
+RESERVED_CALLS: Final = 16
+"""How many calls to a built-in procedure each session may have running, however many the others have."""
+
+HANDLER_EXCEPTIONS: Final = (*APPLICATION_EXCEPTIONS, GeneratorExit)
+"""The exceptions that are caught from a handler, so that they fail only the current call.
+
+A coroutine must let ``GeneratorExit`` propagate. The code that uses this tuple is not a coroutine, so it can safely
+catch ``GeneratorExit`` too.
+"""
+
+
+class Application:
+    """Registers and runs a node's application handlers.
+
+    Args:
+        connections_max: The node's limit on connections, each of which may have a watch open.
+
+    Attributes:
+        calls: Number of invocations by route, for the metrics.
+        seconds: Time spent, by route.
+        errors: Number of unexpected exceptions, by route.
+        plugin_by_procedure: The name of the plugin that answers calls to each name.
+        plugin_by_handler: The name of the plugin that each handler object belongs to, by the object's ``id``.
+    """
+
+    def __init__(
+        self,
+        node: INode,
+        config: Handlers,
+        clock: IReactorTime,
+        metrics: Metrics,
+        host: Host | None = None,
+        connections_max: int = 0,
+    ) -> None:
+        self.node = node
+        self.clock = clock
+        self.host = host or Host(clock)
+        self._running_max = config.running_max
+        self._connections_max = connections_max
+        self._handlers = RunningLimit(self.host, "handlers", config.running_max, "handlers.running_max")
+        self._limits = [self._handlers]
+        self._timer = CallTimer(clock, config.slow_operation_ms)
+        self._timer.seconds = metrics.handler_seconds
+        self._routes: dict[str, Route] = {}
+        self._unknown_routes: dict[str, Route] = {}
+        self._stopping = False
+        self._keeps_built_in = False
+        self.plugin_by_procedure: dict[str, str] = {}
+        self.plugin_by_handler: dict[int, str] = {}
+        self.calls = metrics.handler_calls
+        self.seconds = metrics.handler_seconds
+        self.errors = self._timer.errors
+
+    # --- registration -------------------------------------------------------------------------------------------------
+
+    def use(self, plugins: Iterable[Any]) -> None:
+        """Register the handler objects that each plugin's ``routes()`` returns.
+
+        If an object has a ``prefix`` attribute, it is used as the prefix of the object's route names.
+        """
+        for plugin in plugins:
+            if hasattr(plugin, "routes"):
+                for instance in plugin.routes():
+                    for spec in routes_of(instance, getattr(instance, "prefix", "")):
+                        self._add_route(spec, plugin=plugin)
+                        self.plugin_by_handler[id(instance)] = _name_of(plugin)
+                        if spec.pull and not spec.unknown:
+                            self.plugin_by_procedure |= dict.fromkeys(spec.names, _name_of(plugin))
+
+    def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
+        """Register the public methods of ``instance`` as routes.
+
+        Args:
+            own: Whether the routes are built-in ``$`` procedures, which also need an access check in
+                ``Hub.system_procedure_guards``.
+
+        Raises:
+            ConfigError: A method is not a valid handler, or its name is already in use.
+        """
+        for spec in routes_of(instance, prefix, own):
+            self._add_route(spec)
+
+    def add_own(self, name: str, function: Callable[..., Any]) -> None:
+        """Register ``function`` as the built-in procedure ``name``.
+
+        It needs an access check in ``Hub.system_procedure_guards``.
+        """
+        qualified_name = f"{function.__module__}.{function.__qualname__}"
+        stream = isasyncgenfunction(function)
+        spec = RouteSpec((name,), function, pull=True, push=False, unknown=False, stream=stream, where=qualified_name)
+        self._add_route(spec, built_in=True)
+
+    def _add_route(self, spec: RouteSpec, built_in: bool = False, plugin: Any = None) -> None:
+        method = Method(spec, built_in)
+        method.limit = self._create_limit(method) if method.label.startswith("$") else self._handlers
+        method.start_gate = self.host.start_gate_of(plugin)
+        method.entry = Entry(
+            self.host,
+            "" if plugin is None else _name_of(plugin),
+            ErrorKind.HANDLER,
+            method.label,
+            label=method.label,
+            loop=self.host.loop_of(plugin),
+            timer=self._timer,
+            is_expected=self._is_expected,
+            failure_text=f"the handler {method.label} failed",
+            throttle=self._timer.throttle,
+        )
+
+        table = self._unknown_routes if spec.unknown else self._routes
+        for name in spec.names:
+            if name not in table:
+                table[name] = Route(self, name)
+            route = table[name]
+
+            for kind, is_handled in (("puller", spec.pull), ("pusher", spec.push)):
+                if not is_handled:
+                    continue
+                existing = getattr(route, kind)
+                if existing is not None:
+                    raise ConfigError(f"two handlers for {name or 'unknown names'}: {existing.where} and {spec.where}")
+                setattr(route, kind, method)
+
+    def _create_limit(self, method: Method) -> RunningLimit:
+        """Return the limit of a built-in procedure. Each has its own, so that none can be filled through another."""
+        limit = self._running_max
+        setting = "handlers.running_max"
+        if method.stream and self._connections_max > limit:  # These are watches, which mostly wait.
+            limit = self._connections_max
+            setting = "limits.connections_max"
+        self._limits.append(RunningLimit(self.host, f"calls to {method.label}", limit, setting, RESERVED_CALLS))
+        return self._limits[-1]
+
+    def providers(self) -> dict[str, ILocalProvider]:
+        """Return all routes by name."""
+        return dict(self._routes)
+
+    def names_of(self, plugin: str) -> set[str]:
+        """Return the names for which a plugin handles calls or pushes. An ``@unknown`` handler has a pattern."""
+        patterns = {f"{prefix}.**".lstrip("."): route for prefix, route in self._unknown_routes.items()}
+        return {
+            name
+            for name, route in (self._routes | patterns).items()
+            if any(method is not None and method.entry.owner == plugin for method in (route.puller, route.pusher))
+        }
+
+    def unknown(self) -> ILocalProvider | None:
+        """Return the provider for unknown names, or None if there are no ``@unknown`` handlers."""
+        return UnknownRoutes(self) if self._unknown_routes else None
+
+    def unknown_method(self, name: str, kind: str) -> Method | None:
+        """Return the ``@unknown`` method whose prefix is the longest match for ``name``.
+
+        ``kind`` is "puller" for a call and "pusher" for a push.
+        """
+        prefix = name
+        while prefix:
+            prefix = prefix.rpartition(".")[0]
+            route = self._unknown_routes.get(prefix)
+            method: Method | None = None if route is None else getattr(route, kind)
+            if method is not None:
+                return method
+        return None
+
+    def is_streaming(self, name: str) -> bool:
+        """Return whether calls to ``name`` are answered by an asynchronous generator."""
+        route = self._routes.get(name)
+        method = (route and route.puller) or self.unknown_method(name, "puller")
+        return method is not None and method.stream
+
+    @property
+    def running(self) -> int:
+        """The number of handlers that have started and are waiting for an asynchronous result."""
+        return sum(len(limit.running) for limit in self._limits)
+
+    def stop(self, *, keep_built_in: bool = False) -> None:
+        """Cancel running handlers. Their callers receive an error saying that the node is stopping.
+
+        Args:
+            keep_built_in: Still accept new calls to the ``$`` procedures, until this is called again without it.
+        """
+        self._stopping = True
+        self._keeps_built_in = keep_built_in
+        for limit in self._limits:
+            limit.cancel_all()
+
+    # --- calling --------------------------------------------------------------------------------------------------
+
+    def pull(self, method: Method, session: Session, message: Message, answer: IResponder) -> None:
+        """Handle a call with ``method``, and send its result or error as the response. Never raises."""
+        context = self._new_context(method, session)
+        if method.start_gate is not None and _must_wait(method.start_gate, session):
+            self._hold_call(method.start_gate, method, session, message, answer, context)
+        else:
+            self._pull(method, session, message, answer, context)
+
+    def push(self, method: Method, session: Session, message: Message) -> None:
+        """Handle a push with ``method``. Raises ``RelayError`` if it fails before it first suspends."""
+        context = self._new_context(method, session)
+        if method.start_gate is not None and _must_wait(method.start_gate, session):
+            self._hold_push(method.start_gate, method, session, message, context)
+            return
+        try:
+            self._push(method, session, message, context)
+        except HANDLER_EXCEPTIONS as error:
+            raise self._error_for_caller(method, error, context) from error
+
+    def build_fast_handler(self, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
+        """Build a fast-path function that calls ``method`` with just a body and a codec.
+
+        The method must not take a ``Context``. See ``IDirectProvider.direct``.
+        """
+        # Bound once, to save attribute lookups on every call.
+        label = method.label
+        function = method.function
+        decode_and_call = method.arguments.call
+        takes_raw_body = method.arguments.bare
+        limit = method.limit
+        new_context = method.entry.base_context.copy  # Neither hooks nor traces apply on the fast path.
+        calls = self.calls
+        timer = self._timer
+        ticks = timer.fast_clock
+        seconds = timer.seconds
+        slow_s = timer.slow_s
+
+        def direct(body: bytes, codec: int) -> object:
+            if self._stopping or limit.is_full:
+                return partial(self._pull_body, method, body, codec)
+            started_at = ticks()
+            calls[label] += 1
+            context = new_context()
+            try:
+                if takes_raw_body:
+                    result = context.run(function, body)
+                else:
+                    result = context.run(decode_and_call, function, body, codec, None)
+            except HANDLER_EXCEPTIONS as error:
+                timer.record_duration(label, ticks() - started_at)
+                return partial(_fail, self._report_and_convert(method, error, context))
+
+            elapsed_s = ticks() - started_at
+            # Fast path. CallTimer.record_duration is inlined here because the extra call costs 60 ns.
+            if type(result) is bytes and len(result) <= bytes_max and elapsed_s < slow_s:
+                seconds[label] += elapsed_s
+                return result
+            return partial(self._reply_when_ready, method, result, codec, context, timer.now() - elapsed_s)
+
+        return direct
+
+    def _pull_body(self, method: Method, body: bytes, codec: int, session: Session, answer: IResponder) -> None:
+        self.pull(method, session, Message(kinds.PULL, method.label, body, codec), answer)
+
+    def _new_context(self, method: Method, session: Session) -> contextvars.Context:
+        """Return the context for a handler, with the variables that hooks have set for its message."""
+        message = None if self.host.message is None else self.host.message_of(session)
+        return method.entry.new_context(None if message is None else message.variables)
+
+    def _hold_call(
+        self,
+        gate: StartGate,
+        method: Method,
+        session: Session,
+        message: Message,
+        answer: IResponder,
+        context: contextvars.Context,
+    ) -> None:
+        """Handle a call once the plugin has started, or else fail it."""
+        try:
+            self._admit(method, session)
+        except RelayError as error:
+            answer.fail(error)
+            return
+        held = gate.wait()
+        method.limit.add(held, method.label)
+        answer.on_cancel = held.cancel
+        held.addCallbacks(
+            lambda _: self._pull(method, session, message, answer, context), lambda _: answer.fail(gate.error())
+        )
+
+    def _hold_push(
+        self, gate: StartGate, method: Method, session: Session, message: Message, context: contextvars.Context
+    ) -> None:
+        """Handle a push once the plugin has started. It counts as accepted, so it does not time out."""
+        self._admit(method, session)
+        held = gate.wait(may_time_out=False)
+        method.limit.add(held, method.label)
+        held.addCallback(lambda _: self._push(method, session, message, context))
+        held.addErrback(self._handle_push_failure, method, context)
+
+    def _pull(
+        self, method: Method, session: Session, message: Message, answer: IResponder, context: contextvars.Context
+    ) -> None:
+        timer = self._timer
+        started_at = timer.now()
+        try:
+            ctx = self._begin_call(method, session, message)
+            result = context.run(method.arguments.call, method.function, message.body, message.codec, ctx)
+            # Fast path: the result is ready and needs no encoding.
+            if type(result) is bytes:
+                answer.reply(result, kinds.RAW)
+                timer.record_duration(method.label, timer.now() - started_at)
+                return
+        except HANDLER_EXCEPTIONS as error:
+            timer.record_duration(method.label, timer.now() - started_at)
+            answer.fail(self._report_and_convert(method, error, context))
+            return
+        self._reply_when_ready(method, result, message.codec, context, started_at, session, answer)
+
+    def _reply_when_ready(
+        self,
+        method: Method,
+        result: Any,
+        codec: int,
+        context: contextvars.Context,
+        started_at: float,
+        session: Session,
+        answer: IResponder,
+    ) -> None:
+        """Reply with ``result``, waiting for it first if it is asynchronous."""
+        timer = self._timer
+        try:
+            if method.stream:
+                generator = result
+                result = method.entry.begin(stream_replies(generator, session, answer, codec, self.clock), context)
+                if result is None:
+                    return
+                result.generator = generator
+            elif not hasattr(result, "__await__"):
+                send_reply(answer, result, codec)
+                return
+            else:
+                result = method.entry.begin(result, context)
+                if type(result) is not Invocation:
+                    send_reply(answer, result, codec)
+                    return
+        except HANDLER_EXCEPTIONS as error:
+            answer.fail(self._report_and_convert(method, error, context))
+            return
+        finally:
+            timer.record_duration(method.label, timer.now() - started_at)
+
+        method.limit.add(result, method.label, _caller_of(session))
+        answer.on_cancel = result.cancel
+        result.addBoth(self._reply_with_outcome, method, result, codec, answer)
+        if answer.done:
+            result.cancel()
+
+    def _reply_with_outcome(
+        self, outcome: Any, method: Method, invocation: Invocation, codec: int, answer: IResponder
+    ) -> None:
+        if isinstance(outcome, Failure):
+            if outcome.check(CancelledError) and invocation.was_cancelled:
+                # Only the caller and a stop cancel a handler. In the first case, the error is never delivered.
+                answer.fail(Cancelled() if answer.done else Unavailable("the node is stopping", outcome="unknown"))
+            else:
+                answer.fail(self._error_for_caller(method, outcome, invocation.context))
+        elif not method.stream:
+            try:
+                send_reply(answer, outcome, codec)
+            except HANDLER_EXCEPTIONS as error:  # A result that cannot be encoded is a bug in the handler.
+                answer.fail(self._report_and_convert(method, error, invocation.context))
+
+    def _push(self, method: Method, session: Session, message: Message, context: contextvars.Context) -> None:
+        ctx = self._begin_call(method, session, message)
+        arguments = (method.function, message.body, message.codec, ctx)
+        result = method.entry.invoke(method.arguments.call, *arguments, context=context)
+        if type(result) is Invocation:
+            method.limit.add(result, method.label, _caller_of(session))
+            result.addErrback(lambda failure: self._handle_push_failure(failure, method, result.context))
+
+    def _handle_push_failure(self, failure: Failure, method: Method, context: contextvars.Context) -> None:
+        """Keep a ``RelayError`` for operators. The push has been accepted, so its sender does not learn of it."""
+        if failure.check(RelayError) and not self._stopping:
+            method.entry.report(failure, context, failure_text="")
+
+    def _begin_call(self, method: Method, session: Session, message: Message) -> Context | None:
+        """Count the call, and return a ``Context`` if the method takes one. Raises ``RelayError`` to reject it."""
+        if self._stopping or method.limit.is_full:
+            self._admit(method, session)
+        if message.fields is not None:
+            try:
+                check_plain(message)
+            except RelayError as error:
+                keep_outcome(error)
+                raise
+        self.calls[method.label] += 1
+        return Context(self, session, message, method.label) if method.takes_context else None
+
+    def _admit(self, method: Method, session: Session) -> None:
+        """Raise ``Unavailable`` if the node is stopping, or if too many such calls are running."""
+        if self._stopping and not (self._keeps_built_in and method.label.startswith("$")):
+            error = Unavailable("the node is stopping")
+        elif method.limit.admits(_caller_of(session)):
+            return
+        else:
+            error = Unavailable(method.limit.description)
+        keep_outcome(error)
+        raise error
+
+    # --- errors -------------------------------------------------------------------------------------------------------
+
+    def _is_expected(self, error: BaseException) -> bool:
+        return isinstance(error, RelayError) or (self._stopping and isinstance(error, CancelledError))
+
+    def _report_and_convert(self, method: Method, error: BaseException, context: contextvars.Context) -> RelayError:
+        """Report an exception that the method's entry has not seen, and return the error to send to the caller."""
+        method.entry.report_if_unexpected(error, context)
+        return self._error_for_caller(method, error, context)
+
+    def _error_for_caller(
+        self, method: Method, error: BaseException | Failure, context: contextvars.Context
+    ) -> RelayError:
+        exception = error.value if isinstance(error, Failure) else error
+        if isinstance(exception, RelayError):
+            if has_invalid_data(exception):
+                text = f"encoding the error's data from the handler {method.label} failed"
+                method.entry.report(error, context, failure_text=text)
+            return for_caller(exception, method.label)
+        if self._stopping and isinstance(exception, CancelledError):
+            return Unavailable("the node is stopping", outcome="unknown")
+        return InternalError("the handler failed")
+
+
+def _name_of(plugin: object) -> str:
+    return getattr(plugin, "name", type(plugin).__name__)
+
+
+def _caller_of(session: Session) -> Hashable:
+    """Return the key under which a session's running calls are counted."""
+    # Each call from another worker has a stand-in of its own, so those are counted by user.
+    return (session.identity.realm, session.identity.user) if session.id == FORWARDED_CALLER_ID else session.id
+
+
+def _must_wait(gate: StartGate, session: Session) -> bool:
+    # An in-process client may be calling from the ``start`` of this plugin, or of one that starts before it.
+    return not gate.is_open and not session.is_in_process
+
+
+def _fail(error: RelayError, session: Session, answer: IResponder) -> None:
+    answer.fail(error)

@@ -1,0 +1,112 @@
+"""Presents the handlers to the core, as the providers of their names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from zope.interface import implementer
+
+from relay.app.arguments import ArgumentDecoder
+from relay.app.context import Context
+from relay.app.routing import RouteSpec
+from relay.errors import NoProvider
+from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
+from relay.wire import kinds
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.app.application import Application
+    from relay.core.sessions.session import Session
+    from relay.hosting.entry import Entry
+    from relay.hosting.limits import RunningLimit
+    from relay.hosting.start_gate import StartGate
+
+
+class Method:
+    """A handler method together with the decoder for its arguments.
+
+    The ``Application`` that registers it sets ``entry``, ``limit`` and ``start_gate``.
+    """
+
+    __slots__ = ("arguments", "entry", "function", "label", "limit", "start_gate", "stream", "takes_context", "where")
+
+    entry: Entry
+    limit: RunningLimit
+
+    def __init__(self, found: RouteSpec, built_in: bool = False) -> None:
+        self.start_gate: StartGate | None = None
+        self.label = found.names[0] or "**"
+        self.where = found.where
+        self.function = found.function
+        self.stream = found.stream
+        self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in)
+        self.takes_context = bool(self.arguments.context)
+
+
+@implementer(IDirectProvider)
+class Route:
+    """The handlers for one name: a method for calls and one for pushes. Either may be missing."""
+
+    __slots__ = ("_application", "_name", "puller", "pusher")
+
+    def __init__(self, application: Application, name: str) -> None:
+        self._application = application
+        self._name = name
+        self.puller: Method | None = None
+        self.pusher: Method | None = None
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        method = self.puller or self._application.unknown_method(self._name, "puller")
+        if method is None:
+            answer.fail(NoProvider(f"{self._name} answers no calls", temporary=False))
+        else:
+            self._application.pull(method, session, message, answer)
+
+    def direct(self, bytes_max: int) -> Callable[[bytes, int], object] | None:
+        method = self.puller
+        if method is None or method.takes_context:
+            return None
+        handler = self._application.build_fast_handler(method, bytes_max)
+        gate = method.start_gate
+        if gate is None or gate.is_open:
+            return handler
+
+        def handle_once_started(body: bytes, codec: int) -> object:
+            if gate.is_open:
+                return handler(body, codec)
+            message = Message(kinds.PULL, self._name, body, codec)
+            return lambda session, answer: self.pull(session, message, answer)
+
+        return handle_once_started
+
+    def push(self, session: Session, message: Message) -> None:
+        method = self.pusher or self._application.unknown_method(self._name, "pusher")
+        if method is None:
+            raise NoProvider(f"{self._name} accepts no pushes", temporary=False)
+        self._application.push(method, session, message)
+
+
+@implementer(ILocalProvider)
+class UnknownRoutes:
+    """Dispatches names that have no provider to the ``@unknown`` handlers."""
+
+    __slots__ = ("_application",)
+
+    def __init__(self, application: Application) -> None:
+        self._application = application
+
+    def pull(self, session: Session, message: Message, answer: IResponder) -> None:
+        name = message.get(kinds.PROCEDURE, message.name)
+        method = self._application.unknown_method(name, "puller")
+        if method is None:
+            answer.fail(NoProvider(f"there is no procedure {name}"))
+        else:
+            self._application.pull(method, session, message, answer)
+
+    def push(self, session: Session, message: Message) -> None:
+        name = message.get(kinds.PROCEDURE, message.name)
+        method = self._application.unknown_method(name, "pusher")
+        if method is None:
+            raise NoProvider(f"there is no procedure {name}")
+        self._application.push(method, session, message)

@@ -1,0 +1,100 @@
+"""Counts running work against a limit, and reports a limit that has been reached."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Hashable, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from relay.interfaces.problems import Problem
+
+if TYPE_CHECKING:
+    from relay.hosting.host import Host
+
+REPORT_S: Final = 30.0
+"""How long a refusal counts as a problem. A limit that is reached in bursts must not go unnoticed between them."""
+
+log = Logger(namespace="relay.core.operations")
+
+
+class RunningLimit:
+    """The running work of one kind, such as the plugins' handlers, or the calls of one built-in procedure.
+
+    Args:
+        subject: Names the work, in the plural.
+        setting: The setting that changes the limit, or "" if there is none.
+        reserved: How much work each caller may have even when the limit has been reached. If this is not 0, no client
+            can lock out the others, and the total is still bounded by the number of callers.
+
+    Attributes:
+        is_full: Whether the limit has been reached.
+        running: The label of each piece of work, the oldest first.
+    """
+
+    def __init__(self, host: Host, subject: str, limit: int, setting: str = "", reserved: int = 0) -> None:
+        self.subject = subject
+        self.is_full = False
+        self.running: dict[Deferred[Any], str] = {}
+        self._clock = host.clock
+        self._limit = limit
+        self._setting = setting
+        self._reserved = reserved
+        self._count_by_caller: Counter[Hashable] = Counter()
+        self._refused_at = -math.inf
+        self._cause = ""
+        host.limits.add(self)
+
+    @property
+    def description(self) -> str:
+        """Says that the limit has been reached, and which setting raises it."""
+        setting = f" ({self._setting})" if self._setting else ""
+        return f"{self._limit} {self.subject} are running, the limit{setting}"
+
+    def admits(self, caller: Hashable = None) -> bool:
+        """Return whether ``caller`` may start more work. A refusal is logged, and becomes a problem."""
+        if not self.is_full or self._count_by_caller[caller] < self._reserved:
+            return True
+        now = self._clock.seconds()
+        if now - self._refused_at >= REPORT_S / 2:
+            self._refused_at = now
+            self._cause = self._describe_cause()
+            log.warn("{cause}", cause=self._cause)
+        return False
+
+    def add(self, work: Deferred[Any], label: str, caller: Hashable = None) -> None:
+        """Count ``work`` until it fires."""
+        self.running[work] = label
+        self.is_full = len(self.running) >= self._limit
+        if self._reserved:
+            self._count_by_caller[caller] += 1
+        work.addBoth(self._remove, work, caller)
+
+    def cancel_all(self) -> None:
+        """Cancel the running work."""
+        for work in list(self.running):
+            work.cancel()
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a problem while the limit is reached, and for a while after it has caused a refusal."""
+        if self._clock.seconds() - self._refused_at < REPORT_S:
+            yield Problem("application", self._cause)
+        elif self.is_full:
+            yield Problem("application", self._describe_cause())
+
+    def _describe_cause(self) -> str:
+        [(label, count)] = Counter(self.running.values()).most_common(1)
+        culprit = "" if label in self.subject else f"; {count} of them are {label}"
+        return f"{self.description}, so more are refused{culprit}"
+
+    def _remove(self, outcome: object, work: Deferred[Any], caller: Hashable) -> object:
+        del self.running[work]
+        self.is_full = len(self.running) >= self._limit
+        if self._reserved:
+            self._count_by_caller[caller] -= 1
+            if not self._count_by_caller[caller]:
+                del self._count_by_caller[caller]
+        return outcome
