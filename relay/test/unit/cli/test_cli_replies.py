@@ -47,7 +47,7 @@ class ReplyCase(SynchronousTestCase):
         self.replies = client.replies
         self.requests = client.requests
 
-        def run_command(command, options, endless=False):
+        def run_command(command, options, endless=False, has_children=False):
             return self.successResultOf(command(client, options))
 
         self.patch(admin_run, "run_command", run_command)
