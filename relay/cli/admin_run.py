@@ -51,6 +51,7 @@ EMPTY_LIST_TEXT: Final = {
     "names": "no logger has been used yet",
     "parts": "no plugins or components",
     "restart": "nothing needs a restart",
+    "running": "nothing has been running for that long",
 }
 """The text to print for an empty list, by field name. For these fields, the default "no NAME" would be unclear."""
 
@@ -257,6 +258,8 @@ def _print_list(name: str, items: list[Any]) -> None:
         print("\n\n".join(map(_describe_part, items)))
     elif name == "errors" and "traceback" in items[0]:
         print("\n\n".join(map(_describe_error, items)))
+    elif name == "running" and "stack" in items[0]:
+        print("\n\n".join(map(_describe_work, items)))
     elif isinstance(items[0], dict):
         if name == "sessions" and sys.stdout.isatty():
             items = narrow_sessions(items, shutil.get_terminal_size().columns)
@@ -294,6 +297,13 @@ def _describe_error(error: Row) -> str:
     lines = (error["traceback"] or error["message"]).splitlines()
     heading = f"{_format_value('at_ms', error['at_ms'])}  {_format_value('name', title)}"
     return "\n".join([heading, *(f"  {_format_value('line', line)}" for line in lines)])
+
+
+def _describe_work(work: Row) -> str:
+    state = ", cancelled" if work["cancelled"] else ""
+    title = f"{work['name']}  {work['kind']} {work['source']}{_describe_place(work)}{state}"
+    heading = f"since {_format_value('started_at_ms', work['started_at_ms'])}  {_format_value('name', title)}"
+    return "\n".join([heading, *(f"  {_format_value('line', line)}" for line in work["stack"].splitlines())])
 
 
 def _describe_place(row: Row) -> str:

@@ -131,7 +131,9 @@ class AdminService(NodeService):
         UserOperations(dispatcher, hub, core.router, core.sessions.memberships)
         ProcedureOperations(dispatcher, hub, core.application.plugin_by_procedure)
         view = ApplicationView(node)
-        ApplicationOperations(dispatcher, hub.clock, view.describe_parts, core.errors, core.prefix, view.worker)
+        ApplicationOperations(
+            dispatcher, hub.clock, view.describe_parts, core.errors, core.host.running, core.prefix, view.worker
+        )
         ChannelFollower(dispatcher, hub, node[InProcessService])
         RoomOperations(dispatcher, hub, _room_manager(node))
         WebhookOperations(dispatcher, node[WebhookService])

@@ -8,6 +8,7 @@ from typing import Any, Final
 from relay.admin.schema.application import InstanceShown, PartShown, TaskShown
 from relay.app.tasks import singletons_of
 from relay.hooks import HOOKS
+from relay.hosting.error_log import ErrorKind
 from relay.node.core import CoreService
 from relay.node.in_process.service import NO_PLUGIN, InProcessService
 from relay.node.service import NodeServices
@@ -29,12 +30,18 @@ class ApplicationView:
         self.worker = str(node.process.number) if node.process.count > 1 else ""
 
     def describe_parts(self) -> Iterator[PartShown]:
-        """Yield the plugins and components, and one more part for the clients that the embedding program has opened."""
+        """Yield the plugins, the components and the room classes that have errors.
+
+        One more part stands for the clients that the embedding program has opened.
+        """
         registered = self._node[InProcessService].procedures_by_owner()
         for plugin in self._core.plugins:
             yield self._describe_plugin(plugin, registered.get(plugin.name, set()))
         if self._node.config.components:
             yield from self._describe_components()
+        rooms = {error.owner for error in self._core.errors if error.kind == ErrorKind.ROOM}
+        for name in sorted(rooms):
+            yield PartShown(name=name, kind="room", instances=self._here("running"))
         if NO_PLUGIN in registered or self._core.errors.total(NO_PLUGIN):
             procedures = tuple(registered.get(NO_PLUGIN, ()))
             yield PartShown(name=NO_PLUGIN, kind="other", procedures=procedures, instances=self._here("running"))

@@ -1,7 +1,7 @@
-/** The Application page: the plugins and components, where they run, and their recent errors. */
+/** The Application page: the plugins and components, where they run, their long-running work and their recent errors. */
 
 /**
- * @import {ErrorShown, PartShown, TaskShown} from "./operations.js"
+ * @import {ErrorShown, PartShown, TaskShown, WorkPage, WorkShown} from "./operations.js"
  * @import {Child} from "./dom.js"
  */
 
@@ -17,7 +17,7 @@ const PAGE = 20;
 const NAMES_UNFOLDED_MAX = 8;
 
 /** @type {Record<string, string>} */
-const KINDS = { component: "Autobahn component", other: "in-process clients that no plugin has opened" };
+const KINDS = { component: "Autobahn component", room: "class of game rooms", other: "in-process clients that no plugin has opened" };
 /** @type {Record<string, string>} */
 const SOURCES = { handler: "handler of ", hook: "hook ", consumer: "consumer of ", task: "task " };
 /** @type {Record<string, string>} */
@@ -65,8 +65,10 @@ function procedureLinks(names) {
 export class Application extends Polled {
   #parts = h("div", { class: "parts" });
   #errors = h("section", { class: "card errors" });
+  #running = h("section", { class: "card running", hidden: true });
   #partPager = new Pager(() => void this.read());
   #errorPager = new Pager(() => void this.read());
+  #runningPager = new Pager(() => void this.read());
   /** Whether the API counts each worker as a node, as it does on a single node. @type {boolean | undefined} */
   #areNodesWorkers;
 
@@ -75,24 +77,26 @@ export class Application extends Polled {
     super("Application", REFRESH_MS);
     this.state = state;
     this.name = state.get("name") ?? "";
-    this.content = h("div", { class: "application", hidden: true }, this.#parts, this.#errors);
+    this.content = h("div", { class: "application", hidden: true }, this.#parts, this.#errors, this.#running);
     this.element.append(this.content);
     void this.read();
   }
 
   async load() {
-    const cursors = [this.#partPager.after, this.#errorPager.after];
-    const [parts, errors] = await Promise.all([
+    const pagers = [this.#partPager, this.#errorPager, this.#runningPager];
+    const cursors = pagers.map((pager) => pager.after);
+    const [parts, errors, work] = await Promise.all([
       ask("application.list", { limit: PAGE, after: cursors[0] }),
       ask("application.errors", { name: this.name, tracebacks: may("admin"), limit: PAGE, after: cursors[1] }),
+      may("admin") ? ask("application.running", { name: this.name, limit: PAGE, after: cursors[2] }) : null,
     ]).catch((error) => {
       throw error.status === 403 ? new Problem("The application serves all realms, so an API key for one realm cannot see it.", 403) : error;
     });
     this.#areNodesWorkers ??= (await ask("cluster.show", {})).by === "workers";
     await loadNames();
-    if (this.closed || cursors[0] !== this.#partPager.after || cursors[1] !== this.#errorPager.after) return;
+    if (this.closed || pagers.some((pager, index) => pager.after !== cursors[index])) return;
 
-    const isEmpty = !parts.parts.length && !cursors[0];
+    const isEmpty = !parts.parts.length && !cursors[0] && !work?.running.length;
     const summary = isEmpty ? ["No plugins or components are loaded. ", settingsLink("handlers")] : ["Plugins and components, and their recent errors"];
     update(this.under, ...summary, answered(parts));
     this.content.hidden = isEmpty;
@@ -104,6 +108,33 @@ export class Application extends Polled {
       errors.errors.length > 0 && !may("admin") && h("p", { class: "about" }, "Tracebacks require an API key with the role admin."),
       h("p", { class: "about" }, "A process keeps its errors only until it stops. The log has the older ones."),
       this.#errorPager.buttons(errors.next),
+    );
+    this.#running.hidden = !work;
+    if (work) this.#showRunning(work);
+  }
+
+  /** @param {WorkPage} work */
+  #showRunning({ running, next }) {
+    update(
+      this.#running,
+      h("h2", {}, "Running for long"),
+      running.length ? h("ol", { class: "said" }, ...running.map((item) => this.#workItem(item))) : h("p", { class: "about" }, "Nothing has been running for more than a few seconds."),
+      this.#runningPager.buttons(next),
+    );
+  }
+
+  /** @param {WorkShown} work */
+  #workItem(work) {
+    const source = work.kind === "start" ? ["start-up"] : [SOURCES[work.kind] ?? "", named(work.source)];
+    const where = work.node || work.worker ? ` · ${this.#where([work])}` : "";
+    const stack = h("pre", { class: "value code", tabindex: 0 }, work.stack);
+    return h(
+      "li",
+      { "data-id": work.id },
+      h("p", {}, h("strong", {}, named(work.name)), " · ", ...source),
+      work.cancelled && h("p", { class: "warn" }, "It has been cancelled, but has not ended."),
+      h("small", {}, "started ", since(work.started_at_ms), work.threads > 0 && ` · ${several(work.threads, "thread")}`, where),
+      work.stack && h("details", {}, h("summary", {}, "Where it waits"), stack),
     );
   }
 

@@ -1,4 +1,4 @@
-"""Admin operations that show the plugins and components, and their recent errors."""
+"""Admin operations that show the plugins and components, their running work, and their recent errors."""
 
 from __future__ import annotations
 
@@ -17,18 +17,24 @@ from relay.admin.schema.application import (
     ErrorShown,
     ListApplication,
     ListErrors,
+    ListRunning,
     PartShown,
+    WorkPage,
+    WorkShown,
 )
 from relay.core.authorization import is_allowed
-from relay.hosting.error_log import ErrorEntry, ErrorLog
+from relay.hosting.error_log import TRACEBACK_CHARS_MAX, ErrorEntry, ErrorLog
+from relay.hosting.invocation import Invocation
+from relay.hosting.stacks import describe_wait
 
 
 class ApplicationOperations:
-    """Handles the ``application.*`` operations. The application serves all realms, so a tenant may use neither.
+    """Handles the ``application.*`` operations. The application serves all realms, so a tenant may use none.
 
     Args:
         describe_parts: Returns this process's plugins and components, without their errors.
-        process_id: Makes the IDs of errors unique among all processes.
+        running: The application's running work. It is read anew for each request.
+        process_id: Makes the IDs of errors and of work unique among all processes.
         worker: The number of this worker, or "" if the node has none.
     """
 
@@ -38,16 +44,19 @@ class ApplicationOperations:
         clock: IReactorTime,
         describe_parts: Callable[[], Iterable[PartShown]],
         errors: ErrorLog,
+        running: Iterable[Invocation],
         process_id: str,
         worker: str,
     ) -> None:
         self._clock = clock
         self._describe_parts = describe_parts
         self._errors = errors
+        self._running = running
         self._process_id = process_id
         self._worker = worker
         dispatcher.register(schema.LIST_APPLICATION, self._list_parts)
         dispatcher.register(schema.LIST_ERRORS, self._list_errors)
+        dispatcher.register(schema.LIST_RUNNING, self._list_running)
 
     async def _list_parts(self, request: ListApplication, caller: Caller) -> ApplicationPage:
         caller.require_node_wide()
@@ -88,5 +97,30 @@ class ApplicationOperations:
             first_at_ms=int(entry.first_at * 1000),
             at_ms=int(entry.last_at * 1000),
             traceback=entry.traceback if with_traceback else "",
+            worker=self._worker,
+        )
+
+    async def _list_running(self, request: ListRunning, caller: Caller) -> WorkPage:
+        caller.require_node_wide()
+        started_by = self._clock.seconds() - request.longer_than_s
+        invocations = {
+            f"{int(invocation.started_at * 1000):013}-{self._process_id}-{id(invocation):x}": invocation
+            for invocation in self._running
+            if invocation.started_at <= started_by and request.name in ("", invocation.entry.owner)
+        }
+        ids, next_cursor = await select_page(self._clock, invocations, lambda _: True, request.after, request.limit)
+        return WorkPage(running=tuple(self._describe_work(id_, invocations[id_]) for id_ in ids), next=next_cursor)
+
+    def _describe_work(self, id_: str, invocation: Invocation) -> WorkShown:
+        entry = invocation.entry
+        return WorkShown(
+            id=id_,
+            name=entry.owner,
+            kind=entry.kind.value,
+            source=self._errors.clean(entry.source),
+            started_at_ms=int(invocation.started_at * 1000),
+            cancelled=invocation.was_cancelled,
+            threads=len(invocation.threads),
+            stack=self._errors.clean(describe_wait(invocation), TRACEBACK_CHARS_MAX),
             worker=self._worker,
         )

@@ -1,4 +1,4 @@
-"""Schema of the ``application.*`` operations, which show the plugins and components, and their errors."""
+"""Schema of the ``application.*`` operations, which show the plugins and components, their work and errors."""
 
 from __future__ import annotations
 
@@ -23,6 +23,10 @@ from relay.admin.schema.base import (
 PROCEDURES_MAX: Final = 1000
 """The number of procedures that are listed for one plugin or component."""
 
+LONG_S: Final = 5.0
+"""By default, work is listed once it has been running for this long."""
+
+_KINDS: Final = "start, handler, hook, consumer, callback, task, component or room"
 _WORKER: Final = field(20, "the worker, counted from 0; empty on a node without workers")
 
 
@@ -57,7 +61,7 @@ class PartShown(Reply, frozen=True, kw_only=True):
     """A plugin or a component."""
 
     name: Annotated[str, field(1, "a plugin's name, or a component's class")]
-    kind: Annotated[str, field(2, "plugin, component, or other for in-process clients that belong to neither")]
+    kind: Annotated[str, field(2, "plugin, component, room, or other for in-process clients that belong to none")]
     code: Annotated[str, field(3, "its class, as module:name")] = ""
     procedures: Annotated[tuple[str, ...], field(4, "the names for which it handles calls or pushes", "all")] = ()
     hooks: Annotated[tuple[str, ...], field(5, "the hooks that it defines", "all")] = ()
@@ -105,7 +109,7 @@ class ErrorShown(Reply, frozen=True, kw_only=True):
 
     id: Annotated[str, field(1, "identifies the entry")]
     name: Annotated[str, field(2, "the plugin or component")]
-    kind: Annotated[str, field(3, "start, handler, hook, consumer, callback, task or component")]
+    kind: Annotated[str, field(3, _KINDS)]
     source: Annotated[str, field(4, "the procedure, hook, queue or task that failed")]
     message: Annotated[str, field(5, "the exception's type and message")]
     count: Annotated[int, field(6, "how often it has occurred")]
@@ -120,6 +124,38 @@ class ErrorPage(FromNodes, frozen=True, kw_only=True):
     """A page of errors. Each process remembers the last 50 different ones of each plugin or component."""
 
     errors: Annotated[tuple[ErrorShown, ...], field(1, "the most recent first", "all")]
+    next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
+
+
+class ListRunning(Request, frozen=True, kw_only=True):
+    """Request for a page of the application's work that has been running for long."""
+
+    name: Annotated[str, field(1, "only that of this plugin or component; empty: all")] = ""
+    longer_than_s: Annotated[float, field(2, "only what has been running for at least this long", ge=0)] = LONG_S
+    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    after: Annotated[str, field(4, "continue after the previous page: its `next`")] = ""
+    node: Annotated[str, NODE_FILTER_FIELD] = ""
+
+
+class WorkShown(Reply, frozen=True, kw_only=True):
+    """A call of the application's code that is waiting, or whose threads are still running."""
+
+    id: Annotated[str, field(1, "identifies the call while it runs, and sorts by its age")]
+    name: Annotated[str, field(2, "the plugin or component")]
+    kind: Annotated[str, field(3, _KINDS)]
+    source: Annotated[str, field(4, "the procedure, hook, queue or task")]
+    started_at_ms: Annotated[int, field(5, "when it first waited or started a thread, Unix time in ms")]
+    cancelled: Annotated[bool, field(6, "whether it has been cancelled, and has not ended yet")] = False
+    threads: Annotated[int, field(7, "how many functions it has given to threads that have not returned")] = 0
+    stack: Annotated[str, field(8, "where it and its threads are waiting, the innermost call last")] = ""
+    worker: Annotated[str, _WORKER] = ""
+    node: Annotated[str, NODE] = ""
+
+
+class WorkPage(FromNodes, frozen=True, kw_only=True):
+    """A page of running work."""
+
+    running: Annotated[tuple[WorkShown, ...], field(1, "the oldest first", "all")]
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
 
 
@@ -142,4 +178,14 @@ LIST_ERRORS: Final = Operation(
     is_idempotent=True,
     nodes="all",
     pages=Pages(rows_field="errors", rank_columns={"": "at_ms"}),
+)
+LIST_RUNNING: Final = Operation(
+    name="application.running",
+    about="List the handlers, hooks, jobs and tasks that have been running for long, and where they are waiting.",
+    request=ListRunning,
+    reply=WorkPage,
+    permission="admin",
+    is_idempotent=True,
+    nodes="all",
+    pages=Pages(rows_field="running"),
 )

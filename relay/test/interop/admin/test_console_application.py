@@ -67,7 +67,7 @@ class ApplicationPageTests(ConsoleCase):
         client.ask(kind="pull", name="orders.place", body=MARKUP)
         self.wait_for(".errors .reason", f"ValueError: {MARKUP} is sold out")
 
-    def test_admin_sees_where_a_plugin_runs_and_its_traceback(self):
+    def test_admin_sees_where_a_plugin_runs_and_waits_and_its_traceback(self):
         self.start("application", workers=2)
         self.wait_for(".parts", "running on this node, workers 0, 1")
         self.wait_for(".parts", "restock running on this node, worker 0")
@@ -75,6 +75,10 @@ class ApplicationPageTests(ConsoleCase):
         self.tab.one(".errors summary").click()
         self.assertIn("in place", self.tab.one(".errors pre").text)
         self.assertEqual(self.tab.texts("main img"), [])
+
+        self.wait_for(".running", "shop · task restock")
+        self.tab.one(".running summary").click()
+        self.assertIn("await Deferred()", self.tab.one(".running pre").text)
         self.assert_accessible()
 
     def test_overview_links_to_an_error_without_calling_it_a_problem(self):

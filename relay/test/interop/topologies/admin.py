@@ -211,6 +211,13 @@ async def bridges_and_ended_problems_cover_all_nodes(fleet):
 
 
 @behaviour("admin api")
+async def running_work_is_gathered_from_all_nodes(fleet):
+    node_count = len((await fleet.a.api("cluster.show"))["nodes"]) or 1
+    reply = await fleet.b.api("application.running", longer_than_s=0)
+    assert_equal((reply["answered"], reply["missing"]), (node_count, []))
+
+
+@behaviour("admin api")
 async def plugins_and_their_errors_are_listed_anywhere(fleet):
     for endpoint in (fleet.b, fleet.c):
         await endpoint.client(f"unlucky-{new_user()}")

@@ -576,6 +576,7 @@ ROLES = {
         room.reload queue.cancel queue.run retained.delete
     """,
     "admin": """
+        application.running
         token.issue cluster.transfer cluster.add cluster.promote cluster.remove node.reload listener.start listener.stop
         logger.set logger.reset drain.start drain.cancel proxy.set proxy.add proxy.drain proxy.remove proxy.rollback
         kv.groups kv.list kv.show kv.leases kv.elections kv.documents kv.document kv.save
