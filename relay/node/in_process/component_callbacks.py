@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import Context, copy_context
-from functools import wraps
+from functools import partial, wraps
 from typing import Any, Final
 
 from autobahn.wamp import message as wamp
 from autobahn.wamp.exception import ApplicationError
-from twisted.internet.defer import CancelledError
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.python.failure import Failure
 
 from relay.hosting.asyncio_choice import chosen_loop
@@ -43,6 +43,7 @@ class ComponentCallbacks:
         """Replace the instance's lifecycle methods, and follow its errors."""
         for method in LIFECYCLE_METHODS:
             setattr(instance, method, self._wrap(getattr(instance, method), self._create_entry(method)))
+        instance.onConnect = partial(self._connect, instance.onConnect)
         self._handle_user_error = instance.onUserError  # The component may have overridden it.
         instance.onUserError = self._report_user_error
 
@@ -93,6 +94,10 @@ class ComponentCallbacks:
             return result
 
         return invoke
+
+    def _connect(self, on_connect: Callable[[], object]) -> Deferred[Any]:
+        """Call ``onConnect``, which is the one callback whose failure Autobahn does not handle."""
+        return maybeDeferred(on_connect).addErrback(self._report_user_error, "While firing onConnect")
 
     def _remember_context(self, failure: Failure, invocation: Invocation) -> Failure:
         self._failed_context = invocation.context

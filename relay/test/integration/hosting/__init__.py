@@ -1,0 +1,1 @@
+"""Tests of the node as a host for the application's code."""
