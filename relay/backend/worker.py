@@ -6,6 +6,7 @@ An asyncio client in the calling thread receives the jobs and renews their lease
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import signal
 import sys
@@ -183,11 +184,18 @@ class Worker:
 
             outcome: Future[None] = Future()
             outcome.set_running_or_notify_cancel()
+            context = contextvars.copy_context()
+            run = partial(context.run, _run_job, handler, job, outcome)
             # Unlike an executor's threads, a daemon thread cannot keep the process alive after shutdown_s.
-            threading.Thread(target=_run_job, args=(handler, job, outcome), name=delivery.queue, daemon=True).start()
+            threading.Thread(target=run, name=delivery.queue, daemon=True).start()
             self._running_count += 1
             try:
                 await asyncio.wrap_future(outcome)
+            except RuntimeError:
+                # The client logs the failure in this task, which is the job's own. A tracker reads the variables then.
+                for variable, value in context.items():
+                    variable.set(value)
+                raise
             finally:
                 self._running_count -= 1
 

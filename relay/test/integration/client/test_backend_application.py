@@ -2,8 +2,10 @@
 
 import asyncio
 import atexit
+import contextvars
 import functools
 import json
+import logging
 import queue
 import threading
 import time
@@ -25,6 +27,7 @@ LEASE_S = 1
 PLAIN_KEY = "relay_" + "p" * 43
 LOGOUT_KEY = "relay_" + "l" * 43
 EVENTS = queue.Queue()
+TENANT = contextvars.ContextVar("tenant", default="nobody")
 
 
 class WebhookHandler(BaseHTTPRequestHandler):
@@ -100,6 +103,29 @@ class WorkerTests(SynchronousTestCase):
             self.start_worker(exit_once)
             self.backend.enqueue(self.queue, "work")
             self.assertEqual(self.next_job(), ("work", 2))
+
+    def test_variable_does_not_pass_to_a_later_job(self):
+        def handle(job):
+            self.jobs.put(TENANT.get())
+            TENANT.set(job.value)
+
+        self.start_worker(handle)
+        for user in ("ann", "bob"):
+            self.backend.enqueue(self.queue, user)
+            self.assertEqual(self.jobs.get(timeout=WAIT_S), "nobody")
+
+    def test_exception_is_logged_inside_its_context(self):
+        def fail_once(job):
+            TENANT.set(job.value)
+            if job.deliveries == 1:
+                raise LookupError("out of stock")
+
+        tracker = logging.Handler(logging.ERROR)
+        tracker.emit = lambda record: self.jobs.put((repr(record.exc_info[1].__cause__), TENANT.get()))
+        self.patch(logging.root, "handlers", [tracker])
+        self.start_worker(fail_once)
+        self.backend.enqueue(self.queue, "ann")
+        self.assertEqual(self.jobs.get(timeout=WAIT_S), ("LookupError('out of stock')", "ann"))
 
     def test_stopping_worker_renews_and_finishes_only_its_running_job(self):
         worker, running = self.start_worker(self.block)

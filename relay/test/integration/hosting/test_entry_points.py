@@ -53,6 +53,7 @@ EXEMPT = {
     "save": "It is called as created is, and needs a second node.",
     "restore": "It is called as created is, and needs a second node.",
     "routes": "Like imports and constructors, it runs once in the base context, and its exception stops the node.",
+    "Worker": "It runs in a process of its own. test_backend_application has the same tests for it.",
     "protocols": "A custom protocol's parser runs for each byte, and is no invocation.",
 }
 """The places where relay calls the application that are not tested here, each with the reason."""
