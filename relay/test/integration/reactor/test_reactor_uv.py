@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 import weakref
+from contextvars import ContextVar
 from typing import Any
 
 from twisted.internet.error import ConnectionAborted, ConnectionDone, ConnectionLost
@@ -29,6 +30,21 @@ from relay.test.support.fixtures.reactor import Echo, HalfCloseRecorder, Paused,
 
 MIB = 1024 * 1024
 INTERFACES: tuple[Any, ...] = (ITCPTransport, ITLSTransport, ISystemHandle, ILoggingContext, IConsumer, IPushProducer)
+
+
+class ContextTests(ReactorTestCase):
+    def test_scheduled_call_does_not_inherit_the_variables_of_other_code(self) -> None:
+        tenant = ContextVar("tenant", default="nobody")
+        seen = []
+
+        async def body() -> None:
+            tenant.set("ann")
+            self.reactor.callInNextTurn(lambda: seen.append(tenant.get()))
+            self.reactor.callLater(0, lambda: seen.append(tenant.get()))
+            await self.later(0.01)
+
+        self.drive(body)
+        self.assertEqual(seen, ["nobody", "nobody"])
 
 
 class StreamTests(ReactorTestCase):

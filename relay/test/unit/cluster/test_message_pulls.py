@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
 
-from relay import errors
+from relay import app, errors
+from relay.config import Handlers
 from relay.config.auth import Permit
 from relay.core.permissions import permissions_for
 from relay.test.support.clusters.message_cases import CallTestCase
@@ -105,6 +107,29 @@ class ProcedureTests(CallTestCase):
         self.all.settle()
         self.assertEqual(self.ann.reply_to(seq).body, b"unknown")
         self.assert_no_pending_calls()
+
+    def test_handler_for_unknown_names_gets_the_variables_of_the_hook_after_that_detour(self):
+        tenant = ContextVar("tenant", default=b"nobody")
+
+        @app.route("")
+        class Fallback:
+            @app.unknown
+            def anything(self) -> bytes:
+                return tenant.get()
+
+        def before_message(session, message):
+            tenant.set(message.body)
+
+        provider = self.provider(2)
+        core = self.ann.core
+        core.hooks.use([SimpleNamespace(name="shop", before_message=before_message)])
+        application = app.Application(core.node, Handlers(), core.clock, core.hub.metrics, core.hooks.host)
+        application.add(Fallback())
+        core.hub.fallback_provider = application.unknown()
+        provider.send(kinds.UNREGISTER, "add")
+        seqs = [self.ann.send(kinds.PULL, "add", body) for body in (b"acme", b"zenith")]
+        self.all.settle()
+        self.assertEqual([self.ann.reply_to(seq).body for seq in seqs], [b"acme", b"zenith"])
 
     def test_user_on_another_node_does_not_run_a_denied_procedure(self):
         provider = self.provider(2, user="shop")
