@@ -28,11 +28,12 @@ counted in the metrics under the label ``PLUGIN.HOOK``.
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, execute
+from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -124,24 +125,24 @@ class PluginHook:
 
     def call(self, shared: MessageContext | None, args: tuple[Any, ...]) -> Result | Deferred[Result]:
         """Call the hook in the context that it shares with the other hooks for a message, if there is one."""
+        entry = self._entry
         if not self.applies_to(args):
             return None
-        if not self._entry.owner:
-            shared = None  # relay's own hooks have no use for the application's variables.
-        context = self._context_for(shared)
+        if not entry.owner:
+            return self._invoke(None, None, args)
+
+        if shared is None:
+            context = entry.new_context()
+        elif shared.variables is None:
+            context = shared.variables = entry.new_context()
+        else:
+            context = shared.variables
+            context.run(CURRENT_WORK.set, entry)
+
         if self.start_gate is not None and not self.start_gate.is_open:
             self._leave_context(shared, context)
             return Deferred.fromCoroutine(self._call_once_started(self.start_gate, shared, context, args))
         return self._invoke(shared, context, args)
-
-    def _context_for(self, shared: MessageContext | None) -> Context:
-        if shared is None:
-            return self._entry.new_context()
-        if shared.variables is None:
-            shared.variables = self._entry.new_context()
-        else:
-            shared.variables.run(CURRENT_WORK.set, self._entry)
-        return shared.variables
 
     def _leave_context(self, shared: MessageContext | None, context: Context) -> None:
         """Give the message's other hooks a copy of the context, if this one goes on using it in the background."""
@@ -156,19 +157,36 @@ class PluginHook:
         return await result if isinstance(result, Deferred) else result
 
     def _invoke(
-        self, shared: MessageContext | None, context: Context, args: tuple[Any, ...]
+        self, shared: MessageContext | None, context: Context | None, args: tuple[Any, ...]
     ) -> Result | Deferred[Result]:
-        started_at = self._timer.now()
+        """Do what ``Entry.invoke`` does, inlined. relay's own hooks get a context only if they turn out to need one."""
+        timer = self._timer
+        entry = self._entry
+        started_at = timer.now()
         try:
-            result = self._entry.invoke(self._function, *args, context=context)
+            result = self._function(*args) if context is None else context.run(self._function, *args)
+            is_plain = result is None or isinstance(result, Message)
+            if not is_plain:
+                context = entry.new_context() if context is None else context
+                if inspect.isawaitable(result):
+                    result = entry.begin(result, context)
+                is_plain = result is None or isinstance(result, Message)
         except APPLICATION_EXCEPTIONS as error:
+            timer.record_duration(self.label, timer.now() - started_at)
+            context = entry.new_context() if context is None else context
+            entry.report_if_unexpected(error, context)
             raise self._error_for_client(error, context) from error
 
-        # Fast path: a plain hook.
-        if result is None or isinstance(result, Message):
-            return self._accept_result(result, context, started_at, args)
+        spent_s = timer.now() - started_at
+        timer.record_duration(self.label, spent_s)
+        if is_plain:
+            if timer.on_hook is not None:
+                timer.on_hook(self.label, args, result, spent_s)
+            return result  # type: ignore[no-any-return]  # ``cast`` would cost a call.
+
+        assert context is not None
         if not isinstance(result, Invocation):
-            return execute(self._accept_result, result, context, started_at, args)
+            return fail(self._refuse_result(result, context))
         self._leave_context(shared, context)
         return Deferred.fromCoroutine(self._await_result(result, shared, started_at, args))
 
@@ -192,17 +210,17 @@ class PluginHook:
 
         if shared is not None and self._is_awaited and self._entry.loop is not None:
             shared.variables = invocation.context  # A task works on a copy.
-        return self._accept_result(result, invocation.context, started_at, args)
-
-    def _accept_result(self, result: object, context: Context, started_at: float, args: tuple[Any, ...]) -> Result:
         if result is not None and not isinstance(result, Message):
-            error = TypeError(f"a hook must return a Message or None, not {type(result).__name__}")
-            self._entry.report(error, context)
-            raise self._error_for_client(error, context)
-        timer = self._timer
-        if timer.on_hook is not None:
-            timer.on_hook(self.label, args, result, timer.now() - started_at)
+            raise self._refuse_result(result, invocation.context)
+        if self._timer.on_hook is not None:
+            self._timer.on_hook(self.label, args, result, self._timer.now() - started_at)
         return result
+
+    def _refuse_result(self, result: object, context: Context) -> RelayError:
+        """Report a result that no hook may return, and return the error for the client."""
+        error = TypeError(f"a hook must return a Message or None, not {type(result).__name__}")
+        self._entry.report(error, context)
+        return self._error_for_client(error, context)
 
     def _error_for_client(self, error: BaseException, context: Context) -> RelayError:
         if not isinstance(error, RelayError):
