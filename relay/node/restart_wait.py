@@ -16,6 +16,7 @@ from twisted.logger import Logger
 from relay.core.sessions.call_drain import CallDrain
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
+from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
 from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.node.stop_deadline import ANNOUNCE_AFTER_S, work_time_s
@@ -48,7 +49,7 @@ class _Wait:
 
 
 class RestartWaitService(NodeService):
-    """Tracks the calls, jobs and tunnel streams that this process had when a restart was accepted."""
+    """Tracks the calls, jobs, tunnel streams and proxied requests that were running when a restart was accepted."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -65,7 +66,7 @@ class RestartWaitService(NodeService):
         while is_busy and node.running and not node.is_draining:
             if not is_announced and node.reactor.seconds() >= announce_at_s:
                 is_announced = True
-                log.info("restarting: serving clients until the running calls, jobs and tunnel streams have ended")
+                log.info("restarting: serving clients until the running work has ended")
             await deferLater(node.reactor, POLL_S)
             is_busy = self._is_busy() | await self._ask_others(BUSY_QUESTION)
 
@@ -100,15 +101,25 @@ class RestartWaitService(NodeService):
 
         tunnels = node[TunnelService].runtime
         if tunnels is not None and config.tunnels is not None:
-            streams = tunnels.open_streams()
-            wait = _Wait(
-                "open tunnel streams",
-                lambda: not streams.isdisjoint(tunnels.open_streams()),
-                now_s + min(config.tunnels.drain_s, limit_s),
-                lambda: tunnels.overdue_streams.update(streams),
+            deadline_s = now_s + min(config.tunnels.drain_s, limit_s)
+            self._wait_for_present("open tunnel streams", tunnels.open_streams, deadline_s, tunnels.overdue_streams)
+
+        runtime = node[ProxyService].runtime
+        if runtime is not None:
+            proxy = runtime.proxy
+            deadline_s = now_s + min(proxy.options.drain_s, limit_s)
+            self._wait_for_present(
+                "proxied requests", lambda: proxy.forwarded_requests, deadline_s, runtime.overdue_requests
             )
-            self._waits.append(wait)
         return self._is_busy()
+
+    def _wait_for_present(
+        self, subject: str, find_running: Callable[[], set[object]], deadline_s: float, overdue: set[object]
+    ) -> None:
+        """Wait for the items that are running now, and add them to ``overdue`` if they outlast ``deadline_s``."""
+        begun = set(find_running())
+        wait = _Wait(subject, lambda: not begun.isdisjoint(find_running()), deadline_s, lambda: overdue.update(begun))
+        self._waits.append(wait)
 
     def _is_busy(self) -> bool:
         now_s = self._node.reactor.seconds()

@@ -7,7 +7,7 @@ health state and connections. A backend that is removed is allowed to finish its
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
@@ -74,7 +74,8 @@ class Proxy:
         """Backends that have been removed but still have requests in flight."""
         self.watchers: list[Callable[[], None]] = []
         self.refused = 0
-        self.spliced = 0
+        self.forwarded_requests: set[object] = set()
+        """The requests that have a backend now, excluding upgraded connections."""
         self._create_connector = opener
         self._table_entries: list[RouteEntry] = []
         self._dynamic_entries: dict[tuple[str, str], RouteEntry] = {}
@@ -166,9 +167,9 @@ class Proxy:
             if backend.active_requests:
                 yield pool, backend
 
-    def in_flight(self) -> int:
-        """Return the number of requests in flight, excluding upgraded connections."""
-        return sum(backend.active_requests for _, backend in self.backends()) - self.spliced
+    def in_flight(self, ignored: Iterable[object] = ()) -> int:
+        """Return the number of requests in flight, excluding upgraded connections and the ``ignored`` ones."""
+        return len(self.forwarded_requests.difference(ignored))
 
     def tick(self, now_s: float) -> None:
         """Update the pools and close stale idle connections. Call this every second."""

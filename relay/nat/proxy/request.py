@@ -222,6 +222,7 @@ class RequestForwarder:
 
         self._backend = backend
         backend.active_requests += 1
+        self._proxy.forwarded_requests.add(self)
         if backend.target.on_request is not None:
             self._started_at = self._proxy.clock.seconds()
         if pool.needs_key and pool.options.policy == "cookie":
@@ -462,12 +463,10 @@ class RequestForwarder:
         proxy = self._proxy
         backend.consecutive_failures = 0
         backend.active_requests += 1
-        proxy.spliced += 1
 
         def take_over(transport: Any, data: bytes, lost: Callable[[], None]) -> None:
             def ended() -> None:
                 backend.active_requests -= 1
-                proxy.spliced -= 1
                 lost()
 
             proxy.pass_on(transport, Splice(upstream, proxy.wheel, self._pool.options.silence_s, ended), data)
@@ -535,6 +534,7 @@ class RequestForwarder:
         if backend is None:
             return None
         backend.active_requests -= 1
+        self._proxy.forwarded_requests.discard(self)
         if operation is not None:
             operation.cancel()
 

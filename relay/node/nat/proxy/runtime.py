@@ -100,6 +100,8 @@ class ProxyRuntime:
         self._core = core = node[CoreService]
         self._requester = RouterRequester(core.hub)
         self._acceptors: dict[str, ProxyListener] = {}
+        self.overdue_requests: set[object] = set()
+        """The requests for which a restart has already waited in vain."""
         self._acme = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
         self.proxy = Proxy(
             config.proxy, node.reactor, core.hub.wheel, self._create_connector, switch_protocol, self._https_port_suffix
@@ -174,7 +176,9 @@ class ProxyRuntime:
         for acceptor in self._acceptors.values():
             acceptor.stop()
         await self._node.stop_deadline.wait_while(
-            "proxied requests", lambda: bool(self.proxy.in_flight()), self.proxy.options.drain_s
+            "proxied requests",
+            lambda: bool(self.proxy.in_flight(self.overdue_requests)),
+            self.proxy.options.drain_s,
         )
 
     async def stop(self) -> None:
