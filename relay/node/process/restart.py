@@ -74,8 +74,13 @@ def take_restart_state() -> RestartState | None:
     return state
 
 
-def _may_enter(directory: str) -> bool:
-    return os.path.isdir(directory) and os.access(directory, os.X_OK)
+def _is_closed(directory: str) -> bool:
+    """Return whether this user lacks the right to enter ``directory``. The check reports any other obstacle."""
+    try:
+        os.stat(os.path.join(directory, os.curdir))
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 @attrs.frozen
@@ -144,9 +149,9 @@ class Launch:
         A link is followed only here, so that the restart runs the same release as its check.
         """
         directory = os.path.realpath(self.directory_name) if self.directory_name else self.directory
-        if not _may_enter(directory):
+        if not os.path.isdir(directory) or _is_closed(directory):
             directory = self.directory
-        if not _may_enter(directory):
+        if _is_closed(directory):
             return self._without_directory(), path
         if directory == self.directory:
             return self, path
@@ -160,8 +165,8 @@ class Launch:
         return attrs.evolve(self, directory=directory, executable=executable), path
 
     def _without_directory(self) -> Launch:
-        """Do without the first directory, which is gone, or is closed to the user that twistd has switched to."""
-        return attrs.evolve(self, directory=os.curdir if _may_enter(os.curdir) else os.sep, is_directory_lost=True)
+        """Do without the first directory, which is closed to the user that twistd has switched to."""
+        return attrs.evolve(self, directory=os.sep if _is_closed(os.curdir) else os.curdir, is_directory_lost=True)
 
     def check(self, reactor: IReactor, state: RestartState) -> Deferred[None]:
         """Fail with ``ConfigError`` unless the installed code, run by the present user, accepts the configuration."""

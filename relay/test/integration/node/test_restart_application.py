@@ -16,11 +16,14 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.errors import RelayError
-from relay.test.support.polling import wait_until
+from relay.test.support.fixtures.tunnel import Scene, TunnelNode, asyncio_test
+from relay.test.support.polling import until, wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.test.support.servers.redis_process import RedisProcess
 from relay.testing import RelayServer
 from relay.testing._process import responds_ok
+from relay.util.ports import free_port
 
 PLUGIN = """
 import os, sys, time
@@ -167,6 +170,24 @@ class CommandTests(ApplicationCase):
         self.assertEqual(result.returncode, 0, result.stderr)
 
 
+class OtherNodeTests(ApplicationCase):
+    def test_wait_follows_a_node_that_gets_a_new_number(self):
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        other = self.create(redis={"address": redis.address}, node_name="other").start()
+        self.create(redis={"address": redis.address}).start()
+
+        def numbers():
+            views = call(self.node.tcp, "$admin.cluster.status", {})["views"]
+            return [view["node"] for view in views if view["health"].get("name") == "other"]
+
+        self.node.wait_until(numbers)
+        result = self.restart(numbers()[0], "--wait=120")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertEqual((other.log.count("is running"), self.node.log.count("is running")), (2, 1))
+
+
 class RunningWorkTests(ApplicationCase):
     async def hold(self, client, name):
         """Start a call that lasts until the file ``name`` is removed, and return its task."""
@@ -247,6 +268,56 @@ class RunningWorkTests(ApplicationCase):
         self.wait_for_log("is running", 2)
 
 
+class ProxyTests(ApplicationCase):
+    def begin_request(self, drain_s):
+        """Start a restart behind a proxied request, and return its sockets at the client and at the backend."""
+        backend = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        backend.settimeout(60)
+        pool = {"name": "app", "backends": [{"address": f"127.0.0.1:{backend.getsockname()[1]}"}]}
+        node = self.create(proxy={"drain_s": drain_s, "routes": [{"pool": "app"}], "pools": [pool]})
+        port = free_port()
+        node.config["listeners"].append({"address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["proxy"]})
+        node.start()
+
+        client = self.enterContext(socket.create_connection(("127.0.0.1", port), 60))
+        client.sendall(b"GET / HTTP/1.1\r\nHost: app.example\r\n\r\n")
+        upstream = self.enterContext(backend.accept()[0])
+        upstream.recv(4096)
+        node.signal(signal.SIGUSR2)
+        return client, upstream
+
+    def test_others_are_served_behind_a_proxied_request(self):
+        client, upstream = self.begin_request(drain_s=120)
+        self.wait_for_log(SERVING)
+        self.assertEqual(call(self.node.tcp, "home.version"), "first")
+        upstream.sendall(b"HTTP/1.1 204 No Content\r\n\r\n")
+        self.assertIn(b" 204 ", client.recv(4096))
+        self.wait_for_log("starting the installed code")
+
+    def test_endless_request_gets_its_time_only_once(self):
+        self.begin_request(drain_s=2)
+        self.wait_for_log("starting the installed code")
+        self.assertEqual(self.node.log.count("no longer waiting for proxied requests"), 1)
+
+
+class TunnelTests(Scene):
+    @asyncio_test
+    async def test_others_are_served_behind_a_stream_which_gets_its_time_only_once(self):
+        node = self.node = TunnelNode({"tunnels": {"quota": {"ports": ["22000-22999"]}, "drain_s": 5}})
+        self.addCleanup(node.close)
+        await asyncio.to_thread(node.start)
+        reader, writer = await self.visit(await self.expose(await self.tunnels("ann")))
+        writer.write(b"hello\n")
+        await reader.readline()
+
+        node.signal(signal.SIGUSR2)
+        await until(lambda: SERVING in node.log)
+        await self.client("bob")
+        self.assertNotIn("starting the installed code", node.log)
+        await until(lambda: "starting the installed code" in node.log)
+        self.assertEqual(node.log.count("no longer waiting for open tunnel streams"), 1)
+
+
 class DirectoryTests(ApplicationCase):
     def test_restart_follows_a_moved_link_but_keeps_what_it_writes(self):
         node = self.create(data="data", log={"file": "relay.log"})
@@ -274,6 +345,21 @@ class DirectoryTests(ApplicationCase):
         self.assertEqual(call(node.tcp, "$admin.cluster.status", {})["views"][0]["health"]["name"], "second")
         self.assertEqual((first / "socket").stat().st_ino, socket_inode)
         self.assertEqual({path.name for path in second.iterdir()} - {"__pycache__"}, {"home.py", "relay.yaml"})
+
+    def test_node_whose_data_would_be_lost_keeps_running(self):
+        node = self.create(data="data")
+        first, second, current = (node.folder / name for name in ("first", "second", "current"))
+        first.mkdir()
+        second.mkdir()
+        current.symlink_to(first)
+        node.inside = lambda command: ["sh", "-c", 'cd current && exec "$@"', "sh", *command]
+        node.start()
+
+        first.rename(node.folder / "renamed")
+        self.assertIn("the node keeps running", self.restart().stderr)
+        current.unlink()
+        current.symlink_to(second)
+        self.assertIn("would start empty", self.restart().stderr)
 
     def test_working_directory_moves_only_the_application(self):
         handlers = {"plugins": ["home:Plugin"], "working_directory": "app"}
