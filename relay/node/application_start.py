@@ -69,7 +69,9 @@ class ApplicationStartService(NodeService):
         return self._node.reactor.seconds() >= self._deadline_s
 
     def _unfinished_parts(self) -> list[str]:
-        parts = [] if self._node[HandlerService].have_plugins_started else ["a plugin's start has not returned"]
+        core = self._node[CoreService]
+        waiting = [plugin for plugin in core.plugins if not core.hooks.has_started(plugin)]
+        parts = [f"the plugin {plugin.name} has not started" for plugin in waiting[:1]]  # The others wait for it.
         if self._node.config.components:
             from relay.node.in_process.components import ComponentService  # Lazy: it imports Autobahn.
 

@@ -39,11 +39,6 @@ class HandlerService(NodeService):
         started = Deferred.fromCoroutine(core.hooks.start(core.node_api))
         started.addCallbacks(self._plugin_start_succeeded, self._plugin_start_failed)
 
-    @property
-    def have_plugins_started(self) -> bool:
-        """Whether the ``start`` of every plugin has returned in this process."""
-        return self._plugins_started.called
-
     def when_plugins_started(self, function: Callable[[], None]) -> None:
         """Call ``function`` once all plugins have started. It is never called if one of them fails."""
         self._plugins_started.addCallback(lambda _: function())

@@ -36,7 +36,7 @@ class ReadinessTests(InProcessCase):
         self.clock.advance(60)
         (problem,) = self.health.current_problems()
         self.assertEqual((self.health.reported_state(), problem.kind), ("ready", "application"))
-        self.assertIn("handlers.start_wait_s", problem.message)
+        self.assertIn("the plugin slow has not started within handlers.start_wait_s", problem.message)
         self.plugin.started.callback(None)
         self.settle()
         self.assertEqual(self.health.current_problems(), [])
