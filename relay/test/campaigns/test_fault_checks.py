@@ -15,6 +15,7 @@ from relay.cluster.raft.types import Entry, HardState
 from relay.store.filesystem import OsFileSystem
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite, LogOptions
+from relay.test.campaigns.faults import rollout_plugin, rollouts
 from relay.test.campaigns.faults.canaries import differences
 from relay.test.campaigns.faults.command import create_parser
 from relay.test.campaigns.faults.data_faults import flip_bit, revert_pages
@@ -485,3 +486,23 @@ class LogTests(SynchronousTestCase):
         other = self.log((1, 1, b"b"), commit=0)
         problems = log_differences({1: one, 2: other})
         self.assertEqual(problems, ["term 1 had two leaders: the logs of 1 and 2 differ at 1"])
+
+
+class RolloutTests(SynchronousTestCase):
+    def period(self, kind, name, node, from_s, until_s):
+        return [
+            rollout_plugin.Record(kind, name, node, from_s, is_end=False),
+            rollout_plugin.Record(kind, name, node, until_s, is_end=True),
+        ]
+
+    def test_job_that_completes_twice(self):
+        records = self.period("jobs", "a", 1, 0, 3) + self.period("jobs", "a", 2, 4, 7)
+        self.assertEqual(rollouts.repeated_jobs(records), ["job a of jobs completed 2 times"])
+
+    def test_overlapping_steps(self):
+        records = self.period("step", "a", 1, 0, 2) + self.period("step", "b", 2, 1, 3)
+        self.assertEqual(rollouts.overlapping_steps(records), ["node 2 began a step before node 1 had ended one"])
+
+    def test_consecutive_steps(self):
+        records = self.period("step", "a", 1, 0, 2) + self.period("step", "b", 2, 2, 3)
+        self.assertEqual(rollouts.overlapping_steps(records), [])

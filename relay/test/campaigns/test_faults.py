@@ -32,6 +32,12 @@ class SampleTests(SynchronousTestCase):
         for kind in ("publications", "puts", "in_memory", "reads"):
             self.assertGreater(figures["messages"][kind], 0)
 
+    def test_deployment_repeats_no_job(self):
+        counts = self.run_campaign("workers", "--how=roll-term")["rollouts"]
+
+        for kind in ("rollout.plugin", "rollout.clients", "step"):
+            self.assertGreater(counts[f"{kind} completed"], 0, kind)
+
     def test_redis_store_survives_a_pause_and_the_loss_of_a_node_and_a_primary(self):
         figures = self.run_campaign("redis-cluster", "--how=stop-leader,failover-replace", "--valkey")
 

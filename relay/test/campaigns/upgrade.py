@@ -169,6 +169,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_version_options(parser)
     add_load_options(parser)
+    parser.set_defaults(how=())  # It has steps of its own instead of the catalog's faults.
     parser.set_defaults(rate=600.0, workers=2)
     options = parser.parse_args(arguments)
     with old_installation(parser, options) as python:

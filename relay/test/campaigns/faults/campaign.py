@@ -18,6 +18,7 @@ from typing import Any, Final
 import attrs
 
 from relay.errors import RelayError
+from relay.test.campaigns.faults import rollouts
 from relay.test.campaigns.faults.catalog import DEPLOYMENTS, FAULTS, WORKLOADS, Fault
 from relay.test.campaigns.faults.clients import WAIT_S, cancel
 from relay.test.campaigns.faults.deployment import Deployment
@@ -128,6 +129,9 @@ class Campaign:
     def _why_missing(self, need: str) -> str | None:
         if need == "plugin":
             return None if has_plugin(self.options.nodes_python) else "the installation of --python lacks the plugin"
+        if need == "rollout":
+            has_it = has_plugin(self.options.nodes_python, rollouts.PLUGIN_MODULE)
+            return None if has_it else "the installation of --python lacks the plugin"
         if need != "network":
             return missing(need)
         return "--no-namespaces" if self.options.no_namespaces else missing("namespaces")
@@ -137,6 +141,8 @@ class Campaign:
         names = [name for name in deployment.workloads if name != "holders" or not self._why_missing("plugin")]
         if not has_key_groups(self.options.nodes_python):  # Sources of configuration came with the same version.
             names = [name for name in names if name not in ("key_groups", "documents")]
+        if any(FAULTS[name].needs == "rollout" for name in self.options.how) and not self._why_missing("rollout"):
+            names.append("rollouts")
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()

@@ -17,6 +17,7 @@ from relay.test.campaigns.faults import (
     network_faults,
     process_faults,
     redis_faults,
+    rollouts,
     session_faults,
 )
 from relay.test.campaigns.faults.config_documents import ConfigDocuments
@@ -71,6 +72,7 @@ WORKLOADS: Final = {
     "retained": RetainedValues,
     "documents": ConfigDocuments,
     "terms": Terms,
+    "rollouts": rollouts.Rollouts,
 }
 
 
@@ -81,7 +83,7 @@ class Fault:
     Attributes:
         run: Injects the fault, and repairs it.
         target: The part that a deployment must have.
-        needs: The facilities (network, strace, mount or plugin) without which the fault is skipped, with spaces.
+        needs: The facilities (network, strace, mount, plugin or rollout) without which it is skipped, with spaces.
         prepare: Runs before the round's clients start.
     """
 
@@ -106,6 +108,8 @@ _FAULTS: Final = (
     *_of_both("stop", process_faults.pause, "node"),
     *_of_both("term", process_faults.terminate, "node"),
     *_of_both("restart", process_faults.restart, "node"),
+    Fault("roll-term", partial(rollouts.roll, in_place=False), "node", "rollout"),
+    Fault("roll-restart", partial(rollouts.roll, in_place=True), "node", "rollout"),
     Fault("kill-all", process_faults.kill_all, "peers"),
     Fault("stop-long", process_faults.pause_long, "peers"),
     Fault("stop-all", process_faults.pause_all, "peers"),
@@ -167,6 +171,7 @@ COMMON_FAULTS: Final = (
     "kill-leader",
     "stop-leader",
     "restart-leader",
+    "roll-term",
     "stop-long",
     "stop-holder",
     "kill-worker",

@@ -15,15 +15,16 @@ from relay.test.campaigns.faults.holder_ledger import LOCK, TASK, FencedResource
 from relay.test.campaigns.faults.workload import SHOWN_MAX, Workload
 
 PLUGIN_MODULE: Final = "relay.test.campaigns.faults.holder_plugin"
+HOLDER_PLUGIN: Final = f"{PLUGIN_MODULE}:HolderPlugin"
 QUIET_S: Final = 0.5
 """A former holder has stopped if it has not written for this long."""
 
 
-def has_plugin(python: str) -> bool:
-    """Return whether the installation of the interpreter ``python`` has the plugin."""
+def has_plugin(python: str, module: str = PLUGIN_MODULE) -> bool:
+    """Return whether the installation of the interpreter ``python`` has the plugin in ``module``."""
     if python == sys.executable:
         return True
-    return subprocess.run([python, "-IBc", f"import {PLUGIN_MODULE}"], capture_output=True, check=False).returncode == 0
+    return subprocess.run([python, "-IBc", f"import {module}"], capture_output=True, check=False).returncode == 0
 
 
 class Holders(Workload):
@@ -38,7 +39,7 @@ class Holders(Workload):
     async def prepare(self) -> dict[str, Any]:
         self._path.touch()
         settings = {"directory": str(self._path.parent), "node": {"env": "FAULT_NODE"}}
-        return {"handlers": {"plugins": [f"{PLUGIN_MODULE}:HolderPlugin"]}, "plugin_settings": {"holder": settings}}
+        return {"handlers": {"plugins": [HOLDER_PLUGIN]}, "plugin_settings": {"holder": settings}}
 
     async def end(self) -> list[str]:
         problems = await self.settle()
