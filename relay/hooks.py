@@ -29,7 +29,7 @@ counted in the metrics under the label ``PLUGIN.HOOK``.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
 
@@ -72,6 +72,8 @@ HOOKS: Final = (
 AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_publish")
 """The hooks whose result the node waits for. The others run in the background for as long as they need."""
 MESSAGE_HOOKS: Final = ("before_message", "before_publish", "after_message")
+FAREWELL_SUFFIXES: Final = (".session_lost", ".session_ended")
+"""End the labels of the hooks that a stopping node waits for, because it is what causes them."""
 BACKGROUND_MAX: Final = 10_000
 """How many calls of one plugin's notification hook, such as ``session_ended``, may be running at once."""
 
@@ -324,6 +326,9 @@ class Hooks:
         self._tick_loops: list[LoopingCall] = []
         self._built_in_ids: set[int] = set()
         self._started_ids: set[int] = set()
+        self._exempt_from_stop_ids: set[int] = set()  # Their ``start`` has failed or not begun, or they have stopped.
+        self._starting: Invocation | None = None
+        self._is_stopping = False
         self._background: dict[str, RunningLimit] = {}  # by label, so that they outlast a rebuild
         self._ticking: set[PluginHook] = set()
         self.seconds = self._timer.seconds
@@ -386,16 +391,17 @@ class Hooks:
         self.use((*self._plugins, plugin))
 
     async def start(self, node: INode) -> None:
-        """Start all plugins in order. If one fails, stop those already started and raise ``ConfigError``."""
-        for number, plugin in enumerate(self._plugins):
-            entry = self._lifecycle_entry(plugin, ErrorKind.START, "start")
-            try:
-                if getattr(plugin, "start", None) is not None:
-                    await entry.start(plugin.start, node)
-            except APPLICATION_EXCEPTIONS as error:
-                await self._stop_plugins(self._plugins[:number])
-                advice = entry.advice_for(error)
-                raise ConfigError(f"the plugin {plugin.name} failed to start: {error}{advice}") from error
+        """Start all plugins in order.
+
+        Raises:
+            ConfigError: If one fails. Call ``stop`` to stop the earlier ones.
+            CancelledError: If the plugins have begun to stop meanwhile.
+        """
+        self._exempt_from_stop_ids = {id(plugin) for plugin in self._plugins if hasattr(plugin, "start")}
+        for plugin in self._plugins:
+            self._exempt_from_stop_ids.discard(id(plugin))
+            if getattr(plugin, "start", None) is not None:
+                await self._start_plugin(plugin, node)
             self._started_ids.add(id(plugin))
             gate = self.host.start_gate_of(plugin)
             if gate is not None:
@@ -410,12 +416,47 @@ class Hooks:
                 tick_loop.start(plugin.tick_s, now=False)
                 self._tick_loops.append(tick_loop)
 
+    async def _start_plugin(self, plugin: Any, node: INode) -> None:
+        entry = self._lifecycle_entry(plugin, ErrorKind.START, "start")
+        self._starting = entry.start(plugin.start, node)
+        try:
+            await self._starting
+        except APPLICATION_EXCEPTIONS as error:
+            # A cancelled ``start`` has not failed. It may be one that never returns, and whose plugin has been working.
+            if not self._is_stopping:
+                self._exempt_from_stop_ids.add(id(plugin))
+                advice = entry.advice_for(error)
+                raise ConfigError(f"the plugin {plugin.name} failed to start: {error}{advice}") from error
+        finally:
+            self._starting = None
+        if self._is_stopping:
+            raise CancelledError
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether the ``start`` of a plugin is running."""
+        return self._starting is not None
+
+    @property
+    def has_running_farewells(self) -> bool:
+        """Whether a ``session_lost`` or ``session_ended`` hook is running, or has a thread."""
+        if any(limit.running for label, limit in self._background.items() if label.endswith(FAREWELL_SUFFIXES)):
+            return True
+        return any(each.entry.label.endswith(FAREWELL_SUFFIXES) for each in self.host.running if each.threads)
+
     def has_started(self, plugin: Any) -> bool:
         """Return whether the ``start`` of ``plugin`` has succeeded."""
         return id(plugin) in self._started_ids
 
     async def stop(self) -> None:
-        """Cancel running hooks, then stop all plugins in reverse order."""
+        """Cancel running hooks, then stop all plugins in reverse order. A node puts time limits on these two steps."""
+        await self.cancel_running()
+        for stopping in self.stop_plugins():
+            await stopping
+
+    async def cancel_running(self) -> None:
+        """Cancel the hooks and a running ``start``, and give all cancelled asyncio tasks a while to end."""
+        self._is_stopping = True
         self._timer.stop()
         for gate in self.host.start_gates.values():
             gate.abandon()
@@ -424,15 +465,22 @@ class Hooks:
         self._tick_loops = []
         for background in self._background.values():
             background.cancel_all()
-        await self._stop_plugins(self._plugins)
+        for invocation in list(self.host.running):
+            if invocation.entry.kind == ErrorKind.HOOK and invocation.is_waiting and not invocation.was_cancelled:
+                invocation.cancel()  # A request is waiting for this hook, but its connection has had its time.
+        if self._starting is not None:
+            self._starting.cancel()
+        # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.
+        await self.host.wait_for_cancelled(self.host.running)
 
-    async def _stop_plugins(self, plugins: Sequence[Any]) -> None:
-        for plugin in reversed(plugins):
-            # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.
-            await self.host.wait_for_cancelled(each for each in self.host.running if each.entry.owner == plugin.name)
-            if getattr(plugin, "stop", None) is not None:
+    def stop_plugins(self) -> Iterator[Invocation]:
+        """Call each plugin's ``stop`` in reverse order, as the caller asks for the next. A failure is only reported."""
+        for plugin in reversed(self._plugins):
+            if getattr(plugin, "stop", None) is not None and id(plugin) not in self._exempt_from_stop_ids:
+                self._exempt_from_stop_ids.add(id(plugin))
                 stopping = self._lifecycle_entry(plugin, ErrorKind.HOOK, "stop").start(plugin.stop)
-                await stopping.addErrback(discard_reported)  # The remaining plugins must still be stopped.
+                stopping.addErrback(discard_reported)
+                yield stopping
 
     def _lifecycle_entry(self, plugin: Any, kind: ErrorKind, method: str) -> Entry:
         """Return the entry for a plugin's ``start`` or ``stop``."""

@@ -201,6 +201,10 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
             return handler
         return self.tracing.handler(handler)  # type: ignore[return-value]  # The wrapper has the same signature.
 
+    def _has_own_close_timeout(self) -> bool:
+        # Comparing identities tells the default from an equal value that the application has chosen.
+        return self.close_timeout_s is not ClientOptions().close_timeout_s
+
     def __post_init__(self) -> None:
         for name in ("connect_timeout_s", "fallback_delay_s", "backoff_s_min", "backoff_s_max", "request_timeout_s"):
             if not getattr(self, name) > 0:

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.config import Config
+from relay.hosting.error_log import ErrorKind
+from relay.hosting.invocation import Invocation
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.start_errors import StartErrorFile
-from relay.node.stop_deadline import StopStep
+from relay.node.stop_deadline import GRACE_S, StopStep
 
 log = Logger(namespace="relay.parts")
 
@@ -52,6 +55,18 @@ class HandlerService(NodeService):
         """Give the plugins their new settings."""
         self._core.plugin_settings.apply(config)
 
+    def wind_down(self) -> Deferred[bool]:
+        """Give a running ``start`` a while to return. Some never do, so even a long deadline does not prolong this."""
+        hooks = self._core.hooks
+        waiting = self._node.stop_deadline.wait_while("the plugins to start", lambda: hooks.is_starting, GRACE_S)
+        return Deferred.fromCoroutine(waiting)
+
+    def end_sessions(self) -> Deferred[bool]:
+        """Wait for the hooks that the end of the connections has caused."""
+        hooks = self._core.hooks
+        waiting = self._node.stop_deadline.wait_while("session hooks", lambda: hooks.has_running_farewells)
+        return Deferred.fromCoroutine(waiting)
+
     def stopService(self) -> Deferred[None]:
         """Fail the calls that are still in flight, and stop the plugins."""
         was_running = bool(self.running)
@@ -63,13 +78,31 @@ class HandlerService(NodeService):
         try:
             self._core.application.stop(keep_built_in=True)  # A plugin's ``stop`` may still use keys and locks.
             self._core.plugin_settings.stop()
-            deadline.advance(StopStep.STOP_HOOKS)
             if was_running:  # Otherwise start-up failed before the plugins were started.
-                stopped = Deferred.fromCoroutine(self._core.hooks.stop())
-                await deadline.wait_for("the plugins to stop", stopped, math.inf)
+                await self._cancel_and_clean_up()
+                await self._stop_plugins()
         finally:
             deadline.advance(StopStep.SERVICES)
         await self._node.process.wait_for_others(self._node)
+
+    async def _cancel_and_clean_up(self) -> None:
+        deadline = self._node.stop_deadline
+        # asyncio tasks have a time of their own. Twisted coroutines and threads get what is left of the stop's.
+        cancelling = Deferred.fromCoroutine(self._core.hooks.cancel_running())
+        await deadline.wait_for("cancelled tasks to end", cancelling, math.inf)
+        for invocation in list(self._core.host.running):
+            is_cleaning_up = partial(_is_cleaning_up, invocation)
+            if not await deadline.wait_while(f"{invocation.entry.label} to end", is_cleaning_up):
+                return
+
+    async def _stop_plugins(self) -> None:
+        deadline = self._node.stop_deadline
+        deadline.advance(StopStep.STOP_HOOKS)
+        step = StopStep.STOP_HOOKS
+        for stopping in self._core.hooks.stop_plugins():
+            if not await deadline.wait_for(stopping.entry.label, stopping, math.inf, step):
+                stopping.cancel()
+                step = StopStep.SERVICES  # The remaining hooks borrow from the next step.
 
     def _plugin_start_succeeded(self, _: None) -> None:
         self._start_errors.delete()
@@ -78,6 +111,14 @@ class HandlerService(NodeService):
 
     def _plugin_start_failed(self, failure: Failure) -> None:
         """Stop the node. A plugin that fails to start is a configuration error."""
+        if failure.check(CancelledError):  # The node is stopping anyway.
+            return
         log.critical("{error}", error=failure.getErrorMessage())
         self._start_errors.save()
         self._stop_node()
+
+
+def _is_cleaning_up(invocation: Invocation) -> bool:
+    # A thread of ``start`` may be meant to run until ``stop`` tells it to end.
+    has_threads = bool(invocation.threads) and invocation.entry.kind != ErrorKind.START
+    return invocation.was_cancelled and (invocation.is_waiting or has_threads)

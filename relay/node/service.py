@@ -113,13 +113,13 @@ class NodeService(Service):
         """Open and return a configured key group, if the service is the one that has them. Raises ``RelayError``."""
         return None
 
-    def wind_down(self) -> Deferred[None] | None:
+    def wind_down(self) -> Deferred[Any] | None:
         """Take on no more work, as soon as a stop begins. A returned Deferred is awaited while the services drain."""
 
     def drain(self) -> Deferred[None] | None:
         """Finish outstanding work before shutdown. A returned Deferred is awaited, within ``timing.stop_max_s``."""
 
-    def end_sessions(self) -> Deferred[None] | None:
+    def end_sessions(self) -> Deferred[Any] | None:
         """Deal with the end of the last connections, now that no more work is awaited."""
 
     def hand_over(self) -> Deferred[None] | None:

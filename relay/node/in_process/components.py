@@ -203,7 +203,10 @@ class ComponentService(NodeService):
             for session in self._sessions():
                 for key in list(session.registrations):
                     procedures.remove_provider(session, key)
-        return Deferred.fromCoroutine(self._wait_while(self._has_running_calls))
+        return Deferred.fromCoroutine(self._finish_calls())
+
+    async def _finish_calls(self) -> None:
+        await self._wait_while("the components' calls", self._has_running_calls)
 
     def stopService(self) -> Deferred[None]:
         """Have the components leave, and wait for their ``onLeave``."""
@@ -214,7 +217,7 @@ class ComponentService(NodeService):
         for runner in self.runners:
             runner.stop()
         connections = [runner.connection for runner in self.runners if runner.connection is not None]
-        await self._wait_while(lambda: not all(connection.is_finished for connection in connections))
+        await self._wait_while("the components to leave", lambda: not all(each.is_finished for each in connections))
         for connection in connections:
             connection.abort()
 
@@ -224,7 +227,5 @@ class ComponentService(NodeService):
     def _has_running_calls(self) -> bool:
         return any(session.incoming_calls for session in self._sessions())
 
-    async def _wait_while(self, is_busy: Callable[[], bool]) -> None:
-        reactor = self._node.reactor
-        deadline_s = reactor.seconds() + self._node.config.timing.close_timeout_s
-        await wait_while(reactor, is_busy, deadline_s)
+    async def _wait_while(self, subject: str, is_busy: Callable[[], bool]) -> None:
+        await self._node.stop_deadline.wait_while(subject, is_busy, self._node.config.timing.close_timeout_s)

@@ -156,12 +156,20 @@ class InProcessService(NodeService):
         for client in list(self._clients):
             client._suspend_consumers(self._is_draining())
 
+    def wind_down(self) -> None:
+        """Take no more jobs. The node waits for the running ones as for any client's, unless a client has a limit."""
+        self._update_consumers()
+        sessions = self._node[CoreService].hub.sessions
+        for client in self._clients:
+            session = sessions.get(client.welcome.session)
+            if session is not None and client.options._has_own_close_timeout():
+                self._node[AdmissionService].self_timed_sessions.add(session)
+
     def drain(self) -> Deferred[None]:
-        """Wait for each client's jobs, for at most its ``close_timeout_s``, and for the calls that are running."""
+        """Wait for each client's jobs, for its ``close_timeout_s``, and for the calls that are running."""
         return Deferred.fromCoroutine(self._drain())
 
     async def _drain(self) -> None:
-        self._update_consumers()
         await gatherResults([Deferred.fromCoroutine(self._finish_work(client)) for client in list(self._clients)])
         # Other nodes could call these clients, and the components, until their procedures were withdrawn.
         await self._node[AdmissionService].finish_running_calls()
@@ -173,16 +181,13 @@ class InProcessService(NodeService):
             client._withdraw_procedures()
 
         timeout_s = client.options.close_timeout_s
-        deadline_s = reactor.seconds() + timeout_s
         await deferLater(reactor, POLL_S)  # Jobs and calls may be on their way to the client.
-        while client._is_working():
-            if reactor.seconds() >= deadline_s:
-                log.warn(
-                    "an in-process client has not finished its jobs and calls within {timeout_s:g} s (close_timeout_s)",
-                    timeout_s=timeout_s,
-                )
-                return
-            await deferLater(reactor, POLL_S)
+        has_finished = await self._node.stop_deadline.wait_while("", client._is_working, timeout_s)
+        if not has_finished and client.options._has_own_close_timeout():  # Otherwise the node may wait longer.
+            log.warn(
+                "an in-process client has not finished its jobs and calls within {timeout_s:g} s (close_timeout_s)",
+                timeout_s=timeout_s,
+            )
 
     def stopService(self) -> Deferred[None]:
         """Close the clients, and cancel their handlers. Unfinished jobs return to their queues."""

@@ -28,6 +28,7 @@ from typing import Any, Final, NoReturn, cast
 from twisted.internet.error import ReactorNotRunning
 from twisted.logger import ILogObserver, Logger, globalLogPublisher
 
+from relay.hosting.contexts import CURRENT_WORK
 from relay.node.process.logs import LogWriter
 from relay.node.process.signals import STOPPING
 from relay.node.process.watchdog import POLL_S, Watchdog
@@ -41,7 +42,7 @@ THREADS_S_MAX: Final = 60.0
 THREADS_S_MIN: Final = 0.2
 EXIT_S_MAX: Final = 10.0
 """How much longer than that the ``atexit`` handlers may take."""
-EXIT_S_MIN: Final = 0.4
+EXIT_S_MIN: Final = 1.0
 FLUSH_S_MAX: Final = 3.0
 """How far the stores may overrun the deadline."""
 BLOCKED_CHECKS: Final = round(0.5 / POLL_S)
@@ -90,7 +91,9 @@ class ProcessEnding:
 
     def watch_signals(self) -> None:
         """Notice the signals to stop even while the reactor is blocked. Call this after installing their handlers."""
-        self._watchdog.watch_signals(STOPPING)
+        self._watchdog.start()
+        # uvloop sets its wake-up descriptor only when its first iteration begins.
+        self._reactor.callLater(0, self._watchdog.watch_signals, STOPPING)
 
     def count_signal(self) -> None:
         """Start the clock, or cut the stop short. Call this in the handler of each signal to stop."""
@@ -222,7 +225,9 @@ class ProcessEnding:
         if exit_s == math.inf:
             threads_s = THREADS_S_MAX - waited_s
             exit_s = threads_s + EXIT_S_MAX
-        return max(threads_s, THREADS_S_MIN - waited_s), max(exit_s, THREADS_S_MIN + EXIT_S_MIN - waited_s)
+        # Services that stop late leave both steps their minimum.
+        threads_s = max(min(threads_s, exit_s - EXIT_S_MIN), THREADS_S_MIN - waited_s)
+        return threads_s, max(exit_s, threads_s + EXIT_S_MIN)
 
     def _check(self) -> None:
         if self._services_stopped_s is None:
@@ -236,7 +241,7 @@ class ProcessEnding:
             self._reactor.callFromThread(self._note_progress)
         self._missed_checks += 1
 
-        # From ``SERVICES`` on, only relay's own code runs, and an exception could keep a store from being flushed.
+        # From ``SERVICES`` on, a blocked reactor is most likely flushing a store.
         runs_application = deadline.step < StopStep.SERVICES
         is_overdue = deadline.remaining_s(max(deadline.step, StopStep.CLEAN_UP)) <= 0
         if runs_application and is_overdue and self._missed_checks >= BLOCKED_CHECKS:
@@ -250,8 +255,8 @@ class ProcessEnding:
         self._missed_checks = 0
 
     def _raise_overdue(self) -> None:
-        # The reactor may have continued since the check.
-        if self._missed_checks >= BLOCKED_CHECKS and self._deadline.step < StopStep.SERVICES:
+        # The reactor may have continued since the check, and an exception could corrupt the state of relay's own code.
+        if self._missed_checks >= BLOCKED_CHECKS and CURRENT_WORK.get() is not None:
             self._note_progress()
             raise StopOverdue("the node must stop now, and this code is blocking it")
 
@@ -277,7 +282,7 @@ class ProcessEnding:
 
     def _log_stacks(self, reason: str) -> None:
         self._reconnect_log()
-        log.error("{reason}\n{stacks}", reason=reason, stacks=_describe_unfinished())
+        log.error("{reason}", reason=reason, log_traceback=_describe_unfinished())
 
 
 def _describe_unfinished() -> str:

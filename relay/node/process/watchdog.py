@@ -51,7 +51,6 @@ class Watchdog:
 
     def watch_signals(self, numbers: Iterable[int]) -> None:
         """Count these signals for as long as they keep their present handlers. Call this in the running reactor."""
-        self.start()
         if not platforms.IS_POSIX:
             return
         self._handlers = {number: signal.getsignal(number) for number in numbers}

@@ -145,6 +145,7 @@ class DockerTests(DeployCase):
         self.assertEqual({port["target"] for port in service["ports"]}, ports_of(config))
         self.assertEqual({port["host_ip"] for port in service["ports"]}, {"127.0.0.1"})
         self.assertEqual(config.listeners[0].proxies.trusted, (self.network["gateway"],))
+        self.assertEqual((service["stop_grace_period"], config.timing.stop_max_s), ("1m0s", 55))
         self.assertTrue((ROOT / service["build"]["dockerfile"]).is_file())
         return config
 
@@ -325,6 +326,16 @@ class ChartTests(ChartCase):
         self.assertEqual((config.cluster, config.limits.frame_bytes_max), (None, 1_048_576))
         self.assertEqual(config.listeners[0].websocket.origins, ("https://app.example.org",))
         self.assertNotIn(("PodDisruptionBudget", "relay"), objects)
+
+    def stop_deadline_s(self, **values):
+        return yaml.safe_load(config_text(self.render(**values)))["timing"]["stop_max_s"]
+
+    def test_stop_deadline_is_within_the_grace_period(self):
+        for grace_s, deadline_s in ((60, 55), (300, 295), (10, 9)):
+            self.assertEqual(self.stop_deadline_s(terminationGracePeriodSeconds=grace_s), deadline_s)
+
+    def test_configured_stop_deadline_is_kept(self):
+        self.assertEqual(self.stop_deadline_s(config={"timing": {"stop_max_s": 20}}), 20)
 
     def memory_budget(self, **values):
         config = yaml.safe_load(config_text(self.render(**values)))

@@ -38,6 +38,7 @@ EXTENDED_MODULES = frozenset(
         "test_direct_client",
         "test_doc_samples",
         "test_dynamic_members",
+        "test_endings",
         "test_entry_points",
         "test_file_transfers",
         "test_graceful_restart",

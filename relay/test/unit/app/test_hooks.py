@@ -317,6 +317,7 @@ class BackgroundTests(HooksTestCase):
         bad = self.hooks(good, Plugin("bad", start=fails))
         error = self.failureResultOf(Deferred.fromCoroutine(bad.start(node)), ConfigError)
         self.assertIn("bad", str(error.value))
+        self.successResultOf(Deferred.fromCoroutine(bad.stop()))
         self.assertEqual(seen, [node, node, "stopped"])
         self.assertEqual(len(self.flushLoggedErrors(OSError)), 1)
 

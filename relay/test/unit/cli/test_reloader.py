@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -25,6 +26,7 @@ reloader.Supervisor([sys.executable, "node.py"], "relay.yaml").run()
 NODE = """
 import os, signal, subprocess, sys, time
 from relay.cli.reloader import connect_to_supervisor
+from relay.node.process.reload_supervisor import announce_stop_deadline
 
 sys.dont_write_bytecode = False
 
@@ -38,6 +40,8 @@ config = open("relay.yaml").read()
 signal.signal(signal.SIGTERM, stop)
 if "invalid" in config:
     sys.exit("relay.yaml:1: there is no such setting")
+if "deadline" in config:
+    announce_stop_deadline(0.1)
 if "worker" in config:
     subprocess.Popen(["sleep", "600"])
 import shop
@@ -161,6 +165,13 @@ class SupervisorTests(SynchronousTestCase):
         self.supervisor.terminate()
         self.assert_all_processes_end()
         self.assertIn("killing it", self.output)
+
+    def test_node_gets_the_time_that_its_deadline_needs(self):
+        self.start("stubborn deadline", stop_s=0.1)
+        self.supervisor.terminate()
+        self.wait_for("draining")
+        time.sleep(0.5)  # Give the supervisor time to kill it too early.
+        self.assertFalse(self.read(), self.output)
 
     def test_second_signal_kills_the_node(self):
         self.start("stubborn")

@@ -54,6 +54,49 @@ class Cluster(MessageCluster):
         return BoundedTransport(self, node)
 
 
+class StoppingTests(SynchronousTestCase):
+    """Bob has one job, on a stopping node that does not lead the queue."""
+
+    def setUp(self):
+        self.cluster = Cluster()
+        self.ann = self.cluster.connect(1, "ann")
+        self.bob = self.cluster.connect(2, "bob")
+        self.bob.send(kinds.CONSUME, "jobs", credits=10, lease_ms=5000)
+        self.put()
+        self.bob.receive(kinds.PUSH)
+        self.consumers = self.cluster.cores[2].queues.sessions
+        self.consumers.stop_delivering()
+        self.cluster.settle()
+
+    def put(self):
+        self.ann.send(kinds.PUSH, "job", b"x", queue="jobs")
+        self.cluster.settle()
+
+    def test_consumer_gets_no_new_job(self):
+        self.put()
+        self.assertEqual(self.bob.receive(kinds.PUSH), [])
+
+    def test_later_consumer_gets_no_job(self):
+        late = self.cluster.connect(2, "cy")
+        late.send(kinds.CONSUME, "jobs")
+        self.put()
+        self.assertEqual(late.receive(kinds.PUSH), [])
+
+    def test_job_runs_until_it_is_acknowledged(self):
+        self.assertTrue(self.consumers.has_running_jobs())
+        self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.cluster.settle()
+        self.assertFalse(self.consumers.has_running_jobs())
+
+    def test_job_runs_only_while_its_lease_is_renewed(self):
+        self.cluster.settle(4)
+        self.bob.send(kinds.RENEW, "jobs", offset=1)
+        self.cluster.settle(4)
+        self.assertTrue(self.consumers.has_running_jobs())
+        self.cluster.settle(2)
+        self.assertFalse(self.consumers.has_running_jobs())
+
+
 class LinkTests(SynchronousTestCase):
     """Ann is a client of the leader, bob of the other node."""
 
