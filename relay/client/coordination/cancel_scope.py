@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final
 
@@ -11,10 +12,17 @@ from relay.client.runtime import Runtime, Task
 from relay.errors import ConfigError
 
 REPEAT_S: Final = 1.0
-"""The interval at which a body that goes on is cancelled again.
+"""The interval at which a body that goes on is cancelled again."""
 
-Twisted's ``CancelledError`` is an ordinary exception, so a loop with ``except Exception`` swallows it by accident.
-"""
+
+class Aborted(BaseException):
+    """Raised in code that has gone on after its cancellation, when another process may be doing the same work.
+
+    Twisted's ``CancelledError`` is an ordinary exception, so a loop with ``except Exception`` swallows it by accident.
+    """
+
+    def __init__(self) -> None:
+        super().__init__("this code was cancelled, and must not go on")
 
 
 class CancelScope:
@@ -22,10 +30,17 @@ class CancelScope:
 
     Create it directly after the coroutine has been woken by a timer. Before that, a coroutine that was started eagerly
     runs on the stack of its caller, and would be mistaken for it.
+
+    On Twisted, each cancellation after the first raises ``Aborted``.
+
+    Args:
+        on_overrun: Called once if the body has survived two cancellations.
     """
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, on_overrun: Callable[[], object] = lambda: None) -> None:
         self._runtime = runtime
+        self._on_overrun = on_overrun
+        self._aborted: Aborted | None = None
         self._timer: Task | None = None
         self._cancel_count = 0
         self._task = _current_asyncio_task()
@@ -49,23 +64,38 @@ class CancelScope:
                 self._task.uncancel()
             if isinstance(raised, asyncio.CancelledError):
                 return self._cancel_count > 0 and self._task.cancelling() <= self._earlier_cancel_count
-        return raised is None or isinstance(raised, Exception)
+        # An enclosing scope's ``Aborted`` must go on to that scope.
+        return raised is None or isinstance(raised, Exception) or raised is self._aborted
 
     def _cancel_now(self) -> None:
         # On Twisted, the body ends during the cancellation, and ``close`` must find this timer.
         self._timer = self._runtime.call_at(self._runtime.now() + REPEAT_S, self._cancel_now)
         self._cancel_count += 1
+        if self._cancel_count == 3:
+            self._on_overrun()
         if self._task is not None:
             self._task.cancel()
-        else:
-            assert self._twisted_status is not None
-            self._twisted_status.waitingOn.cancel()
+            return
+
+        assert self._twisted_status is not None
+        awaited = self._twisted_status.waitingOn
+        if self._cancel_count > 1:
+            # The coroutine's own callback is the last one, and Twisted has no public way to add one before it.
+            awaited.addErrback(self._abort)
+            awaited._callbacks.insert(-1, awaited._callbacks.pop())
+        awaited.cancel()
+
+    def _abort(self, failure: object) -> None:
+        self._aborted = Aborted()
+        raise self._aborted
 
 
 def is_cancellation(error: BaseException | None) -> bool:
     """Return whether ``error`` is the cancellation of an asyncio task or of a Deferred."""
     defer = sys.modules.get("twisted.internet.defer")  # A client on asyncio does not import Twisted.
-    return isinstance(error, asyncio.CancelledError) or (defer is not None and isinstance(error, defer.CancelledError))
+    if defer is not None and isinstance(error, defer.CancelledError):
+        return True
+    return isinstance(error, asyncio.CancelledError | Aborted)
 
 
 def _current_asyncio_task() -> asyncio.Task[Any] | None:

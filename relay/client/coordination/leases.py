@@ -58,6 +58,7 @@ class Lease:
         self._ttl_s = ttl_s
         self._subject = "the lease"
         self._is_in_use = False
+        self._reports_overrun = True  # False if the block reports that itself.
         self._scope: CancelScope | None = None  # Set while the block runs.
         self._valid_until = 0.0
         self._loss = ""
@@ -76,7 +77,7 @@ class Lease:
         self._is_in_use = True
         try:
             await self._calls.sleep(0)  # See ``CancelScope``.
-            scope = CancelScope(self._calls.runtime)
+            scope = CancelScope(self._calls.runtime, self._report_overrun)
             await self._acquire()
         except BaseException as error:
             await self._leave(error)
@@ -193,6 +194,12 @@ class Lease:
         self._loss = self._loss or reason
         if self._scope is not None:
             self._scope.cancel()
+
+    def _report_overrun(self) -> None:
+        if not self._reports_overrun:
+            return
+        error = LeaseLost(f"{self._subject} was lost, but its block ignores the cancellation and is still running")
+        self._calls.driver.callbacks.report(self._subject, error)
 
     def _is_valid(self) -> bool:
         return not self._loss and self._now() < self._valid_until

@@ -53,6 +53,7 @@ class StrictElections:
         """Wait until this node is the leader, and yield its fencing token."""
         async with await self._connect() as client:
             lock = self._locks[election] = client.election(election).campaign(self._node_id, ttl_s=self._ttl_s)
+            lock._reports_overrun = False
             try:
                 async with lock:
                     yield lock.token

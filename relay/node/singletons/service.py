@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred, gatherResults
 
 from relay.app.tasks import singletons_of
 from relay.errors import ConfigError
+from relay.interfaces.problems import Problem
 from relay.node.checks.singletons import singleton_problems
 from relay.node.core import CoreService
 from relay.node.handlers import HandlerService
@@ -44,9 +45,13 @@ class SingletonService(NodeService):
         """Return what this process knows about each task. The list is empty except in the first worker."""
         return [task.state for task in self._tasks]
 
+    def problems(self) -> list[Problem]:
+        """Return a problem for each task that has outlived its cancellation."""
+        return [problem for task in self._tasks for problem in task.problems()]
+
     def wind_down(self) -> Deferred[None]:
         """Cancel the tasks, and resign once they have ended."""
-        stopped = [Deferred.fromCoroutine(task.stop()) for task in self._tasks]
+        stopped = [Deferred.fromCoroutine(task.stop(self._node.stop_deadline)) for task in self._tasks]
         return gatherResults(stopped).addCallback(lambda _: None)
 
     def stopService(self) -> Deferred[None]:

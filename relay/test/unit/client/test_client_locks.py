@@ -1,9 +1,9 @@
 """Tests for the client's locks, leases and elections, on both event loops."""
 
 import asyncio
-from contextlib import aclosing
+import contextlib
 
-from twisted.internet.defer import CancelledError, maybeDeferred
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 
 from relay.client import LeaseLost
 from relay.client.coordination import leases
@@ -118,6 +118,39 @@ class LockTests(LockCase):
         self.until(lambda: lock.held)
         self.revoke(lock)
         self.assertRaises(LeaseLost, self.result_of, holding)
+
+    def test_body_that_catches_exceptions_in_a_loop_ends(self):
+        lock = self.lock()
+
+        async def run():
+            async with lock:
+                while True:
+                    with contextlib.suppress(Exception):
+                        await self.sleep(1000)
+
+        holding = self.start(run())
+        self.until(lambda: lock.held)
+        self.revoke(lock)
+        self.assertRaises(LeaseLost, self.result_of, holding, within_s=1.2)
+
+    def test_body_that_survives_every_cancellation_is_reported_once(self):
+        lock = self.lock()
+        reports = []
+        self.patch(self.client._driver.runtime, "report", lambda what, error: reports.append(str(error)))
+
+        async def run():
+            async with lock:
+                for _ in range(5):
+                    with contextlib.suppress(BaseException):
+                        await self.sleep(1000)
+
+        holding = self.start(run())
+        self.until(lambda: lock.held)
+        self.revoke(lock)
+        self.assertRaises(LeaseLost, self.result_of, holding)
+        self.assertEqual(
+            reports, ["the lock 'job' was lost, but its block ignores the cancellation and is still running"]
+        )
 
     def test_body_that_blocks_past_the_deadline_learns_of_it(self):
         async def run():
@@ -241,7 +274,7 @@ class LockTests(LockCase):
                 yield 1
 
         async def run():
-            async with self.client, aclosing(rows()) as generator:
+            async with self.client, contextlib.aclosing(rows()) as generator:
                 await anext(generator)
 
         self.wait(run())
@@ -308,6 +341,29 @@ class AsyncioLockTests(OnAsyncio, LockTests):
         self.until(lambda: lock.held)
         self.revoke(lock)
         self.assertRaises(asyncio.CancelledError, self.result_of, holding)
+
+
+class NestedDeferredTests(LockCase):
+    def test_body_that_catches_the_exceptions_of_another_coroutine_ends(self):
+        lock = self.lock()
+
+        async def step():
+            try:
+                await self.sleep(1000)
+            finally:
+                self.record("step ended")
+
+        async def run():
+            async with lock:
+                while True:
+                    with contextlib.suppress(Exception):
+                        await Deferred.fromCoroutine(step())
+
+        holding = self.start(run())
+        self.until(lambda: lock.held)
+        self.revoke(lock)
+        self.assertRaises(LeaseLost, self.result_of, holding, within_s=1.2)
+        self.assertEqual(self.events, ["step ended"] * 2)
 
 
 class EagerLockTests(LockCase):

@@ -1,23 +1,29 @@
 """Tests for ``@singleton``: on a whole node, and with the two kinds of election between several nodes."""
 
 import asyncio
+import contextlib
 import json
 import sys
+import threading
 from pathlib import Path
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.testing import MemoryReactorClock
+from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import singleton, use_asyncio
 from relay.app.tasks import singletons_of
 from relay.cli.config_check import examine
 from relay.client import LeaseLost
+from relay.client.coordination.cancel_scope import Aborted
 from relay.cluster.coordination.candidacy import ELECTED, STANDBY
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config
 from relay.errors import ConfigError
+from relay.hosting.invocation import current_invocation
+from relay.hosting.threads import REACTOR_POOL, ThreadWork
 from relay.node.core import CoreService
 from relay.node.deployment import Deployment
 from relay.node.service import NodeServices
@@ -25,6 +31,7 @@ from relay.node.single_process import SingleProcess
 from relay.node.singletons.elections import LightElections, StrictElections
 from relay.node.singletons.service import SingletonService
 from relay.node.singletons.task import Phase, SingletonTask
+from relay.node.stop_deadline import StopDeadline
 from relay.node.storage import StorageService
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.coordination import CoordinationCase
@@ -61,6 +68,36 @@ class Strict(Recorder):
 class Light(Recorder):
     @singleton(light=True)
     async def work(self):
+        await self.record_until(Deferred())
+
+
+class CatchingExceptions(Recorder):
+    caught = Exception
+
+    @singleton
+    async def work(self):
+        self.events.append(f"{self.label} began")
+        try:
+            while not getattr(self, "is_tired", False):
+                with contextlib.suppress(self.caught):
+                    await Deferred()
+        finally:
+            self.events.append(f"{self.label} ended")
+
+
+class CatchingEverything(CatchingExceptions):
+    caught = (Exception, Aborted)
+
+
+class WithThread(Recorder):
+    """Has a thread, as far as its invocation knows, until ``end_thread`` is called."""
+
+    @singleton
+    async def work(self):
+        invocation = current_invocation()
+        thread = ThreadWork(invocation, REACTOR_POOL, print)
+        thread.thread_id = threading.get_ident()
+        self.end_thread = lambda: invocation.remove_thread(thread)
         await self.record_until(Deferred())
 
 
@@ -175,7 +212,16 @@ class NodeTests(InProcessCase):
         self.start(plugin)
         self.pass_time(1)
         self.stop()
-        self.assertGreater(len(plugin.events), 1)
+        self.assertEqual((plugin.events, self.state().phase), (["ignored"], Phase.STOPPED))
+
+    def test_thread_that_outlives_its_lease_is_a_problem_of_the_node(self):
+        self.start(WithThread())
+        self.pass_time(1)
+        client = self.connect()
+        lease = max(entry.lease for entry in self.wait(client.keys.range("$election/", bytes)))
+        self.wait(client.call("$raft.lease_revoke", {"lease": lease}))
+        self.pass_time(2)
+        self.assertEqual([problem.kind for problem in self.service.parts.problems()], ["application"])
 
 
 @use_asyncio
@@ -240,10 +286,16 @@ class MeshTests(SynchronousTestCase):
         self.assertIn("@singleton(light=True)", str(error))
 
 
+def deadline_from_now(clock, stop_max_s=None):
+    deadline = StopDeadline(clock, lambda: stop_max_s)
+    deadline.start()
+    return deadline
+
+
 def start_task(case, plugin, elections, clock):
     task = SingletonTask("recorder.work", plugin, singletons_of(plugin)["work"], elections, clock)
     task.start()
-    case.addCleanup(lambda: Deferred.fromCoroutine(task.stop()) and None)
+    case.addCleanup(lambda: Deferred.fromCoroutine(task.stop(deadline_from_now(clock))) and None)
     return task
 
 
@@ -255,6 +307,7 @@ class StrictElectionTests(CoordinationCase):
     def join(self, node, plugin_class=Strict):
         """Start the task on ``node``. Each campaign needs a new client."""
         clients = [self.connect(node) for _ in range(3)]
+        self.newest_client = clients[-1]
         elections = StrictElections(lambda: succeed(clients.pop()), f"n{node}", Config())
         plugin = plugin_class(f"n{node}", self.events)
         task = start_task(self, plugin, elections, self.clock)
@@ -269,7 +322,7 @@ class StrictElectionTests(CoordinationCase):
     def test_stopping_node_hands_over_at_once(self):
         _, task = self.join(2)
         self.join(3)
-        self.wait(task.stop(), within_s=0.3)
+        self.wait(task.stop(deadline_from_now(self.clock)), within_s=0.3)
         self.pass_time(0.2)
         self.assertEqual(self.events, ["n2 began", "n2 ended", "n3 began"])
 
@@ -314,9 +367,91 @@ class StrictElectionTests(CoordinationCase):
 
         _, task = self.join(2, SlowCleanup)
         self.join(3)
-        self.wait(task.stop())
+        self.wait(task.stop(deadline_from_now(self.clock)))
         self.pass_time(0.2)
         self.assertEqual(self.events, ["n2 began", "n2 ended", "n3 began"])
+
+    def test_long_cleanup_is_not_cancelled_again(self):
+        case = self
+
+        class SlowCleanup(Recorder):
+            @singleton
+            async def work(self):
+                try:
+                    await Deferred()
+                finally:
+                    await case.sleep(2 * TTL_S)
+                    self.events.append("saved")
+
+        _, task = self.join(2, SlowCleanup)
+        self.join(3)
+        self.wait(task.stop(deadline_from_now(self.clock, stop_max_s=30)), within_s=2 * TTL_S + 1)
+        self.pass_time(0.2)
+        self.assertEqual(self.events, ["saved", "n3 began"])
+
+    def test_stopping_node_keeps_the_lease_until_its_thread_has_ended(self):
+        plugin, task = self.join(2, WithThread)
+        self.join(3)
+        self.start(task.stop(deadline_from_now(self.clock, stop_max_s=30)))
+        self.pass_time(2 * TTL_S)
+        self.assertNotIn("n3 began", self.events)
+        plugin.end_thread()
+        self.until(lambda: "n3 began" in self.events, within_s=0.3)
+
+    def test_lease_of_a_thread_that_overruns_the_stop_expires(self):
+        _, task = self.join(2, WithThread)
+        client = self.newest_client
+        self.join(3)
+        self.wait(task.stop(deadline_from_now(self.clock)), within_s=7)
+        self.wait(client.close())
+        self.pass_time(TTL_S / 2)
+        self.assertNotIn("n3 began", self.events)
+        self.until(lambda: "n3 began" in self.events)
+
+    def test_method_that_catches_exceptions_is_aborted_when_the_stop_is_out_of_time(self):
+        _, task = self.join(2, CatchingExceptions)
+        self.join(3)
+        self.wait(task.stop(deadline_from_now(self.clock)), within_s=7)
+        self.pass_time(0.2)
+        self.assertEqual(self.events, ["n2 began", "n2 ended", "n3 began"])
+
+    def test_method_that_catches_exceptions_is_aborted_after_a_lost_lease(self):
+        _, task = self.join(2, CatchingExceptions)
+        self.cluster.cut.add(2)
+        self.until(lambda: "n2 ended" in self.events, within_s=TTL_S + 1)
+        self.pass_time(1)
+        self.assertEqual((task.state.phase, task.state.failures, list(task.problems())), (Phase.WAITING, 0, []))
+
+    def test_method_that_catches_everything_is_an_error_and_a_problem_until_it_ends(self):
+        plugin, task = self.join(2, CatchingEverything)
+        self.cluster.cut.add(2)
+        with capturedLogs() as events:
+            self.pass_time(2 * TTL_S)
+        (problem,) = task.problems()
+        (error,) = [event for event in events if event["log_level"] is LogLevel.error]
+        self.assertIn("the task recorder.work is still running", problem.message)
+        self.assertIn(formatEvent(error), problem.message)
+        self.assertIn("in work", error["log_traceback"])
+
+        plugin.is_tired = True
+        self.until(lambda: not list(task.problems()))
+
+    def test_thread_that_outlives_a_lost_lease_is_a_problem_and_delays_the_next_run(self):
+        plugin, task = self.join(2, WithThread)
+        self.cluster.cut.add(2)
+        self.pass_time(TTL_S + 1)
+        self.cluster.cut.clear()
+        self.pass_time(TTL_S)
+        self.assertIn("a thread of the task recorder.work", next(task.problems()).message)
+        self.assertEqual(self.events, ["n2 began", "n2 ended"])
+        plugin.end_thread()
+        self.until(lambda: self.events == ["n2 began", "n2 ended", "n2 began"])
+
+    def test_stray_cancellation_does_not_end_the_campaign(self):
+        connections = [succeed(self.connect(2)), fail(CancelledError())]
+        start_task(self, Strict("n2", self.events), StrictElections(connections.pop, "n2", Config()), self.clock)
+        self.until(lambda: self.events == ["n2 began"])
+        self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 1)
 
 
 class LightElectionTests(SynchronousTestCase):
@@ -339,7 +474,7 @@ class LightElectionTests(SynchronousTestCase):
         self.assertEqual({task.state.leader for task in self.tasks.values()}, {"n1"})
 
     def test_stopping_node_hands_over_at_once(self):
-        Deferred.fromCoroutine(self.tasks[1].stop())
+        Deferred.fromCoroutine(self.tasks[1].stop(deadline_from_now(self.cluster.clock)))
         self.cluster.settle(0.1)
         self.assertEqual(self.running(), [2])
 
