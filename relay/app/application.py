@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from relay.core.metrics import Metrics
     from relay.core.sessions.session import Session
 
+RUNNING_MAX: Final = "handlers.running_max"
 RESERVED_CALLS: Final = 16
 """How many calls to a built-in procedure each session may have running, however many the others have."""
 
@@ -52,9 +53,6 @@ catch ``GeneratorExit`` too.
 
 class Application:
     """Registers and runs a node's application handlers.
-
-    Args:
-        connections_max: The node's limit on connections, each of which may have a watch open.
 
     Attributes:
         calls: Number of invocations by route, for the metrics.
@@ -71,14 +69,14 @@ class Application:
         clock: IReactorTime,
         metrics: Metrics,
         host: Host | None = None,
-        connections_max: int = 0,
     ) -> None:
         self.node = node
         self.clock = clock
         self.host = host or Host(clock)
         self._running_max = config.running_max
-        self._connections_max = connections_max
-        self._handlers = RunningLimit(self.host, "handlers", config.running_max, "handlers.running_max")
+        self._stream_limit = (config.running_max, RUNNING_MAX)
+        self._stream_limits: list[RunningLimit] = []
+        self._handlers = RunningLimit(self.host, "handlers", config.running_max, RUNNING_MAX)
         self._limits = [self._handlers]
         self._timer = CallTimer(clock, config.slow_operation_ms)
         self._timer.seconds = metrics.handler_seconds
@@ -164,13 +162,21 @@ class Application:
 
     def _create_limit(self, method: Method) -> RunningLimit:
         """Return the limit of a built-in procedure. Each has its own, so that none can be filled through another."""
-        limit = self._running_max
-        setting = "handlers.running_max"
-        if method.stream and self._connections_max > limit:  # These are watches, which mostly wait.
-            limit = self._connections_max
-            setting = "limits.connections_max"
-        self._limits.append(RunningLimit(self.host, f"calls to {method.label}", limit, setting, RESERVED_CALLS))
-        return self._limits[-1]
+        limit = RunningLimit(self.host, f"calls to {method.label}", self._running_max, RUNNING_MAX, RESERVED_CALLS)
+        self._limits.append(limit)
+        if method.stream:
+            self._stream_limits.append(limit)
+            limit.resize(*self._stream_limit)
+        return limit
+
+    def allow_streams_for(self, connections_max: int) -> None:
+        """Let each of that many connections have a call to each built-in stream. These are watches, and mostly wait."""
+        if connections_max > self._running_max:
+            self._stream_limit = (connections_max, "limits.connections_max")
+        else:
+            self._stream_limit = (self._running_max, RUNNING_MAX)
+        for limit in self._stream_limits:
+            limit.resize(*self._stream_limit)
 
     def providers(self) -> dict[str, ILocalProvider]:
         """Return all routes by name."""

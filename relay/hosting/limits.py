@@ -54,6 +54,12 @@ class RunningLimit:
         setting = f" ({self._setting})" if self._setting else ""
         return f"{self._limit} {self.subject} are running, the limit{setting}"
 
+    def resize(self, limit: int, setting: str) -> None:
+        """Change the limit, and the setting that it comes from. Running work goes on."""
+        self._limit = limit
+        self._setting = setting
+        self.is_full = len(self.running) >= limit
+
     def admits(self, caller: Hashable = None) -> bool:
         """Return whether ``caller`` may start more work. A refusal is logged, and becomes a problem."""
         if not self.is_full or self._count_by_caller[caller] < self._reserved:

@@ -188,4 +188,5 @@ LIST_RUNNING: Final = Operation(
     is_idempotent=True,
     nodes="all",
     pages=Pages(rows_field="running"),
+    only_reads=True,
 )

@@ -23,6 +23,12 @@ def is_alive(pid):
     return False
 
 
+def restore_default_signals():
+    """Undo what ``nohup``, or a shell's ``&``, has done to the process that runs the tests."""
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        signal.signal(number, signal.SIG_DFL)
+
+
 class SignalTests(SynchronousTestCase):
     def setUp(self):
         self.node = NodeProcess({"queues": [{"pattern": "jobs"}]})
@@ -40,6 +46,7 @@ class SignalTests(SynchronousTestCase):
                 stdout=subprocess.DEVNULL,
                 stderr=errors,
                 process_group=0,
+                preexec_fn=restore_default_signals,
             )
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)

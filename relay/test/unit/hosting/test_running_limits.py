@@ -91,6 +91,12 @@ class HandlerLimitTests(LimitCase):
         error = self.assertRaises(errors.Unavailable, self.watch, self.client)
         self.assertIn("calls to $config.watch are running, the limit (limits.connections_max)", str(error))
 
+    def test_reload_raises_the_limit_on_watches(self):
+        self.watch(self.client, CONNECTIONS_MAX)
+        self.reload(limits={"connections_max": CONNECTIONS_MAX + 1})
+        self.watch(self.client)
+        self.assertRaises(errors.Unavailable, self.watch, self.client)
+
     def test_client_that_has_filled_a_built_in_procedure_does_not_lock_out_another(self):
         self.watch(self.client, CONNECTIONS_MAX)
         other = self.connect()

@@ -372,6 +372,7 @@ class AccessTests(ApplicationCase):
     def test_tenant_is_refused(self):
         self.assertRaises(errors.Denied, self.ask, "application.list", TENANT)
         self.assertRaises(errors.Denied, self.ask, "application.errors", TENANT)
+        self.assertRaises(errors.Denied, self.ask, "application.running", TENANT)
 
     def test_tenant_sees_the_procedures_but_not_their_plugin(self):
         self.assertEqual([row.plugin for row in self.ask("procedure.list", TENANT, plugins=True).procedures], ["*"] * 4)
@@ -390,6 +391,12 @@ class CommandTests(ApplicationCase):
     def test_list(self):
         self.start(Reports())
         self.wait_until(lambda: "  task        nightly: running\n" in self.printed("application.list"))
+
+    def test_running_work(self):
+        self.start(Reports())
+        self.assertEqual(self.printed("application.running"), "nothing has been running for that long\n")
+        self.wait_until(lambda: "  reports  task nightly\n" in self.printed("application.running"))
+        self.assertIn("      await Deferred()\n", self.printed("application.running"))
 
     def test_traceback_cannot_control_the_terminal(self):
         self.start(Shop())
