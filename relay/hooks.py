@@ -171,7 +171,7 @@ class PluginHook:
             if not is_plain:
                 context = entry.new_context() if context is None else context
                 if inspect.isawaitable(result):
-                    result = entry.begin(result, context)
+                    result = entry.begin_fully(result, context)
                 is_plain = result is None or isinstance(result, Message)
         except APPLICATION_EXCEPTIONS as error:
             timer.record_duration(self.label, timer.now() - started_at)

@@ -10,6 +10,7 @@ import contextvars
 from collections.abc import Callable, Hashable, Iterable
 from functools import partial
 from inspect import isasyncgenfunction
+from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import CancelledError
@@ -376,7 +377,7 @@ class Application:
                 send_reply(answer, result, codec)
                 return
             else:
-                result = method.entry.begin(result, context)
+                result = method.entry.begin_fully(result, context)
                 if type(result) is not Invocation:
                     send_reply(answer, result, codec)
                     return
@@ -409,14 +410,30 @@ class Application:
 
     def _push(self, method: Method, session: Session, message: Message, context: contextvars.Context) -> None:
         ctx = self._begin_call(method, session, message)
-        arguments = (method.function, message.body, message.codec, ctx)
-        result = method.entry.invoke(method.arguments.call, *arguments, context=context)
+        started_at = self._timer.now()
+        try:
+            result = context.run(method.arguments.call, method.function, message.body, message.codec, ctx)
+            if isinstance(result, CoroutineType):
+                result = method.entry.begin(result, context)
+        except HANDLER_EXCEPTIONS as error:
+            method.entry.report_if_unexpected(error, context)
+            raise
+        finally:
+            self._timer.record_duration(method.label, self._timer.now() - started_at)
+
+        # The push has been accepted, so from here on its sender does not learn of errors.
+        if type(result) is not Invocation and hasattr(result, "__await__"):
+            try:
+                result = method.entry.begin(result, context)
+            except HANDLER_EXCEPTIONS as error:
+                method.entry.report_if_unexpected(error, context)
+                self._handle_push_failure(Failure(error), method, context)
         if type(result) is Invocation:
             method.limit.add(result, method.label, _caller_of(session))
             result.addErrback(lambda failure: self._handle_push_failure(failure, method, result.context))
 
     def _handle_push_failure(self, failure: Failure, method: Method, context: contextvars.Context) -> None:
-        """Keep a ``RelayError`` for operators. The push has been accepted, so its sender does not learn of it."""
+        """Keep a ``RelayError`` of an accepted push for operators, since nobody else learns of it."""
         if failure.check(RelayError) and not self._stopping:
             method.entry.report(failure, context, failure_text="")
 

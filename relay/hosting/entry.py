@@ -56,7 +56,8 @@ class Entry:
         context: The variables with which each call starts. The default is the host's base context.
 
     Attributes:
-        base_context: Copy it to get the context for one call. ``new_context`` also adds the current trace.
+        base_context: The variables with which each call starts. Unless ``context`` was given, a copy of it is all that
+            a call outside a trace needs.
     """
 
     def __init__(
@@ -86,8 +87,11 @@ class Entry:
         self._failure_text = failure_text
         self._log = log
         self._throttle = throttle
+        # Marking the base context saves a step in each call, but is a reference cycle. An entry with a context of its
+        # own may be short-lived, and must not keep its creator's variables alive until the next full collection.
+        self._is_base_marked = context is None
         self.base_context = host.follow_base_context(self) if context is None else context
-        self.base_context.run(CURRENT_WORK.set, self)
+        self.base_context.run(CURRENT_WORK.set, self if self._is_base_marked else None)
         self.base_context.run(CURRENT_TRACE.set, "")
 
     # --- calling ------------------------------------------------------------------------------------------------------
@@ -98,10 +102,8 @@ class Entry:
         Args:
             parent: The context to copy instead of ``base_context``.
         """
-        if parent is None:
-            context = self.base_context.copy()
-        else:
-            context = parent.copy()
+        context = self.base_context.copy() if parent is None else parent.copy()
+        if parent is not None or not self._is_base_marked:
             context.run(CURRENT_WORK.set, self)
         traceparent = traceparent or CURRENT_TRACE.get()
         if traceparent:
@@ -190,6 +192,13 @@ class Entry:
         invocation = self._invocation_in(context, secrets)
         invocation.continue_on_twisted(coroutine, awaited, context)
         return invocation
+
+    def begin_fully(self, awaitable: Awaitable[Any], context: Context) -> Any:
+        """Like ``begin``, but if a coroutine returns an awaitable without having waited, wait for that one too."""
+        result = self.begin(awaitable, context)
+        if type(result) is not Invocation and hasattr(result, "__await__"):
+            return self.begin(result, context)
+        return result
 
     def _invocation_in(self, context: Context, secrets: tuple[str, ...] = ()) -> Invocation:
         invocation = context.run(current_invocation)

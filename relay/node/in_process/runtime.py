@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Coroutine, Generator
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -75,7 +76,15 @@ class InProcessRuntime(TwistedRuntime):
             self.callback_host = NodeCallbackHost(host, host.errors, owner, loop, self._track)
         text = "a background task failed"
         self._background = Entry(
-            host, "", ErrorKind.CALLBACK, "client", loop=loop, is_expected=is_cancellation, failure_text=text, log=log
+            host,
+            "",
+            ErrorKind.CALLBACK,
+            "client",
+            loop=loop,
+            context=copy_context(),
+            is_expected=is_cancellation,
+            failure_text=text,
+            log=log,
         )
 
     async def connect(self, **callbacks: Any) -> Client:

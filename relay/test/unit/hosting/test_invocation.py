@@ -4,7 +4,7 @@ import asyncio
 import gc
 import threading
 import weakref
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.threadpool import ThreadPool
@@ -90,6 +90,12 @@ class CancellationTests(InvocationCase):
             awaited.callback(None)
             self.clock.advance(0)
             self.assertIsNone(invocation())
+
+    def test_entry_with_a_context_of_its_own_leaves_no_reference_cycle(self):
+        gc.disable()
+        self.addCleanup(gc.enable)
+        entry = weakref.ref(Entry(self.host, "shop", ErrorKind.CALLBACK, "news", context=copy_context()))
+        self.assertIsNone(entry())
 
 
 class ThreadTests(InvocationCase):
