@@ -256,9 +256,12 @@ class RunningWorkTests(ApplicationCase):
         async def run():
             async with await connect(self.node.tcp) as client:
                 await client.enqueue("mails", "first")
-                job = await anext(aiter(client.consume("mails", credits=2, ack="explicit")))
+                deliveries = aiter(client.consume("mails", credits=2, ack="explicit"))
+                job = await anext(deliveries)
                 await self.begin_restart()
                 await client.enqueue("mails", "second")
+                with self.assertRaises(TimeoutError):
+                    await asyncio.wait_for(anext(deliveries), 1)
                 jobs = (await client.call("$admin.queue.jobs", {"queue": "mails"})).value["jobs"]
                 await job.ack()
                 return [each["state"] for each in jobs]
