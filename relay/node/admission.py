@@ -47,7 +47,7 @@ class AdmissionService(NodeService):
         protocol_state: State shared by the connections of each protocol, keyed by protocol name.
         protocol_settings: The current settings of the protocol plugins, keyed by protocol name.
         self_timed_sessions: The sessions whose jobs another service waits for at a stop, with a limit of its own.
-        overdue_calls: The calls for which a restart has already waited in vain.
+        overdue_calls, overdue_jobs: The calls and jobs for which a restart has already waited in vain.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -64,7 +64,7 @@ class AdmissionService(NodeService):
         self._do_others_run_jobs = True
         self.self_timed_sessions: set[Session] = set()
         self.overdue_calls: set[PendingCall] = set()
-        self._are_jobs_overdue = False
+        self.overdue_jobs: set[object] = set()
         node.process.on_question(node, STAGE_QUESTION, self._stop_stage)
         node.process.on_question(node, JOBS_QUESTION, self._has_own_jobs)
 
@@ -96,10 +96,6 @@ class AdmissionService(NodeService):
         self.admission.router.queues.sessions.stop_delivering()
         return Deferred.fromCoroutine(self._finish_jobs())
 
-    def give_up_on_jobs(self) -> None:
-        """Do not wait for the running jobs at the stop, because a restart has already waited for them in vain."""
-        self._are_jobs_overdue = True
-
     async def _finish_jobs(self) -> None:
         deadline = self._node.stop_deadline
         # A job that was on its way may arrive after the first look, so this lasts at least as long as the drain.
@@ -109,7 +105,7 @@ class AdmissionService(NodeService):
     def _poll_jobs(self) -> bool:
         """Return whether the stop must still wait for jobs, and ask the other workers again."""
         timing = self._node.config.timing
-        if self._are_jobs_overdue:
+        if self.overdue_jobs and self.admission.router.queues.sessions.running_jobs() <= self.overdue_jobs:
             return False
         if timing.stop_max_s is None and self._node.stop_deadline.elapsed_s >= timing.handover_max_s:
             return False

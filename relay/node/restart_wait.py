@@ -86,9 +86,6 @@ class RestartWaitService(NodeService):
 
         calls = CallDrain(admission.admission, is_streaming=node[CoreService].application.is_streaming)
         calls.await_running_calls()
-        # Without new deliveries, every running job is one that has begun.
-        jobs = node[CoreService].router.queues.sessions
-        jobs.stop_delivering()
         self._waits = [
             _Wait(
                 "running calls",
@@ -96,8 +93,10 @@ class RestartWaitService(NodeService):
                 deadline_s,
                 lambda: admission.overdue_calls.update(calls.unanswered_calls()),
             ),
-            _Wait("running jobs", jobs.has_running_jobs, deadline_s, admission.give_up_on_jobs),
         ]
+        # Jobs are still delivered, because a running call may be waiting for one.
+        jobs = node[CoreService].router.queues.sessions
+        self._wait_for_present("running jobs", jobs.running_jobs, deadline_s, admission.overdue_jobs)
 
         tunnels = node[TunnelService].runtime
         if tunnels is not None and config.tunnels is not None:

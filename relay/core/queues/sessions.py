@@ -101,6 +101,16 @@ class QueueSessions:
         sessions = chain(self._unanswered, self.sessions)
         return any(session not in ignored and self.holds_jobs(session) for session in sessions)
 
+    def running_jobs(self) -> set[object]:
+        """Return a key for each job that a connected session holds, and whose lease has not expired."""
+        return {
+            (consumer, number)
+            for session, consumers in self.sessions.items()
+            for name, consumer in consumers.items()
+            for number, entry in consumer.held.items()
+            if session.peer is not None and name != INBOX and entry is not None
+        }
+
     def _settlement_answered(self, session: Session) -> None:
         self._unanswered -= Counter([session])
 

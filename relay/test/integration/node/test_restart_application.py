@@ -252,23 +252,36 @@ class RunningWorkTests(ApplicationCase):
         self.assertEqual(self.node.log.count("waiting"), 1, self.node.log)
         self.assertIn("restarting: no longer waiting for running calls", self.node.log)
 
-    def test_running_job_is_awaited_and_no_other_is_delivered(self):
+    def test_later_job_is_delivered_and_left_to_the_stop(self):
         async def run():
             async with await connect(self.node.tcp) as client:
-                await client.enqueue("mails", "first")
+                await client.enqueue("mails", "early")
                 deliveries = aiter(client.consume("mails", credits=2, ack="explicit"))
-                job = await anext(deliveries)
+                early = await anext(deliveries)
                 await self.begin_restart()
-                await client.enqueue("mails", "second")
-                with self.assertRaises(TimeoutError):
-                    await asyncio.wait_for(anext(deliveries), 1)
-                jobs = (await client.call("$admin.queue.jobs", {"queue": "mails"})).value["jobs"]
-                await job.ack()
-                return [each["state"] for each in jobs]
+                await client.enqueue("mails", "late")
+                late = await asyncio.wait_for(anext(deliveries), 60)
+                await early.ack()
+                await asyncio.to_thread(self.wait_for_log, "for running jobs")  # The stop sequence says this.
+                await late.ack()
 
-        self.create().start()
-        self.assertEqual(asyncio.run(run()), ["running", "waiting"])
+        self.create(timing={"stop_max_s": 90, "handover_max_s": 60}).start()
+        asyncio.run(run())
         self.wait_for_log("is running", 2)
+        self.assertNotIn("no longer waiting", self.node.log)
+
+    def test_endless_job_gets_its_time_only_once(self):
+        async def run():
+            async with await connect(self.node.tcp) as client:
+                await client.enqueue("mails", "endless")
+                async for _ in client.consume("mails", ack="explicit"):
+                    await self.begin_restart()
+                    await asyncio.to_thread(self.wait_for_log, "starting the installed code")
+                    break
+
+        self.create(timing={"handover_max_s": 2, "stop_max_s": 90}).start()
+        asyncio.run(run())
+        self.assertEqual(self.node.log.count("waiting"), 1, self.node.log)
 
 
 class ProxyTests(ApplicationCase):
