@@ -466,8 +466,9 @@ class Hooks:
         for background in self._background.values():
             background.cancel_all()
         for invocation in list(self.host.running):
-            if invocation.entry.kind == ErrorKind.HOOK and invocation.is_waiting and not invocation.was_cancelled:
-                invocation.cancel()  # A request is waiting for this hook, but its connection has had its time.
+            is_guard = invocation.entry.kind in (ErrorKind.HOOK, ErrorKind.ROOM)  # Only a room's ``admit`` can wait.
+            if is_guard and invocation.is_waiting and not invocation.was_cancelled:
+                invocation.cancel()  # A request is waiting for it, but its connection has had its time.
         if self._starting is not None:
             self._starting.cancel()
         # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.

@@ -26,7 +26,7 @@ from relay.errors import Cancelled, ConfigError, InternalError, RelayError, Unav
 from relay.hosting.call_timing import CallTimer
 from relay.hosting.entry import Entry
 from relay.hosting.error_log import ErrorKind
-from relay.hosting.host import Host
+from relay.hosting.host import CLEANUP_S_MAX, Host
 from relay.hosting.invocation import Invocation
 from relay.hosting.limits import RunningLimit
 from relay.hosting.start_gate import StartGate
@@ -226,11 +226,12 @@ class Application:
 
         Args:
             keep_built_in: Still accept new calls to the ``$`` procedures, until this is called again without it.
+                Until then, a handler that its caller has just cancelled is also left to clean up.
         """
         self._stopping = True
         self._keeps_built_in = keep_built_in
         for limit in self._limits:
-            limit.cancel_all()
+            limit.cancel_all(spare_s=CLEANUP_S_MAX if keep_built_in else 0)
 
     # --- calling --------------------------------------------------------------------------------------------------
 

@@ -36,6 +36,9 @@ class CallbackHost(Protocol):
     def callback_failed(self, what: str, error: BaseException) -> None:
         """Note the error of a provider or a callback."""
 
+    def count_overruns(self, change: int) -> None:
+        """Note that a block goes on without its lock (1), or that such a block has ended (-1)."""
+
     def job_failed(self, queue: str, error: BaseException, propagates: bool) -> str:
         """Note the error of a consumer, and return the reason to store with the job.
 
@@ -130,6 +133,10 @@ class Callbacks:
         if self._host is not None:
             self._host.callback_failed(what, error)
         self.log_error(what, error)
+
+    def _count_overruns(self, change: int) -> None:
+        if self._host is not None:
+            self._host.count_overruns(change)
 
     def note_failed_job(self, queue: str, error: BaseException, propagates: bool = False) -> str:
         """Pass a consumer's error to the host, and return the reason to store with the job."""

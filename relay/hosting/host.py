@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, Final
@@ -15,18 +16,20 @@ from twisted.logger import Logger
 
 from relay.hosting.asyncio_choice import chosen_loop
 from relay.hosting.contexts import CURRENT_TRACE, CURRENT_WORK, MessageContext
+from relay.hosting.error_log import ErrorKind, ErrorLog
 from relay.hosting.start_gate import NO_GATES, StartGate, StartGates
 from relay.hosting.threads import thread_problems
+from relay.interfaces.problems import Problem
 
 if TYPE_CHECKING:
     from relay.hosting.entry import Entry
-    from relay.hosting.error_log import ErrorLog
     from relay.hosting.invocation import Invocation
     from relay.hosting.limits import RunningLimit
-    from relay.interfaces.problems import Problem
 
 CLEANUP_S_MAX: Final = 5.0
 """How long a stopping plugin's cancelled tasks may take to end."""
+OVERRUN_S: Final = 30.0
+"""Cancelled work is a problem if it, or one of its threads, is still running after this long."""
 
 log = Logger(namespace="relay.util.plugin_runner")
 
@@ -41,6 +44,7 @@ class Host:
     Attributes:
         running: The invocations that are waiting or have threads, the oldest first.
         limits: The limits that ``problems`` reports.
+        lost_lock_blocks: For each owner, how many blocks go on although they have lost their lock or lease.
         message: The context of the message that is being routed at this moment, if hooks may have set variables in it.
         on_trace: Called with the ``traceparent`` in each new context that belongs to a trace.
         thread_id: The reactor's thread.
@@ -59,6 +63,7 @@ class Host:
         self.hook_timeout_s = hook_timeout_s
         self.running: dict[Invocation, None] = {}
         self.limits: WeakSet[RunningLimit] = WeakSet()
+        self.lost_lock_blocks: Counter[str] = Counter()
         self.message: MessageContext | None = None
         self.on_trace: Callable[[str], None] | None = None
         self.thread_id = threading.get_ident()
@@ -122,10 +127,20 @@ class Host:
     # --- running work -------------------------------------------------------------------------------------------------
 
     def problems(self) -> Iterator[Problem]:
-        """Yield a problem for each limit and each thread pool that is full."""
+        """Yield a problem for each limit and each thread pool that is full, and for cancelled work that goes on."""
         for limit in sorted(self.limits, key=lambda limit: limit.subject):
             yield from limit.problems()
         yield from thread_problems(self.running, self.clock.seconds())
+
+        cancelled_by = self.clock.seconds() - OVERRUN_S
+        # A singleton reports this itself, and much sooner.
+        overrunning = (each for each in self.running if each.cancelled_at <= cancelled_by)
+        for label in sorted({each.entry.label for each in overrunning if each.entry.kind != ErrorKind.TASK}):
+            text = f"{label} is still running {OVERRUN_S:g} s after its cancellation"
+            yield Problem("application", f"{text}; 'relay application running' shows where")
+        for owner in sorted(self.lost_lock_blocks):
+            text = f"a block of {owner} has lost its lock or lease, but ignores the cancellation and is still running"
+            yield Problem("application", f"{text}; 'relay application errors' names the lock")
 
     async def wait_for_cancelled(self, invocations: Iterable[Invocation]) -> None:
         """Give those of ``invocations`` that are cancelled asyncio tasks up to ``CLEANUP_S_MAX`` to end.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import operator
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context, copy_context
@@ -38,6 +39,7 @@ class Invocation(Deferred[Any]):
         generator: The asynchronous generator that it iterates over, if any. A coroutine does not reveal that.
         secrets: The credentials that the call was given, which are masked in its error.
         started_at: When the call first waited or started a thread, by the host's clock.
+        cancelled_at: When it was first cancelled, or infinity.
         threads: The work that it has given to threads, and that has not ended.
     """
 
@@ -52,6 +54,7 @@ class Invocation(Deferred[Any]):
         self.started_at = 0.0
         self.threads: list[ThreadWork] = []
         self.was_cancelled = False
+        self.cancelled_at = math.inf
         self._cancel_code: Callable[[], object] | None = None  # None unless the code is waiting.
         self._interruption: BaseException | None = None
         self._end_waiters: list[Deferred[None]] = []
@@ -65,6 +68,7 @@ class Invocation(Deferred[Any]):
         """Raise ``CancelledError`` where the code is waiting."""
         if self._cancel_code is not None:
             self.was_cancelled = True
+            self.cancelled_at = min(self.cancelled_at, self.entry.host.clock.seconds())
             self._cancel_code()
         elif self.called:
             super().cancel()  # A callback may be waiting for another Deferred.

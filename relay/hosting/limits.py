@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
+from relay.hosting.invocation import Invocation
 from relay.interfaces.problems import Problem
 
 if TYPE_CHECKING:
@@ -79,10 +80,13 @@ class RunningLimit:
             self._count_by_caller[caller] += 1
         work.addBoth(self._remove, work, caller)
 
-    def cancel_all(self) -> None:
-        """Cancel the running work."""
+    def cancel_all(self, *, spare_s: float = 0) -> None:
+        """Cancel the running work, except what was cancelled less than ``spare_s`` ago and may be cleaning up."""
+        now = self._clock.seconds()
         for work in list(self.running):
-            work.cancel()
+            is_cleaning_up = isinstance(work, Invocation) and 0 <= now - work.cancelled_at < spare_s
+            if not is_cleaning_up:
+                work.cancel()
 
     def problems(self) -> Iterator[Problem]:
         """Yield a problem while the limit is reached, and for a while after it has caused a refusal."""

@@ -59,6 +59,7 @@ class Lease:
         self._subject = "the lease"
         self._is_in_use = False
         self._reports_overrun = True  # False if the block reports that itself.
+        self._is_overrunning = False
         self._scope: CancelScope | None = None  # Set while the block runs.
         self._valid_until = 0.0
         self._loss = ""
@@ -92,6 +93,9 @@ class Lease:
         assert self._scope is not None
         may_replace_error = self._scope.close(raised)
         self._scope = None
+        if self._is_overrunning:
+            self._is_overrunning = False
+            self._calls.driver.callbacks._count_overruns(-1)
         # A block that never awaits cannot be cancelled, but it must still learn that it has overrun.
         loss = "" if self._is_valid() else self._loss or self._describe_expiry()
 
@@ -200,6 +204,8 @@ class Lease:
             return
         error = LeaseLost(f"{self._subject} was lost, but its block ignores the cancellation and is still running")
         self._calls.driver.callbacks.report(self._subject, error)
+        self._is_overrunning = True
+        self._calls.driver.callbacks._count_overruns(1)
 
     def _is_valid(self) -> bool:
         return not self._loss and self._now() < self._valid_until

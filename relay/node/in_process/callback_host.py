@@ -7,6 +7,7 @@ invocation, so the error is reported in the context of the call that raised it.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
 from typing import Any
@@ -67,6 +68,10 @@ class NodeCallbackHost:
         """Report the error of a provider or a callback."""
         note = self._errors.record if _is_requested_cancellation(error) else self._errors.report
         note(self.owner, ErrorKind.CALLBACK, what, error)
+
+    def count_overruns(self, change: int) -> None:
+        """Have the host report a problem for as long as a block goes on without its lock."""
+        self._host.lost_lock_blocks += Counter({self.owner: change})  # This drops a count of zero.
 
     def job_failed(self, queue: str, error: BaseException, propagates: bool) -> str:
         """Report the error of a consumer. Return it masked, because whoever manages the queue can read the reason."""

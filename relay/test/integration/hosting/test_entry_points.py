@@ -1,10 +1,12 @@
 """What the application can rely on, tested at every place where relay calls it.
 
 ``docs/reference/plugin-behavior.md`` lists these properties. Each test takes one of them through all entry points.
+``test_endings`` does the same for the ways in which a real process ends.
 """
 
 import ast
 import asyncio
+import contextlib
 import contextvars
 import inspect
 import json
@@ -13,6 +15,8 @@ import sys
 import threading
 
 from opentelemetry.trace import get_current_span
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 from twisted.internet.threads import deferToThreadPool
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
@@ -20,7 +24,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import app
 from relay.config import Log
 from relay.hooks import HOOKS
+from relay.hosting.host import OVERRUN_S
+from relay.hosting.stacks import describe_wait
 from relay.node.checks.declarations import declaration_warnings
+from relay.node.health import HealthService
 from relay.node.in_process.component_callbacks import LIFECYCLE_METHODS
 from relay.node.in_process.service import CALLBACKS
 from relay.node.process.logs import LogLevelFilter, json_line
@@ -40,6 +47,7 @@ from relay.test.support.entry_points import (
 )
 from relay.test.support.fixtures.otel import SpanCollector
 from relay.test.support.paths import TESTS
+from relay.util.coroutines import CANCELLATIONS
 
 TENANT = contextvars.ContextVar("tenant", default="nobody")
 REGION = contextvars.ContextVar("region", default="nowhere")
@@ -281,6 +289,75 @@ class Properties:
             return shows_coroutine
 
         self.check(observe, True, set(ENTRY_POINTS) - AT_STOP)  # Then the admin service has stopped.
+
+    def hang(self, name, wait):
+        """Leave an invocation of the entry point waiting in the coroutine function ``wait``, and return it."""
+        self.invoke(name, Behaviour(wait))
+        [invocation] = [each for each in self.core.host.running if f"in {wait.__name__}" in describe_wait(each)]
+        return invocation
+
+    def test_cancelled_work_that_goes_on_is_a_problem(self):
+        def observe(name):
+            gate = Deferred()
+
+            async def swallow_cancellation():
+                with contextlib.suppress(*CANCELLATIONS):
+                    await Deferred()
+                await gate
+
+            def is_reported():
+                return any(
+                    f"{invocation.entry.label} is still running" in each.message for each in self.core.problems()
+                )
+
+            invocation = self.hang(name, swallow_cancellation)
+            invocation.cancel()
+            was_reported_at_once = is_reported()
+            invocation.cancelled_at -= OVERRUN_S  # Timeouts would cancel it again if that time really passed.
+            was_reported_later = is_reported()
+            self.settle()
+            gate.callback(None)
+            self.pass_time(0.1)
+            return was_reported_at_once, was_reported_later, is_reported()
+
+        # test_singletons has the stricter rule for a task.
+        self.check(observe, (False, True, False), set(ENTRY_POINTS) - ONLY_PLAIN - AT_STOP - {"singleton"})
+
+    def test_clean_up_finishes_before_stop_which_runs_once(self):
+        self.settings = {"timing": {"stop_max_s": 6}}  # Without a deadline, endless work leaves no time for this.
+
+        def observe(name):
+            events = []
+
+            async def wait_and_clean_up():
+                try:
+                    await Deferred()
+                finally:
+                    await deferLater(self.clock, 0.1)
+                    events.append("cleaned up")
+
+            def stop():
+                events.append("stop")
+                self.script.pending["stop"] = Behaviour(stop)
+
+            self.hang(name, wait_and_clean_up)
+            self.script.pending["stop"] = Behaviour(stop)
+            self.is_usable = False
+            self.stop()
+            self.script.pending.clear()
+            return events
+
+        # A plugin's ``stop`` may use its client, and Autobahn has no way to cancel a component's callbacks.
+        exempt = {*entry_points.CLIENT_CALLBACKS, *entry_points.COMPONENT_CALLBACKS}
+        self.check(observe, ["cleaned up", "stop"], set(ENTRY_POINTS) - ONLY_PLAIN - AT_STOP - exempt)
+
+    def test_node_is_not_ready_until_start_has_returned(self):
+        gate = Deferred()
+        self.invoke("start", Behaviour(lambda: gate))
+        health = self.service.parts[HealthService]
+        self.assertEqual(health.reported_state(), "starting")
+        gate.callback(None)
+        self.wait_until(lambda: health.reported_state() == "ready")
 
 
 class PlainFunctionTests(Properties, EntryPointCase):

@@ -1,10 +1,14 @@
 """Neither clients nor plugins can fill a limit that the node, or another plugin, needs."""
 
+import contextlib
+
 from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.task import deferLater
 
 from relay import errors, hooks
 from relay.app import route
 from relay.app.application import RESERVED_CALLS
+from relay.client.coordination.leases import LeaseLost
 from relay.hosting.limits import REPORT_S
 from relay.node.core import CoreService
 from relay.test.support.fixtures.in_process import InProcessCase
@@ -122,3 +126,27 @@ class HookLimitTests(LimitCase):
     def test_dropped_hook_is_a_problem(self):
         expected = "2 calls of the hook slow.session_started are running, the limit, so more are refused"
         self.assertEqual(self.problems(), [expected])
+
+
+class LostLockTests(LimitCase):
+    def test_block_that_goes_on_without_its_lock_is_a_problem(self):
+        self.start(store={"kind": "memory", "keys_api": "local"})
+        client = self.connect()
+        lease = client.lock("report")
+        should_end = []
+
+        async def hold():
+            async with lease:
+                while not should_end:
+                    with contextlib.suppress(BaseException):
+                        await deferLater(self.clock, 0.1)
+
+        holding = ensureDeferred(hold())
+        self.wait_until(lambda: lease.held)
+        self.wait(client.call("$raft.lease_revoke", {"lease": lease.id}))
+        self.wait_until(self.problems)
+        self.assertIn("has lost its lock or lease, but ignores the cancellation", self.problems()[0])
+
+        should_end.append(True)
+        self.assertRaises(LeaseLost, self.wait, holding)
+        self.assertEqual((self.problems(), len(self.flushLoggedErrors(LeaseLost))), ([], 1))
