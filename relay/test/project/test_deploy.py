@@ -259,7 +259,8 @@ class ChartCase(DeployCase):
             fields = {"metadata.labels['apps.kubernetes.io/pod-index']": str(ordinal)}
             environment = {name: b64decode(value).decode() for name, value in secret.items()}
             for variable in container["env"] or ():
-                environment[variable["name"]] = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+                value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
+                environment[variable["name"]] = value
             pods[f"relay-{ordinal}.{spec['serviceName']}.{NAMESPACE}.svc"] = container, environment
         return pods
 
@@ -328,14 +329,19 @@ class ChartTests(ChartCase):
         self.assertNotIn(("PodDisruptionBudget", "relay"), objects)
 
     def stop_deadline_s(self, **values):
-        return yaml.safe_load(config_text(self.render(**values)))["timing"]["stop_max_s"]
+        """Return the deadline in the pods' environment, and the one in their shared file."""
+        objects = self.render(**values)
+        [container] = objects["StatefulSet", "relay"]["spec"]["template"]["spec"]["containers"]
+        variables = {variable["name"]: variable.get("value") for variable in container["env"]}
+        timing = yaml.safe_load(config_text(objects)).get("timing", {})
+        return variables.get("RELAY_TIMING__STOP_MAX_S"), timing.get("stop_max_s")
 
     def test_stop_deadline_is_within_the_grace_period(self):
         for grace_s, deadline_s in ((60, 55), (300, 295), (10, 9)):
-            self.assertEqual(self.stop_deadline_s(terminationGracePeriodSeconds=grace_s), deadline_s)
+            self.assertEqual(self.stop_deadline_s(terminationGracePeriodSeconds=grace_s), (str(deadline_s), None))
 
     def test_configured_stop_deadline_is_kept(self):
-        self.assertEqual(self.stop_deadline_s(config={"timing": {"stop_max_s": 20}}), 20)
+        self.assertEqual(self.stop_deadline_s(config={"timing": {"stop_max_s": 20}}), (None, 20))
 
     def memory_budget(self, **values):
         config = yaml.safe_load(config_text(self.render(**values)))
@@ -529,7 +535,7 @@ class RedisChartTests(ChartCase):
         values["redis"]["address"] = redis.address
         objects = self.render(**values)
         (container,) = objects["Deployment", "relay"]["spec"]["template"]["spec"]["containers"]
-        (variable,) = container["env"]
+        (variable,) = (variable for variable in container["env"] if variable["name"] == "RELAY_NODE_NAME")
         self.assertEqual(variable["valueFrom"]["fieldRef"]["fieldPath"], "metadata.name")
 
         nodes = [

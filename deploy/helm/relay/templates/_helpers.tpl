@@ -59,13 +59,6 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- if and $budget (not (hasKey $limits "buffer_bytes_max")) -}}
   {{- $_ = set $config "limits" (set $limits "buffer_bytes_max" (int64 $budget)) -}}
 {{- end -}}
-{{- /* The node ends by itself before Kubernetes would kill it. */ -}}
-{{- $timing := $config.timing | default dict -}}
-{{- if not (hasKey $timing "stop_max_s") -}}
-  {{- $grace := int .Values.terminationGracePeriodSeconds -}}
-  {{- $margin := ternary 5 1 (ge $grace 30) -}}
-  {{- $_ = set $config "timing" (set $timing "stop_max_s" (max 1 (sub $grace $margin))) -}}
-{{- end -}}
 {{- if .Values.redis.address -}}
   {{- $_ = set $config "redis" (merge (deepCopy .Values.redis) ($config.redis | default dict) (dict "api" "permitted")) -}}
   {{- $_ = set $config "store" (merge (dict "kind" "redis") ($config.store | default dict)) -}}

@@ -64,6 +64,12 @@ spec:
             fieldRef:
               fieldPath: metadata.name
         {{- end }}
+        {{- /* This is not in the shared file, which the pods of an older version still read during an upgrade. */}}
+        {{- if not (hasKey (.Values.config.timing | default dict) "stop_max_s") }}
+        {{- $grace := int .Values.terminationGracePeriodSeconds }}
+        - name: RELAY_TIMING__STOP_MAX_S
+          value: {{ max 1 (sub $grace (ternary 5 1 (ge $grace 30))) | quote }}
+        {{- end }}
         {{- with .Values.extraEnv }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
