@@ -265,6 +265,7 @@ class Application:
         decode_and_call = method.arguments.call
         takes_raw_body = method.arguments.bare
         limit = method.limit
+        host = self.host
         new_context = method.entry.base_context.copy  # Neither hooks nor traces apply on the fast path.
         calls = self.calls
         timer = self._timer
@@ -273,7 +274,7 @@ class Application:
         slow_s = timer.slow_s
 
         def direct(body: bytes, codec: int) -> object:
-            if self._stopping or limit.is_full:
+            if self._stopping or limit.is_full or host.uses_sentry:
                 return partial(self._pull_body, method, body, codec)
             started_at = ticks()
             calls[label] += 1

@@ -14,6 +14,7 @@ Calling:
     entry              calls one piece of the application's code, and reports its failures
     invocation         one call that is waiting, or has threads
     contexts           the context variables that relay itself sets, and the context that a message's hooks share
+    sentry_scopes      gives each invocation its own copy of Sentry's scopes
     start_gate         holds a plugin's handlers and hooks until it has started
     time_limit         gives up on a hook that takes too long
     limits             counts running work, and reports a limit that has been reached

@@ -16,12 +16,13 @@ from twisted.python.failure import Failure
 from relay.errors import RelayError
 from relay.hosting.asyncio_choice import is_asyncio_misuse
 from relay.hosting.contexts import CURRENT_TRACE, CURRENT_WORK
+from relay.hosting.error_log import ErrorKind
 from relay.hosting.error_records import without_forwarding
 from relay.hosting.invocation import Invocation, as_coroutine, current_invocation
+from relay.hosting.sentry_scopes import copy_with_own_scopes
 
 if TYPE_CHECKING:
     from relay.hosting.call_timing import CallTimer
-    from relay.hosting.error_log import ErrorKind
     from relay.hosting.host import Host
     from relay.util.log_throttle import LogThrottle
 
@@ -57,7 +58,7 @@ class Entry:
 
     Attributes:
         base_context: The variables with which each call starts. Unless ``context`` was given, a copy of it is all that
-            a call outside a trace needs.
+            a call needs, outside a trace and without Sentry.
     """
 
     def __init__(
@@ -93,6 +94,9 @@ class Entry:
         self.base_context = host.follow_base_context(self) if context is None else context
         self.base_context.run(CURRENT_WORK.set, self if self._is_base_marked else None)
         self.base_context.run(CURRENT_TRACE.set, "")
+        # The tags that ``start`` gives to Sentry are meant for the whole program.
+        self._needs_own_scopes = bool(owner) and kind != ErrorKind.START
+        host.detect_sentry()
 
     # --- calling ------------------------------------------------------------------------------------------------------
 
@@ -103,6 +107,8 @@ class Entry:
             parent: The context to copy instead of ``base_context``.
         """
         context = self.base_context.copy() if parent is None else parent.copy()
+        if self.host.uses_sentry and self._needs_own_scopes:
+            context = context.run(copy_with_own_scopes)
         if parent is not None or not self._is_base_marked:
             context.run(CURRENT_WORK.set, self)
         traceparent = traceparent or CURRENT_TRACE.get()

@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from relay.hosting.asyncio_choice import chosen_loop
 from relay.hosting.contexts import CURRENT_TRACE, CURRENT_WORK, MessageContext
 from relay.hosting.error_log import ErrorKind, ErrorLog
+from relay.hosting.sentry_scopes import is_sentry_imported
 from relay.hosting.start_gate import NO_GATES, StartGate, StartGates
 from relay.hosting.threads import thread_problems
 from relay.interfaces.problems import Problem
@@ -48,6 +49,7 @@ class Host:
         message: The context of the message that is being routed at this moment, if hooks may have set variables in it.
         on_trace: Called with the ``traceparent`` in each new context that belongs to a trace.
         thread_id: The reactor's thread.
+        uses_sentry: Whether a copy of a context needs Sentry scopes of its own.
     """
 
     def __init__(
@@ -67,6 +69,7 @@ class Host:
         self.message: MessageContext | None = None
         self.on_trace: Callable[[str], None] | None = None
         self.thread_id = threading.get_ident()
+        self.uses_sentry = False
         self._base_context = copy_context()
         self._followers: WeakSet[Entry] = WeakSet()
 
@@ -91,6 +94,7 @@ class Host:
         Call this in the reactor's thread, after code may have set some for the whole program, as an import does.
         """
         self.thread_id = threading.get_ident()
+        self.detect_sentry()
         contexts = [self._base_context, *(entry.base_context for entry in self._followers)]
         for variable, value in copy_context().items():
             if variable is not CURRENT_WORK and variable is not CURRENT_TRACE:
@@ -100,6 +104,10 @@ class Host:
     def follow_traces(self, on_trace: Callable[[str], None] | None) -> None:
         """Set ``on_trace``. Pass None to remove it."""
         self.on_trace = on_trace
+
+    def detect_sentry(self) -> None:
+        """Update ``uses_sentry``. Call this when keeping a context, which may refer to Sentry's scopes."""
+        self.uses_sentry = is_sentry_imported()
 
     def enter_trace(self, traceparent: str) -> None:
         """Make the current context a part of a trace."""

@@ -11,7 +11,14 @@ from typing import Final
 from relay.hosting.invocation import Invocation
 
 THREADS_SHOWN_MAX: Final = 3
-PLUMBING: Final = ("relay.hosting.", "twisted.internet.defer", "twisted.python.", "twisted._threads", "concurrent.")
+PLUMBING: Final = (
+    "relay.hosting.",
+    "twisted.internet.defer",
+    "twisted.python.",
+    "twisted._threads",
+    "concurrent.",
+    "threading",
+)
 """The modules whose frames are the same in every stack."""
 
 # The attributes that give the frame of a coroutine or generator, and the object that it is waiting for.

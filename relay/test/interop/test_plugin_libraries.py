@@ -145,6 +145,14 @@ class HandlerTests:
         loggers = {entry["logger"] for entry in self.entries()}
         self.assertEqual(loggers & {"relay.application", "stderr"}, set())
 
+    def test_sentry_gets_nothing_that_another_call_has_set(self):
+        self.call("fail", "ann", "bob")
+        extras = {
+            event["tags"]["basket"]: event["extra"].keys() & {"ann", "bob", "service"}
+            for event in self.sentry_events(2)
+        }
+        self.assertEqual(extras, {"ann": {"ann", "service"}, "bob": {"bob", "service"}})
+
     def test_sentry_gets_the_type_and_the_plugins_variables_but_no_secret(self):
         self.call("fail", "pears")
         (event,) = self.sentry_events(1)

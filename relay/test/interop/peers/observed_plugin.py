@@ -40,6 +40,8 @@ sentry_sdk.init(
     before_send=add_bound_variables,
 )
 
+sentry_sdk.set_extra("service", "shop")  # This creates a scope that all calls inherit.
+
 provider = TracerProvider()
 provider.add_span_processor(SimpleSpanProcessor(OTLPSpanExporter(os.environ["SHOP_COLLECTOR"])))
 tracer = provider.get_tracer("shop")
@@ -105,6 +107,7 @@ class Shop:
 
     async def fail(self, basket: str):
         structlog.contextvars.bind_contextvars(basket=basket)
+        sentry_sdk.set_extra(basket, "in the call")
         await self._sleep(0)
         raise LookupError(f"{basket} was refused with {self._plugin.settings.key}")
 
