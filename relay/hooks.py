@@ -329,6 +329,7 @@ class Hooks:
         self._exempt_from_stop_ids: set[int] = set()  # Their ``start`` has failed or not begun, or they have stopped.
         self._starting: Invocation | None = None
         self._is_stopping = False
+        self._announced: set[object] = set()  # The application has been told that these sessions have ended.
         self._background: dict[str, RunningLimit] = {}  # by label, so that they outlast a rebuild
         self._ticking: set[PluginHook] = set()
         self.seconds = self._timer.seconds
@@ -354,6 +355,7 @@ class Hooks:
         self.session_started: Callable[[Session], None] | None = self._combine_notifications(steps["session_started"])
         self.session_lost: Callable[[Session, str], None] | None = self._combine_notifications(steps["session_lost"])
         self.session_resumed: Callable[[Session], None] | None = self._combine_notifications(steps["session_resumed"])
+        self._end_steps = [step for step in steps["session_ended"] if not step.sees_in_process]
         self.session_ended: Callable[[Session, str], None] | None = self._combine_notifications(steps["session_ended"])
 
         default_rate_plugins = [plugin for plugin in self._plugins if not hasattr(plugin, "tick_s")]
@@ -443,6 +445,25 @@ class Hooks:
         if any(limit.running for label, limit in self._background.items() if label.endswith(FAREWELL_SUFFIXES)):
             return True
         return any(each.entry.label.endswith(FAREWELL_SUFFIXES) for each in self.host.running if each.threads)
+
+    @property
+    def can_announce_end(self) -> bool:
+        """Whether no ``session_ended`` hook of the application would be skipped because too many are running."""
+        return not any(self._background[step.label].is_full for step in self._end_steps)
+
+    def announce_end(self, session: Session, reason: str) -> None:
+        """Call the application's ``session_ended`` hooks for a session that will disappear with this process.
+
+        The session is not ended, so that clients, wills and webhooks see the same stop with and without plugins.
+        """
+        if self._end_steps and not session.ended:
+            self._announced.add(session)
+            for step in self._end_steps:
+                self._start_notification(step, (session, reason))
+
+    def has_announced_end(self, session: Session) -> bool:
+        """Return whether the application believes that ``session`` has ended, so that it must not migrate."""
+        return session in self._announced
 
     def has_started(self, plugin: Any) -> bool:
         """Return whether the ``start`` of ``plugin`` has succeeded."""
@@ -582,8 +603,10 @@ class Hooks:
 
         def notify(*args: Any) -> None:
             shared = self.host.message_of(args[0]) if is_about_message else None
+            is_announced = bool(self._announced) and args[0] in self._announced
             for step in steps:
-                self._start_notification(step, args, shared)
+                if not is_announced or step.sees_in_process:
+                    self._start_notification(step, args, shared)
 
         return notify
 

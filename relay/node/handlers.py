@@ -8,16 +8,20 @@ from functools import partial
 from pathlib import Path
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.config import Config
+from relay.core.sessions.call_drain import STOPPING
+from relay.core.sessions.session import Session
 from relay.hosting.error_log import ErrorKind
+from relay.hosting.host import CLEANUP_S_MAX
 from relay.hosting.invocation import Invocation
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.start_errors import StartErrorFile
-from relay.node.stop_deadline import GRACE_S, StopStep
+from relay.node.stop_deadline import GRACE_S, POLL_S, StopStep
 
 log = Logger(namespace="relay.parts")
 
@@ -62,10 +66,28 @@ class HandlerService(NodeService):
         return Deferred.fromCoroutine(waiting)
 
     def end_sessions(self) -> Deferred[bool]:
-        """Wait for the hooks that the end of the connections has caused."""
+        """Tell the plugins of the sessions that end with this process, and wait for their session hooks."""
+        return Deferred.fromCoroutine(self._end_sessions())
+
+    async def _end_sessions(self) -> bool:
         hooks = self._core.hooks
-        waiting = self._node.stop_deadline.wait_while("session hooks", lambda: hooks.has_running_farewells)
-        return Deferred.fromCoroutine(waiting)
+        doomed = self._doomed_sessions() if self._core.plugins else []
+
+        def is_busy() -> bool:
+            # This stops with the wait, so a hook that blocks cannot prolong the stop by much.
+            turn_ends_s = self._node.reactor.seconds() + POLL_S
+            while doomed and hooks.can_announce_end and self._node.reactor.seconds() <= turn_ends_s:
+                hooks.announce_end(doomed.pop(), STOPPING)
+            return bool(doomed) or hooks.has_running_farewells
+
+        return await self._node.stop_deadline.wait_while("session hooks", is_busy)
+
+    def _doomed_sessions(self) -> list[Session]:
+        """Return the sessions that are waiting to be resumed, but that neither a store nor another node will keep."""
+        hub = self._core.hub
+        if hub.migrations is not None and hub.migrations.has_successors():
+            return []
+        return [session for session in hub.sessions.values() if session.peer is None and session.persistent is None]
 
     def stopService(self) -> Deferred[None]:
         """Fail the calls that are still in flight, and stop the plugins."""
@@ -87,11 +109,11 @@ class HandlerService(NodeService):
 
     async def _cancel_and_clean_up(self) -> None:
         deadline = self._node.stop_deadline
-        # asyncio tasks have a time of their own. Twisted coroutines and threads get what is left of the stop's.
+        # asyncio tasks have a time of their own. Twisted coroutines and threads must also keep within the stop's.
         cancelling = Deferred.fromCoroutine(self._core.hooks.cancel_running())
         await deadline.wait_for("cancelled tasks to end", cancelling, math.inf)
         for invocation in list(self._core.host.running):
-            is_cleaning_up = partial(_is_cleaning_up, invocation)
+            is_cleaning_up = partial(_is_cleaning_up, invocation, self._node.reactor)
             if not await deadline.wait_while(f"{invocation.entry.label} to end", is_cleaning_up):
                 return
 
@@ -118,7 +140,9 @@ class HandlerService(NodeService):
         self._stop_node()
 
 
-def _is_cleaning_up(invocation: Invocation) -> bool:
+def _is_cleaning_up(invocation: Invocation, clock: IReactorTime) -> bool:
+    # A coroutine that goes on for longer has probably swallowed its cancellation, and may be waiting for ``stop``.
+    is_ending = invocation.is_waiting and clock.seconds() - invocation.cancelled_at < CLEANUP_S_MAX
     # A thread of ``start`` may be meant to run until ``stop`` tells it to end.
     has_threads = bool(invocation.threads) and invocation.entry.kind != ErrorKind.START
-    return invocation.was_cancelled and (invocation.is_waiting or has_threads)
+    return invocation.was_cancelled and (is_ending or has_threads)

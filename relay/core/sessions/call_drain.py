@@ -48,6 +48,8 @@ PAUSE_REASON: Final = "stopping"
 WRITES_S_MAX: Final = 1.0
 """How long a connection without calls stays for the acknowledgements of its writes to a store."""
 POLL_S: Final = 0.02
+MIGRATION_SHARE_MAX: Final = 0.2
+"""The share of a short stop that running calls leave to the migration of their sessions."""
 
 
 @attrs.define(eq=False)
@@ -102,6 +104,8 @@ class CallDrain:
         self._kept: dict[Connection, _HeldConnection] = {}
         self._is_polling_kept = False
         self.within_s = within_s
+        self.migration_s = min(self._hub.config.timing.handover_s, max(within_s, 0.0) * MIGRATION_SHARE_MAX)
+        """How long before ``deadline_s`` a session that can migrate is disconnected, even if it has running calls."""
         self._overdue_calls = overdue_calls
         self._awaited: deque[PendingCall] = deque()
         self._held: dict[Connection, _HeldConnection] = {}
@@ -203,7 +207,7 @@ class CallDrain:
         """Close the connection unless it must stay, and return whether it is closed."""
         if not held.connection.is_closed:
             # A migration needs time of its own, in which the session's calls can still finish.
-            deadline_s = self.deadline_s - (self._hub.config.timing.handover_s if held.migrates else 0.0)
+            deadline_s = self.deadline_s - (self.migration_s if held.migrates else 0.0)
             has_time = self._hub.clock.seconds() < deadline_s
             if has_time and self._must_stay(held):
                 return False

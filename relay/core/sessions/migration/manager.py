@@ -219,6 +219,8 @@ class MigrationManager:
 
     def can_migrate(self, session: Session) -> bool:
         """Return whether a session can migrate. It cannot if it consumes a queue that exists only on this node."""
+        if self.hub.hooks.has_announced_end(session):
+            return False
         queues = self.router.queues
         has_local_consumers = queues.proxy is None and queues.hosted.consumes(session)
         is_claimable = session.secret_hash if session.protocol_state is None else session in self.dialects

@@ -62,6 +62,13 @@ class HandlerTests(CallDrainCase):
         self.assert_closes(self.caller)
         self.assertEqual(self.caller.reply_to(self.seq).body, b"done")
 
+    def test_migration_takes_only_a_share_of_a_short_stop(self):
+        self.patch(CallDrain, "_can_migrate", lambda drain, session: True)
+        self.stop(4.5, within_s=6)
+        self.assertEqual(self.caller.receive(kinds.GOODBYE), [])
+        self.core.pass_time(0.4)
+        self.assert_closes(self.caller)
+
     def test_drain_ends_when_the_caller_has_left(self):
         self.stop(10)
         self.assertNoResult(self.stopped)

@@ -1,12 +1,16 @@
 """Tests for what a stopping node waits for, and for how long, on a simulated clock."""
 
+import contextlib
+
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import capturedLogs, formatEvent
 from zope.interface import implementer
 
 from relay.client.options import ClientOptions
+from relay.hosting.host import CLEANUP_S_MAX
 from relay.interfaces import IRelayPlugin
+from relay.node.stop_deadline import GRACE_S
 from relay.node.storage import StorageService
 from relay.test.support.fixtures.in_process import Gate, InProcessCase
 
@@ -199,6 +203,31 @@ class HookTests(StopCase):
         self.begin_stop()
         self.assert_stops_after(2)
         self.assertEqual(self.events[-3:-1], ["shop.session_ended ended", "shop.stop began"])
+
+    def test_session_that_nobody_can_resume_ends_once(self):
+        self.start_node(Plugin(self, session_ended=0.5, stop=2), resume_window_s=1)
+        self.connect_outside()
+        self.begin_stop()
+        self.wait(self.stopped)
+        self.assertEqual(self.events[2:5], ["shop.session_ended began", "shop.session_ended ended", "shop.stop began"])
+        self.assertEqual(self.events.count("shop.session_ended began"), 1)
+
+    def test_coroutine_that_waits_for_stop_does_not_use_up_a_long_deadline(self):
+        class Looping:
+            name = "looping"
+            is_stopped = False
+
+            async def start(plugin, node):  # noqa: N805
+                while not plugin.is_stopped:
+                    with contextlib.suppress(Exception):
+                        await deferLater(self.clock, 0.1)
+
+            def stop(plugin):  # noqa: N805
+                plugin.is_stopped = True
+
+        self.start_node(Looping(), stop_max_s=55)
+        self.begin_stop()
+        self.assert_stops_after(GRACE_S + CLEANUP_S_MAX)
 
     def test_session_ended_gets_six_seconds_without_a_deadline(self):
         self.start_node(Plugin(self, session_ended=FOR_EVER_S))
