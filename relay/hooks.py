@@ -28,31 +28,30 @@ counted in the metrics under the label ``PLUGIN.HOOK``.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from relay.errors import ConfigError, Refused, RelayError, Unavailable
+from relay.errors import ConfigError, RelayError
 from relay.hosting.call_timing import CallTimer
-from relay.hosting.contexts import CURRENT_WORK, MessageContext
-from relay.hosting.entry import Entry, is_answer
+from relay.hosting.contexts import MessageContext
+from relay.hosting.entry import Entry
 from relay.hosting.error_log import ErrorKind
 from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation, discard_reported
 from relay.hosting.limits import RunningLimit
-from relay.hosting.start_gate import StartGate
-from relay.hosting.time_limit import limit_hook_time
+from relay.hosting.plugin_hook import PluginHook as PluginHook
+from relay.hosting.plugin_hook import Result as Result
+from relay.hosting.plugin_hook import ScopedHook as ScopedHook
+from relay.hosting.plugin_hook import SelectiveHook, create_hook_entry
 from relay.interfaces import INode, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire import kinds
 from relay.wire.message import Message
-from relay.wire.names import matches
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
@@ -79,223 +78,7 @@ BACKGROUND_MAX: Final = 10_000
 
 log = Logger()
 
-Result = Message | None
 Rewrite = Callable[["Session", Message], "Message | Awaitable[Message]"]
-
-
-class PluginHook:
-    """Calls one hook of one plugin, and converts its errors to ``RelayError``.
-
-    Args:
-        entry: The entry through which to call it. The default is one for relay's own code.
-
-    Attributes:
-        start_gate: The gate that holds the hook until its plugin has started, if any.
-    """
-
-    __slots__ = ("_entry", "_function", "_is_awaited", "_timer", "label", "sees_in_process", "start_gate")
-
-    def __init__(
-        self,
-        label: str,
-        function: Callable[..., Any],
-        operations: CallTimer,
-        awaited: bool = True,
-        entry: Entry | None = None,
-    ) -> None:
-        self.label = label
-        self.sees_in_process = False
-        """Whether the hook also runs for in-process sessions."""
-        self.start_gate: StartGate | None = None
-        self._is_awaited = awaited
-        self._function = function
-        self._timer = operations
-        self._entry = entry or _create_entry(Host(operations.clock), operations, label)
-
-    def selects(self, kind: int, name: str) -> bool:
-        """Return whether this message hook runs for the messages with this kind and name."""
-        return True
-
-    def __call__(self, *args: Any) -> Result | Deferred[Result]:
-        """Call the hook and return its result, or a Deferred if the hook suspends."""
-        return self.call(None, args)
-
-    def applies_to(self, args: tuple[Any, ...]) -> bool:
-        """Return whether the hook is to be called with these arguments."""
-        # The first argument is the session, except in ``accept`` and ``tick``.
-        return self.sees_in_process or not (args and getattr(args[0], "is_in_process", False))
-
-    def call(self, shared: MessageContext | None, args: tuple[Any, ...]) -> Result | Deferred[Result]:
-        """Call the hook in the context that it shares with the other hooks for a message, if there is one."""
-        entry = self._entry
-        if not self.applies_to(args):
-            return None
-        if not entry.owner:
-            return self._invoke(None, None, args)
-
-        if shared is None:
-            context = entry.new_context()
-        elif shared.variables is None:
-            context = shared.variables = entry.new_context()
-        else:
-            context = shared.variables
-            context.run(CURRENT_WORK.set, entry)
-
-        if self.start_gate is not None and not self.start_gate.is_open:
-            self._leave_context(shared, context)
-            return Deferred.fromCoroutine(self._call_once_started(self.start_gate, shared, context, args))
-        return self._invoke(shared, context, args)
-
-    def _leave_context(self, shared: MessageContext | None, context: Context) -> None:
-        """Give the message's other hooks a copy of the context, if this one goes on using it in the background."""
-        if shared is not None and shared.variables is context and not self._is_awaited:
-            shared.variables = context.copy()
-
-    async def _call_once_started(
-        self, gate: StartGate, shared: MessageContext | None, context: Context, args: tuple[Any, ...]
-    ) -> Result:
-        await gate.wait(may_time_out=self._is_awaited)
-        result = self._invoke(shared, context, args)
-        return await result if isinstance(result, Deferred) else result
-
-    def _invoke(
-        self, shared: MessageContext | None, context: Context | None, args: tuple[Any, ...]
-    ) -> Result | Deferred[Result]:
-        """Do what ``Entry.invoke`` does, inlined. relay's own hooks get a context only if they turn out to need one."""
-        timer = self._timer
-        entry = self._entry
-        started_at = timer.now()
-        try:
-            result = self._function(*args) if context is None else context.run(self._function, *args)
-            is_plain = result is None or isinstance(result, Message)
-            if not is_plain:
-                context = entry.new_context() if context is None else context
-                if inspect.isawaitable(result):
-                    result = entry.begin_fully(result, context)
-                is_plain = result is None or isinstance(result, Message)
-        except APPLICATION_EXCEPTIONS as error:
-            timer.record_duration(self.label, timer.now() - started_at)
-            context = entry.new_context() if context is None else context
-            entry.report_if_unexpected(error, context)
-            raise self._error_for_client(error, context) from error
-
-        spent_s = timer.now() - started_at
-        timer.record_duration(self.label, spent_s)
-        if is_plain:
-            if timer.on_hook is not None:
-                timer.on_hook(self.label, args, result, spent_s)
-            return result  # type: ignore[no-any-return]  # ``cast`` would cost a call.
-
-        assert context is not None
-        if not isinstance(result, Invocation):
-            return fail(self._refuse_result(result, context))
-        self._leave_context(shared, context)
-        return Deferred.fromCoroutine(self._await_result(result, shared, started_at, args))
-
-    async def _await_result(
-        self, invocation: Invocation, shared: MessageContext | None, started_at: float, args: tuple[Any, ...]
-    ) -> Result:
-        timeout = Unavailable(f"the hook {self.label} has not answered in time; try again", outcome="not_done")
-        limit_hook_time(invocation, timeout)
-        timed_call = self._timer.begin(self.label, started_at) if self._is_awaited else None
-        try:
-            result = await invocation
-        except APPLICATION_EXCEPTIONS as error:
-            if error is timeout:
-                raise
-            if isinstance(error, CancelledError) and invocation.was_cancelled:
-                raise Unavailable("the node is stopping", outcome="not_done") from None
-            raise self._error_for_client(error, invocation.context) from error
-        finally:
-            if timed_call is not None:
-                self._timer.end(timed_call)
-
-        if shared is not None and self._is_awaited and self._entry.loop is not None:
-            shared.variables = invocation.context  # A task works on a copy.
-        if result is not None and not isinstance(result, Message):
-            raise self._refuse_result(result, invocation.context)
-        if self._timer.on_hook is not None:
-            self._timer.on_hook(self.label, args, result, self._timer.now() - started_at)
-        return result
-
-    def _refuse_result(self, result: object, context: Context) -> RelayError:
-        """Report a result that no hook may return, and return the error for the client."""
-        error = TypeError(f"a hook must return a Message or None, not {type(result).__name__}")
-        self._entry.report(error, context)
-        return self._error_for_client(error, context)
-
-    def _error_for_client(self, error: BaseException, context: Context) -> RelayError:
-        if not isinstance(error, RelayError):
-            return Refused(f"refused by {self.label.partition('.')[0]}")
-        self._timer.errors[self.label] += 1
-        if not self._is_awaited:  # It answers nobody, so only operators can learn of it.
-            self._entry.report(error, context, failure_text="")
-        return error
-
-
-def _create_entry(host: Host, timer: CallTimer, label: str, plugin: Any = None) -> Entry:
-    """Return the entry for the hook ``PLUGIN.HOOK``. ``plugin`` is None for a built-in one."""
-    return Entry(
-        host,
-        "" if plugin is None else plugin.name,
-        ErrorKind.HOOK,
-        label.rpartition(".")[2],
-        label=label,
-        loop=host.loop_of(plugin),
-        timer=timer,
-        is_expected=is_answer,
-        failure_text=f"the hook {label} failed",
-        throttle=timer.throttle,
-    )
-
-
-class ScopedHook(PluginHook):
-    """A message hook of a plugin that has ``message_names``. It ignores the messages that do not match."""
-
-    __slots__ = ("_patterns",)
-
-    def __init__(
-        self,
-        label: str,
-        function: Callable[..., Any],
-        operations: CallTimer,
-        awaited: bool,
-        patterns: Iterable[str],
-        entry: Entry | None = None,
-    ) -> None:
-        super().__init__(label, function, operations, awaited, entry)
-        self._patterns = tuple(patterns)
-
-    def selects(self, kind: int, name: str) -> bool:
-        if kind not in (kinds.PUBLISH, kinds.PUSH, kinds.PULL):
-            return False
-        return any(matches(pattern, name) for pattern in self._patterns)
-
-    def applies_to(self, args: tuple[Any, ...]) -> bool:
-        message = args[1]
-        # A call or push with a procedure field is routed by that field, so either name selects it.
-        names = {message.name, message.get(kinds.PROCEDURE, message.name)}
-        return any(self.selects(message.kind, name) for name in names) and super().applies_to(args)
-
-
-class _SelectiveHook(PluginHook):
-    """A message hook of a built-in plugin that tells the fast path which routes it must leave to Python."""
-
-    __slots__ = ("_selects_route",)
-
-    def __init__(
-        self,
-        label: str,
-        function: Callable[..., Any],
-        timer: CallTimer,
-        selects_route: Callable[[int, str], bool],
-        entry: Entry,
-    ) -> None:
-        super().__init__(label, function, timer, entry=entry)
-        self._selects_route = selects_route
-
-    def selects(self, kind: int, name: str) -> bool:
-        return self._selects_route(kind, name)
 
 
 class Hooks:
@@ -520,11 +303,11 @@ class Hooks:
             label = f"{plugin.name}.{hook}"
             is_awaited = hook in AWAITED
             is_built_in = id(plugin) in self._built_in_ids
-            entry = _create_entry(self.host, self._timer, label, None if is_built_in else plugin)
+            entry = create_hook_entry(self.host, self._timer, label, None if is_built_in else plugin)
             patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
             selects_route = getattr(plugin, "_selects_route", None)
             if selects_route is not None:
-                steps.append(_SelectiveHook(label, function, self._timer, selects_route, entry))
+                steps.append(SelectiveHook(label, function, self._timer, selects_route, entry))
             elif patterns is None:
                 steps.append(PluginHook(label, function, self._timer, is_awaited, entry))
             else:

@@ -12,6 +12,7 @@ is created only for a call that is still at work when its function has returned,
 Calling:
     host               the state that all entries share: the base context, and the running invocations
     entry              calls one piece of the application's code, and reports its failures
+    plugin_hook        calls a hook through its entry, and converts its outcome for the router
     invocation         one call that is waiting, or has threads
     contexts           the context variables that relay itself sets, and the context that a message's hooks share
     sentry_scopes      gives each invocation its own copy of Sentry's scopes
