@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, fail
 
@@ -22,9 +22,6 @@ from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import matches
-
-if TYPE_CHECKING:
-    pass
 
 Result = Message | None
 
