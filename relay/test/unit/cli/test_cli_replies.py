@@ -28,7 +28,7 @@ class ScriptedClient:
         self.replies = {}
         self.requests = {}
 
-    async def call(self, name, arguments):
+    async def call(self, name, arguments, timeout_s=None):
         operation = name.removeprefix("$admin.")
         self.requests[operation] = arguments
         if operation not in self.replies:
@@ -254,7 +254,7 @@ class TableTests(ReplyCase):
 
 class BadNameTests(ReplyCase):
     def test_pattern_in_place_of_a_name_is_explained(self):
-        async def validate(client, name, arguments):
+        async def validate(client, name, arguments, timeout_s):
             try:
                 msgspec.convert(arguments, DeleteRetained)
             except msgspec.ValidationError as error:
