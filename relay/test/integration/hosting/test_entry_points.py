@@ -70,7 +70,8 @@ MODULES_WITH_ENTRIES = {
     "app/application.py": entry_points.HANDLERS,
     "core/auth/plugin_hook.py": ["authenticate"],
     "core/rooms/runner.py": entry_points.ROOM_METHODS,
-    "hooks.py": [*HOOKS, "start", "stop"],
+    "hooks.py": ["start", "stop"],
+    "hosting/plugin_hook.py": list(HOOKS),
     "node/in_process/callback_host.py": entry_points.CLIENT_CALLBACKS,
     "node/in_process/component_callbacks.py": entry_points.COMPONENT_CALLBACKS,
     "node/in_process/runtime.py": [],  # The client's own background tasks.
