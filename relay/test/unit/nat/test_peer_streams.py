@@ -66,6 +66,8 @@ class StreamCase(SynchronousTestCase):
         return writer, reader
 
     def send_without_responses(self, *writers):
+        # If senders still waited for a slot, collecting them would wake closed coroutines during some later test.
+        self.addCleanup(self.deliver_responses)
         self.cluster.transports[2].held.add(1)
         for writer in writers:
             writer.stream.write(DATA)
