@@ -41,7 +41,7 @@ THREADS_S_MAX: Final = 60.0
 """How long threads and child processes may outlive the services, if there is no deadline."""
 THREADS_S_MIN: Final = 0.2
 EXIT_S_MAX: Final = 10.0
-"""How much longer than that the ``atexit`` handlers may take."""
+"""How long the ``atexit`` handlers may take after that time has run out. Otherwise only a deadline limits them."""
 EXIT_S_MIN: Final = 1.0
 FLUSH_S_MAX: Final = 3.0
 """How far the stores may overrun the deadline."""
@@ -262,6 +262,8 @@ class ProcessEnding:
 
     def _check_threads(self) -> None:
         threads_s, exit_s = self._remaining_s()
+        if threads_s <= 0 and not self._deadline.is_set and self._have_threads_ended_in_time():
+            return
         if exit_s <= 0:
             self._end_now("the process has not ended in time", self._status)
         if threads_s > 0 or self._are_threads_overdue:
@@ -271,6 +273,10 @@ class ProcessEnding:
         self._log_stacks("threads or child processes have not ended in time, so the process ends without them")
         _kill_multiprocessing_children()
         self._watchdog.interrupt_main_thread(self._finish)
+
+    def _have_threads_ended_in_time(self) -> bool:
+        # ``multiprocessing`` joins its children in an ``atexit`` handler, so they may outlive the threads.
+        return self._is_finishing and not self._are_threads_overdue and not _multiprocessing_children()
 
     def _end_now(self, reason: str, status: int) -> NoReturn:
         try:

@@ -212,6 +212,20 @@ class WithoutDeadlineTests(EndingCase):
         self.assertIn("Thread reporter:", self.node.log)
         self.assertEqual(self.count("atexit"), 1)
 
+    def test_child_process_is_killed_in_the_end(self):
+        self.start("EndlessChild", "ShortLimits", stop_max_s=None)
+        self.wait_for("process began")
+        self.node.signal()
+        self.wait_for_exit(0)
+        self.assertIn("child processes have not ended in time", self.node.log)
+
+    def test_atexit_handler_is_not_cut_short(self):
+        self.start("Idle", "SlowExit", "ShortLimits", stop_max_s=None)
+        self.node.signal()
+        self.wait_for_exit(0)
+        self.assertEqual(self.count("atexit"), 1)  # This handler runs after the slow one.
+        self.assertNotIn("in time", self.node.log)
+
     def test_stop_hook_of_a_worker_is_not_cut_short(self):
         self.start("Idle", "ShortLimits", stop_max_s=None, workers=2)
         (self.node.folder / "block-in-stop").write_text("2.5")
@@ -237,6 +251,12 @@ class BlockedLoopTests(EndingCase):
         self.assertIn("StopOverdue", self.node.log)
         self.assertEqual(self.count("atexit"), 1)
         self.assert_stores_were_closed()
+
+    def test_deadline_cuts_an_atexit_handler_short(self):
+        self.start("Idle", "SlowExit", stop_max_s=1)
+        self.node.signal()
+        self.wait_for_exit(0)
+        self.assertIn("the process has not ended in time", self.node.log)
 
     def test_second_signal_interrupts_a_blocking_handler(self):
         self.start("Idle", stop_max_s=None)
