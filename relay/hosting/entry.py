@@ -37,7 +37,7 @@ def is_answer(error: BaseException) -> bool:
 
 
 def is_never_expected(error: BaseException) -> bool:
-    """Return False. This is the ``is_expected`` of code that answers nobody."""
+    """Return False. This is the ``is_expected`` of code that has no caller to answer."""
     return False
 
 
@@ -46,7 +46,7 @@ class Entry:
 
     Args:
         owner: The name of the plugin, component or room class, or "" for relay's own code.
-        source: What operators see beside ``kind``: the name of the procedure, hook, queue or task.
+        source: Shown to operators with ``kind``: the name of the procedure, hook, queue or task.
         label: Names it in metrics, logs and problems, so it must not contain clients' data. The default is
             ``OWNER.SOURCE``.
         loop: The loop on which its coroutines run as tasks, or None to run them on Twisted.

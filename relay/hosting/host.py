@@ -45,7 +45,7 @@ class Host:
     Attributes:
         running: The invocations that are waiting or have threads, the oldest first.
         limits: The limits that ``problems`` reports.
-        lost_lock_blocks: For each owner, how many blocks go on although they have lost their lock or lease.
+        lost_lock_blocks: For each owner, how many blocks still run although they have lost their lock or lease.
         message: The context of the message that is being routed at this moment, if hooks may have set variables in it.
         on_trace: Called with the ``traceparent`` in each new context that belongs to a trace.
         thread_id: The reactor's thread.
@@ -135,7 +135,7 @@ class Host:
     # --- running work -------------------------------------------------------------------------------------------------
 
     def problems(self) -> Iterator[Problem]:
-        """Yield a problem for each limit and each thread pool that is full, and for cancelled work that goes on."""
+        """Yield a problem for each limit and each thread pool that is full, and for cancelled work that still runs."""
         for limit in sorted(self.limits, key=lambda limit: limit.subject):
             yield from limit.problems()
         yield from thread_problems(self.running, self.clock.seconds())

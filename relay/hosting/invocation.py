@@ -209,7 +209,7 @@ class Invocation(Deferred[Any]):
 
     def _finish(self, outcome: object) -> None:
         self._cancel_code = self.code = self.generator = self._interruption = None
-        # The original refers to this object, and a node seldom collects cycles.
+        # The original refers to this object, and a node rarely collects cycles.
         self.context = self.context.copy()
         self.context.run(CURRENT_WORK.set, self.entry)
 
@@ -265,7 +265,7 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def discard_reported(failure: Failure) -> None:
-    """End the failure of an invocation whose outcome nobody needs. Its entry has reported it, if it was unexpected."""
+    """Discard the failure of an invocation that is not awaited. Its entry has reported it, if it was unexpected."""
 
 
 def as_coroutine(awaitable: Awaitable[Any]) -> Steps:

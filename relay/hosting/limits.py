@@ -56,7 +56,7 @@ class RunningLimit:
         return f"{self._limit} {self.subject} are running, the limit{setting}"
 
     def resize(self, limit: int, setting: str) -> None:
-        """Change the limit, and the setting that it comes from. Running work goes on."""
+        """Change the limit, and the setting that it comes from. Running work continues."""
         self._limit = limit
         self._setting = setting
         self.is_full = len(self.running) >= limit
@@ -81,7 +81,7 @@ class RunningLimit:
         work.addBoth(self._remove, work, caller)
 
     def cancel_all(self, *, spare_s: float = 0) -> None:
-        """Cancel the running work, except what was cancelled less than ``spare_s`` ago and may be cleaning up."""
+        """Cancel the running work, unless it was cancelled less than ``spare_s`` ago and may be cleaning up."""
         now = self._clock.seconds()
         for work in list(self.running):
             is_cleaning_up = isinstance(work, Invocation) and 0 <= now - work.cancelled_at < spare_s

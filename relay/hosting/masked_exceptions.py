@@ -4,7 +4,7 @@ A tracker reads an exception's text, its chained exceptions, and the local varia
 A stand-in has the name of the original's type and passes ``isinstance`` for it, but its texts are masked. In its
 traceback, the application's frames are the real ones, and relay's are replaced by frames without variables.
 
-The original is never changed, and no text is masked until somebody reads it.
+The original is never changed, and no text is masked until it is read.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ class PluginHook:
         return self._invoke(shared, context, args)
 
     def _leave_context(self, shared: MessageContext | None, context: Context) -> None:
-        """Give the message's other hooks a copy of the context, if this one goes on using it in the background."""
+        """Give the message's other hooks a copy of the context, if this one keeps using it in the background."""
         if shared is not None and shared.variables is context and not self._is_awaited:
             shared.variables = context.copy()
 
@@ -171,7 +171,7 @@ class PluginHook:
         if not isinstance(error, RelayError):
             return Refused(f"refused by {self.label.partition('.')[0]}")
         self._timer.errors[self.label] += 1
-        if not self._is_awaited:  # It answers nobody, so only operators can learn of it.
+        if not self._is_awaited:  # No client receives this error, so report it to operators.
             self._entry.report(error, context, failure_text="")
         return error
 

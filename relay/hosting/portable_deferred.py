@@ -40,7 +40,7 @@ class _FollowingDeferred(Deferred[T]):
 
 
 class PortableDeferred(_FollowingDeferred[T]):
-    """Stands in for the Deferred ``source``, where relay gives one to the application."""
+    """A proxy for the Deferred ``source``, used where relay gives one to the application."""
 
     def __await__(self) -> Generator[Any, None, T]:
         return wait_in_any_task(self)

@@ -32,7 +32,7 @@ class StartGate:
         """Return a Deferred that fires when the gate opens, or fails with ``Unavailable``.
 
         Args:
-            may_time_out: Whether to fail after ``HOLD_S_MAX``. Pass False if nobody would hear of that failure.
+            may_time_out: Whether to fail after ``HOLD_S_MAX``. Pass False if no client would receive that failure.
         """
         if self.is_open:
             return succeed(None)

@@ -98,7 +98,7 @@ class ThreadWork:
             reactor.callFromThread(self._invocation.remove_thread, self)
         except RuntimeError:
             loop = event_loop_of(reactor)
-            if loop is None or not loop.is_closed():  # A thread can outlive the loop, and then nobody waits for it.
+            if loop is None or not loop.is_closed():  # A thread can outlive the loop, which then needs no result.
                 raise
 
 
@@ -144,7 +144,7 @@ def track_reactor_pool(reactor: object) -> None:
 
 
 class _TrackedSubmission:
-    """Stands in for ``ThreadPool.callInThreadWithCallback``, through which all work enters a pool."""
+    """Replaces ``ThreadPool.callInThreadWithCallback``, through which all work enters a pool."""
 
     def __init__(self, pool: ThreadPool) -> None:
         self._pool = pool
