@@ -265,7 +265,7 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
 
 
 def discard_reported(failure: Failure) -> None:
-    """Discard the failure of an invocation that is not awaited. Its entry has reported it, if it was unexpected."""
+    """Discard the failure of an invocation whose result is unused. Its entry has reported it, if it was unexpected."""
 
 
 def as_coroutine(awaitable: Awaitable[Any]) -> Steps:
