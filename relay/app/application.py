@@ -33,6 +33,7 @@ from relay.hosting.start_gate import StartGate
 from relay.interfaces import ILocalProvider, INode, IResponder
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire import kinds
+from relay.wire._call_fields import FROM_WAMP
 from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
 from relay.wire.message import Message
 
@@ -344,7 +345,8 @@ class Application:
         started_at = timer.now()
         try:
             ctx = self._begin_call(method, session, message)
-            result = context.run(method.arguments.call, method.function, message.body, message.codec, ctx)
+            from_wamp = message.fields is not None and FROM_WAMP in message.fields
+            result = context.run(method.arguments.call, method.function, message.body, message.codec, ctx, from_wamp)
             # Fast path: the result is ready and needs no encoding.
             if type(result) is bytes:
                 answer.reply(result, kinds.RAW)

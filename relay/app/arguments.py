@@ -7,8 +7,10 @@
     one, ``str``          raw and text bodies as UTF-8; JSON and MessagePack bodies must contain a string
     one, a Protobuf class a protobuf or raw body in the binary form; JSON and MessagePack in the JSON mapping
     one, any other type   the whole JSON or MessagePack body as that type; if empty, the default value or ``{}``
-    several               a JSON or MessagePack object with the parameters as keys; other keys are ignored. For a
-                          WAMP client, its args by position and its kwargs by name
+    several               a JSON or MessagePack object with the parameters as keys; other keys are ignored
+
+A WAMP call is first read by this table too, because callers rely on it: kwargs can fill one struct, and one dictionary
+can fill several parameters. If that fails, its args and kwargs are bound as in a Python call.
 
 Parameters may have any type that msgspec supports. A ``Context`` parameter is not read from the body.
 """
@@ -24,10 +26,12 @@ from typing import Any, Final
 
 import msgspec
 
+from relay.dialects.wamp import payload
 from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import kinds, protobuf_bodies
 from relay.wire._handler_errors import keep_outcome
-from relay.wire.bodies import decode_body, encode_json, encode_msgpack
+from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgpack
+from relay.wire.message import Message
 
 CONTEXT_NAMES: Final = ("ctx", "context")
 """An unannotated parameter with one of these names receives the context."""
@@ -63,6 +67,7 @@ class ArgumentDecoder:
         "_has_several_parameters",
         "_message_class",
         "_positional_only",
+        "_signature",
         "_type",
         "bare",
         "context",
@@ -76,14 +81,19 @@ class ArgumentDecoder:
         self._type: Any = None
         self._default: Any = inspect.Parameter.empty
 
-        body_parameters: list[tuple[str, Any, Any]] = []
-        for name, type_, default in _inspect_parameters(function, where):
-            if type_ is context_type or (type_ is Any and name in CONTEXT_NAMES):
-                self.context = name
+        body_parameters: list[inspect.Parameter] = []
+        for parameter in _inspect_parameters(function, where):
+            type_ = parameter.annotation
+            if type_ is context_type or (type_ is Any and parameter.name in CONTEXT_NAMES):
+                self.context = parameter.name
             else:
-                body_parameters.append((name, type_, default))
+                body_parameters.append(parameter)
+        self._signature = inspect.Signature(body_parameters)
         if len(body_parameters) == 1:
-            self._body_parameter, self._type, self._default = body_parameters[0]
+            [parameter] = body_parameters
+            self._body_parameter = parameter.name
+            self._type = parameter.annotation
+            self._default = parameter.default
         elif body_parameters:
             self._has_several_parameters = True
             self._type = _define_body_struct(body_parameters)
@@ -104,8 +114,14 @@ class ArgumentDecoder:
         except TypeError as error:
             raise ConfigError(f"{where}: {error}") from None
 
-    def call(self, function: Callable[..., Any], body: bytes, codec: int, context: object) -> Any:
-        """Call ``function`` with arguments decoded from ``body``. Raises ``BadBody`` if it cannot be decoded."""
+    def call(
+        self, function: Callable[..., Any], body: bytes, codec: int, context: object, from_wamp: bool = False
+    ) -> Any:
+        """Call ``function`` with arguments decoded from ``body``. Raises ``BadBody`` if it cannot be decoded.
+
+        Args:
+            from_wamp: Whether the caller uses WAMP. The codec does not show that if there is only one argument.
+        """
         # Fast path: not building a dictionary saves 0.15 us.
         if self.bare:
             return function(body)
@@ -117,15 +133,26 @@ class ArgumentDecoder:
                 arguments = self.read(body, codec, context)
         except RelayError as error:
             keep_outcome(error)
+            if not from_wamp and codec != kinds.WAMP:
+                raise
+            refusal = str(error)
+        else:
+            return function(argument) if self._positional_only else function(**arguments)
+
+        try:
+            arguments = self._bind_as_python(body, codec, refusal)
+        except RelayError as error:
+            keep_outcome(error)
             raise
-        return function(argument) if self._positional_only else function(**arguments)
+        if self.context:
+            arguments[self.context] = context
+        return function(**arguments)
 
     def read(self, body: bytes, codec: int, context: object) -> dict[str, Any]:
         """Decode ``body`` into keyword arguments. Raises ``BadBody`` if that fails."""
         arguments: dict[str, Any] = {}
         if self._has_several_parameters:
-            decoded = self._decode(body, codec)
-            arguments = {name: getattr(decoded, name) for name in decoded.__struct_fields__}
+            arguments = msgspec.structs.asdict(self._decode(body, codec))
         elif self._body_parameter:
             arguments[self._body_parameter] = self._decode_single_argument(body, codec)
         if self.context:
@@ -146,21 +173,68 @@ class ArgumentDecoder:
                 raise BadBody(f"text body: {error}") from None
         return self._decode(body, codec)
 
-    def _from_wamp(self, body: bytes) -> bytes:
-        """Convert WAMP args and kwargs to JSON for the handler.
+    def _decode_wamp(self, body: bytes) -> Any:
+        """Decode WAMP args and kwargs as one body.
 
         If the handler has several parameters, args and kwargs are merged into one object. If it has only one, that
         parameter receives whichever of the two is non-empty. If both are non-empty, it receives the whole body.
         """
-        payload = msgspec.json.decode(body, type=_WampBody)
+        call = msgspec.json.decode(body, type=_WampBody)
         if self._has_several_parameters:
             names = self._type.__struct_fields__
-            if len(payload.args) > len(names):
-                raise BadBody(f"the body has {len(payload.args)} args; the handler takes at most {len(names)}")
-            return msgspec.json.encode(dict(zip(names, payload.args, strict=False)) | payload.kwargs)
-        if payload.args and payload.kwargs:
-            return body
-        return msgspec.json.encode(payload.args or payload.kwargs)
+            if len(call.args) > len(names):
+                raise BadBody(f"the body has {len(call.args)} args; the handler takes at most {len(names)}")
+            return self._decode_json(msgspec.json.encode(dict(zip(names, call.args, strict=False)) | call.kwargs))
+        if call.args and call.kwargs:
+            return self._decode_json(body)
+        # An untyped parameter would accept the dictionary, so the call would never be bound as in Python.
+        if self._type is Any and call.kwargs.keys() == {self._body_parameter}:
+            return self._decode_wamp_value(bytes(call.kwargs[self._body_parameter]))
+        return self._decode_json(msgspec.json.encode(call.args or call.kwargs))
+
+    def _bind_as_python(self, body: bytes, codec: int, refusal: str) -> dict[str, Any]:
+        """Bind a WAMP call's args by position and its kwargs by name, and return the decoded arguments.
+
+        Args:
+            refusal: Why ``read`` has rejected the call. It is reported if the caller seems to have meant that form.
+        """
+        args_json, kwargs_json = payload.unpack(Message(kinds.PULL, body=body, codec=codec))
+        try:
+            args = msgspec.json.decode(args_json or b"[]", type=list[msgspec.Raw])
+            kwargs = msgspec.json.decode(kwargs_json or b"{}", type=dict[str, msgspec.Raw])
+        except _DECODE_ERRORS:
+            raise BadBody(refusal) from None
+
+        is_first_argument = self._has_several_parameters and codec != kinds.WAMP and not self._names_parameters(body)
+        try:
+            given = self._signature.bind(*args, **kwargs).arguments
+        except TypeError as error:
+            raise BadBody(f"the call does not fit the handler: {error}" if is_first_argument else refusal) from None
+        if not given:
+            raise BadBody(refusal)
+
+        try:
+            if self._has_several_parameters:
+                return msgspec.structs.asdict(self._decode_wamp_value(msgspec.json.encode(given)))
+            return {self._body_parameter: self._decode_wamp_value(bytes(given[self._body_parameter]))}
+        except _DECODE_ERRORS as error:
+            if self._has_several_parameters and not is_first_argument:
+                raise BadBody(refusal) from None
+            raise BadBody(f"the body does not fit the handler: {error}") from None
+
+    def _names_parameters(self, body: bytes) -> bool:
+        """Return whether ``body`` is a JSON object with the name of a parameter among its keys."""
+        try:
+            keys = msgspec.json.decode(body, type=dict[str, msgspec.Raw]).keys()
+        except _DECODE_ERRORS:
+            return False
+        return not keys.isdisjoint(self._signature.parameters)
+
+    def _decode_wamp_value(self, text: bytes) -> Any:
+        """Decode WAMP's JSON. If it contains bytes, it goes through MessagePack, which can represent them."""
+        if payload.BYTES not in text:
+            return self._decode_json(text)
+        return self._decode_msgpack(encode_body(payload.from_json_value(msgspec.json.decode(text)), kinds.MSGPACK))
 
     def _decode(self, body: bytes, codec: int) -> Any:
         try:
@@ -175,7 +249,7 @@ class ArgumentDecoder:
             if codec == kinds.MSGPACK:
                 return self._decode_msgpack(body)
             if codec == kinds.WAMP:
-                return self._decode_json(self._from_wamp(body))
+                return self._decode_wamp(body)
         except _DECODE_ERRORS as error:
             raise BadBody(f"the body does not fit the handler: {error}") from None
         if self._has_several_parameters:
@@ -216,8 +290,8 @@ def _find_message_class(annotation: Any) -> type | None:
     return next(filter(protobuf_bodies.is_message_class, members), None)
 
 
-def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> list[tuple[str, Any, Any]]:
-    """Return the name, type (Any if unannotated) and default of each parameter."""
+def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> list[inspect.Parameter]:
+    """Return the parameters with their annotations resolved. An unannotated one has the type ``Any``."""
     try:
         hints = typing.get_type_hints(function, include_extras=True)
     except (NameError, TypeError) as error:
@@ -227,7 +301,7 @@ def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> li
     for parameter in inspect.signature(function).parameters.values():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             raise ConfigError(f"{qualified_name}: the parameter {parameter} cannot be a key of the body")
-        parameters.append((parameter.name, hints.get(parameter.name, Any), parameter.default))
+        parameters.append(parameter.replace(annotation=hints.get(parameter.name, Any)))
     return parameters
 
 
@@ -237,13 +311,14 @@ def _is_first_positional(function: Callable[..., Any]) -> bool:
     return first.kind is first.POSITIONAL_OR_KEYWORD
 
 
-def _define_body_struct(parameters: list[tuple[str, Any, Any]]) -> type[msgspec.Struct]:
+def _define_body_struct(parameters: list[inspect.Parameter]) -> type[msgspec.Struct]:
     fields: list[tuple[str, Any] | tuple[str, Any, Any]] = []
-    for name, type_, default in parameters:
-        if default is inspect.Parameter.empty:
-            fields.append((name, type_))
+    for parameter in parameters:
+        if parameter.default is inspect.Parameter.empty:
+            fields.append((parameter.name, parameter.annotation))
         else:
-            fields.append((name, type_, msgspec.field(default_factory=_constant_factory(default))))
+            default = msgspec.field(default_factory=_constant_factory(parameter.default))
+            fields.append((parameter.name, parameter.annotation, default))
     return msgspec.defstruct("Body", fields, kw_only=True)
 
 

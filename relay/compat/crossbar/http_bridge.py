@@ -34,6 +34,7 @@ from relay.http import origin
 from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
 from relay.wire import kinds
+from relay.wire._call_fields import FROM_WAMP
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -228,9 +229,10 @@ class HttpBridgeEndpoint:
         name = f"${call.procedure}" if is_meta_procedure else name_of(call.procedure)
         body, codec = _pack(call, self._is_exact)
         session = InternalSession(self._hub, self._identity)
-        message = Message(kinds.PULL, name, body, codec, seq=SEQ)
+        fields: dict[int, Any] = {FROM_WAMP: True}
         if self._is_exact:
-            message.fields = {kinds.DEADLINE_MS: int(self._hub.config.limits.deadline_s_max * 1000)}
+            fields[kinds.DEADLINE_MS] = int(self._hub.config.limits.deadline_s_max * 1000)
+        message = Message(kinds.PULL, name, body, codec, seq=SEQ, fields=fields)
         # The meta API checks the permissions again, and has stricter rules for the procedures that change something.
         await self._authorize(session, AccessRequest("call", "procedure", name.removeprefix("$")), message)
         reply = await _request(session, self._router.procedures.route_call, message)

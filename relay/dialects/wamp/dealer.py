@@ -15,6 +15,7 @@ from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Regis
 from relay.dialects.wamp.messages import RegisterOptions as WampRegisterOptions
 from relay.dialects.wamp.uris import EXACT, RESERVED_PREFIX, name_of
 from relay.wire import kinds
+from relay.wire._call_fields import FROM_WAMP
 from relay.wire.contracts import DISCLOSE
 from relay.wire.handshake import RegisterOptions
 from relay.wire.message import Fields, Message
@@ -111,7 +112,7 @@ class Dealer:
                 )
             timeout_ms = int(min(options.timeout * unit_ms, timeout_ms)) or timeout_ms
 
-        fields: dict[int, Any] = {kinds.DEADLINE_MS: timeout_ms}
+        fields: dict[int, Any] = {kinds.DEADLINE_MS: timeout_ms, FROM_WAMP: True}
         if options.receive_progress or options.disclose_me or not options.ordinary:
             fields[kinds.METADATA] = self._metadata(options)
         if original:
