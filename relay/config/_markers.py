@@ -21,6 +21,20 @@ INPUT_PATH: Final = Meta(extra={"path": "input"})
 OUTPUT_PATH: Final = Meta(extra={"path": "output"})
 """The path of something that relay creates."""
 
+
+def private_entries(*patterns: str) -> Meta:
+    """Mark a directory of which only the entries that match these glob patterns are private.
+
+    A node never serves what a path setting names, unless it has this marker, ``NOT_PRIVATE`` or ``PUBLISHED``.
+    """
+    return Meta(extra={"private": patterns})
+
+
+NOT_PRIVATE: Final = private_entries()
+"""The path of something that may also be published, such as a certificate."""
+PUBLISHED: Final = Meta(extra={"private": (), "published": True})
+"""The path of a directory from which clients can download files."""
+
 DIALED: Final = Meta(extra={"address": "dialed"})
 """The address of a server to which relay connects, or a list of them. ``test_dialed_settings`` tries each such setting.
 
@@ -37,3 +51,10 @@ def has_marker(setting: inspect.Field, marker: Meta) -> bool:
     if not isinstance(setting.type, inspect.Metadata) or setting.type.extra is None:
         return False
     return marker.extra.items() <= setting.type.extra.items()
+
+
+def private_names(setting: inspect.Field) -> tuple[str, ...] | None:
+    """Return the patterns that ``private_entries`` was given for a path setting, or None if all of it is private."""
+    extra = setting.type.extra if isinstance(setting.type, inspect.Metadata) else None
+    patterns: tuple[str, ...] | None = (extra or {}).get("private")
+    return patterns

@@ -6,7 +6,7 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from relay.config._credentials import AuthRole
 from relay.config._http_hooks import EndpointSettings, HttpToken
-from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART
+from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART, NOT_PRIVATE
 from relay.config._permit_sections import DeniedChannels, SubscriberPermit
 from relay.config._procedures import MethodAuthenticator, Salting, UriRule
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
@@ -225,7 +225,7 @@ class Jwt(Section, frozen=True, kw_only=True):
     ] = False
     public_key: Annotated[str, Meta(description="the issuer's public key or certificate as PEM text")] = ""
     public_key_file: Annotated[
-        str, Meta(description="PEM file with the issuer's public key or certificate"), INPUT_PATH
+        str, Meta(description="PEM file with the issuer's public key or certificate"), INPUT_PATH, NOT_PRIVATE
     ] = ""
     jwks_url: Annotated[str | SecretRef, Meta(description="URL of the issuer's key set (RFC 7517)"), DIALED] = ""
     jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how often the key set is fetched again")] = 300.0

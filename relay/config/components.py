@@ -5,7 +5,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from relay.config._markers import INPUT_PATH
+from relay.config._markers import INPUT_PATH, NOT_PRIVATE
 from relay.config.types import Name, Seconds, Section, Text
 
 TRUSTED_ROLE: Final = "trusted"
@@ -32,6 +32,7 @@ class Component(Section, frozen=True, kw_only=True):
         str,
         Meta(description="a directory to import it from, besides that of the configuration file"),
         INPUT_PATH,
+        NOT_PRIVATE,
     ] = ""
     join_wait_s: Annotated[
         Seconds,

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config._markers import INPUT_PATH
+from relay.config._markers import INPUT_PATH, NOT_PRIVATE
 from relay.config.types import Name, Section
 
 
@@ -21,7 +21,7 @@ class ConfigSource(Section, frozen=True, kw_only=True):
         ),
     ]
     realm: Annotated[Name, Meta(description="realm of the entries")] = "default"
-    directory: Annotated[str, Meta(description="directory that holds the documents"), INPUT_PATH] = ""
+    directory: Annotated[str, Meta(description="directory that holds the documents"), INPUT_PATH, NOT_PRIVATE] = ""
     registry_prefix: Annotated[
         str, Meta(description="prefix of the documents' keys in the etcd or Consul of `registry`, such as `/config`")
     ] = ""

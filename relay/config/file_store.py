@@ -1,11 +1,14 @@
 """Settings for stored files: the ``files`` section."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta
 
-from relay.config._markers import LIVE, OUTPUT_PATH
+from relay.config._markers import LIVE, OUTPUT_PATH, private_entries
 from relay.config.types import Count, Positive, PositiveSeconds, Section
+
+UPLOAD_FILES: Final = ("[0-9a-f]" * 16, "[0-9a-f]" * 16 + ".json")
+"""Glob patterns for the names of a stored file and of its metadata."""
 
 
 class FileStore(Section, frozen=True, kw_only=True):
@@ -15,6 +18,7 @@ class FileStore(Section, frozen=True, kw_only=True):
         str,
         Meta(description="a directory that all nodes share, on a shared volume; empty: `files` in the data directory"),
         OUTPUT_PATH,
+        private_entries(*UPLOAD_FILES),
     ] = ""
     bytes_max: Annotated[Positive, Meta(description="total size of all files"), LIVE] = 10_737_418_240
     user_bytes_max: Annotated[

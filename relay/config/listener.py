@@ -4,7 +4,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import INPUT_PATH
+from relay.config._markers import INPUT_PATH, PUBLISHED
 from relay.config.auth import ListenerAnonymous
 from relay.config.cable import Cable
 from relay.config.centrifuge import Centrifuge
@@ -99,7 +99,7 @@ class Directory(Section, frozen=True, kw_only=True):
     """A directory whose files are served under a path."""
 
     path: Annotated[str, Meta(description="URL path, such as `/assets`", pattern="^(/[^/?#*%\\s]+)+$")]
-    directory: Annotated[Text, Meta(description="directory with the files"), INPUT_PATH]
+    directory: Annotated[Text, Meta(description="directory with the files"), INPUT_PATH, PUBLISHED]
 
 
 class Http(Section, frozen=True, kw_only=True):
@@ -117,6 +117,7 @@ class Http(Section, frozen=True, kw_only=True):
         str,
         Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
         INPUT_PATH,
+        PUBLISHED,
     ] = ""
     directories: Annotated[tuple[Directory, ...], Meta(description="further directories, each under its own path")] = ()
     metrics: Annotated[

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import DIALED, INPUT_PATH
+from relay.config._markers import DIALED, INPUT_PATH, NOT_PRIVATE
 from relay.config.types import Name, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 Facility = Literal["user", "daemon", "local0", "local1", "local2", "local3", "local4", "local5", "local6", "local7"]
@@ -17,7 +17,7 @@ class LogDestination(Section, frozen=True, kw_only=True):
 
     service: Annotated[Name, Meta(description="name of this program in the records")] = "relay"
     ca: Annotated[
-        str, Meta(description="PEM file with the trusted CA certificates; empty: the system's"), INPUT_PATH
+        str, Meta(description="PEM file with the trusted CA certificates; empty: the system's"), INPUT_PATH, NOT_PRIVATE
     ] = ""
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for connecting and sending")] = 5.0
     records_max: Annotated[Positive, Meta(description="records waiting to be sent; further ones are dropped")] = 10_000

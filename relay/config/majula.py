@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from relay.config._client_tls import ClientTls
 from relay.config._credentials import AuthRole
-from relay.config._markers import DIALED, OUTPUT_PATH
+from relay.config._markers import DIALED, OUTPUT_PATH, PUBLISHED
 from relay.config.auth import Permit
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
@@ -39,7 +39,9 @@ class MajulaForward(Section, frozen=True, kw_only=True):
 class MajulaFiles(Section, frozen=True, kw_only=True):
     """The directory from which linked Majula nodes may download files."""
 
-    folder: Annotated[Text, Meta(description="path of the directory; subdirectories are not accessible"), OUTPUT_PATH]
+    folder: Annotated[
+        Text, Meta(description="path of the directory; subdirectories are not accessible"), OUTPUT_PATH, PUBLISHED
+    ]
     write: Annotated[bool, Meta(description="also allow linked nodes to upload new files")] = False
     bytes_max: Annotated[Positive, Meta(description="total size of the files, beyond which uploads fail")] = (
         1_073_741_824

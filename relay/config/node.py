@@ -3,13 +3,13 @@
 A listener's subsections are defined in ``relay.config.listener`` and re-exported here for compatibility.
 """
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
 
 from relay.config._http_hooks import HttpHook
-from relay.config._markers import INPUT_PATH, LIVE, NEEDS_RESTART, OUTPUT_PATH
+from relay.config._markers import INPUT_PATH, LIVE, NEEDS_RESTART, NOT_PRIVATE, OUTPUT_PATH, private_entries
 from relay.config.api import Api
 from relay.config.auth import Auth
 from relay.config.bridges import Bridge, Bus
@@ -19,7 +19,7 @@ from relay.config.config_sources import ConfigSource
 from relay.config.direct import Direct
 from relay.config.due import DueCluster
 from relay.config.egress_proxy import EgressProxy
-from relay.config.file_store import FileStore
+from relay.config.file_store import UPLOAD_FILES, FileStore
 from relay.config.grpc import INSTALLED as GRPC_INSTALLED
 from relay.config.history import ChannelHistory, HistoryLimits
 from relay.config.key_groups import KEY_GROUPS_MAX, KeyGroup
@@ -51,6 +51,31 @@ from relay.config.webhooks import Webhook
 
 Level = Literal["debug", "info", "warn", "error", "critical"]
 _GRPC = ("grpc",) if GRPC_INSTALLED else ()
+
+DATA_ENTRIES: Final = (
+    "charts.bin",
+    "cluster",
+    "cluster/log",
+    "cluster/slots",
+    "cluster/snapshots",
+    "cluster.recovering",
+    *(f"files/{pattern}" for pattern in UPLOAD_FILES),
+    "identity.key",
+    "member",
+    "node.id",
+    "proxy",
+    "registry",
+    "relay-*.backup",
+    "relay-*.db",
+    "revoked.jsonl",
+    "source-topics.json",
+    "spill-*",
+    "start-errors-*.json",
+)
+"""Glob patterns for what a node keeps in its data directory, apart from ``store.file`` and its side files.
+
+The parts of ``cluster`` are listed because each may be a link to another disk.
+"""
 
 
 class ChannelRule(Section, frozen=True, kw_only=True):
@@ -101,6 +126,7 @@ class Handlers(Section, frozen=True, kw_only=True):
             "directory in which it was started; empty: that directory"
         ),
         INPUT_PATH,
+        NOT_PRIVATE,
     ] = ""
     slow_operation_ms: Annotated[
         Positive, Meta(description="a hook or handler that runs longer than this is logged")
@@ -138,9 +164,12 @@ class Log(Section, frozen=True, kw_only=True):
 class Config(Section, frozen=True, kw_only=True):
     """The configuration of one node."""
 
-    data: Annotated[Text, Meta(description="data directory; relay creates it if it is missing"), OUTPUT_PATH] = (
-        "./relay-data"
-    )
+    data: Annotated[
+        Text,
+        Meta(description="data directory; relay creates it if it is missing"),
+        OUTPUT_PATH,
+        private_entries(*DATA_ENTRIES),
+    ] = "./relay-data"
     node_name: Annotated[
         str,
         Meta(

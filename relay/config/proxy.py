@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART, OUTPUT_PATH
+from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART, NOT_PRIVATE, OUTPUT_PATH
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section, Text
 
 Policy = Literal["round_robin", "weighted", "least_connections", "two_choices", "hash", "cookie"]
@@ -134,6 +134,7 @@ class Acme(Section, frozen=True, kw_only=True):
         Text,
         Meta(description="directory whose `.well-known/acme-challenge/` the proxy serves for every host"),
         INPUT_PATH,
+        NOT_PRIVATE,
     ]
     command: Annotated[
         tuple[Text, ...],

@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from relay.config._credentials import AuthRole
 from relay.config._local_access import LocalAccess
-from relay.config._markers import DIALED, INPUT_PATH
+from relay.config._markers import DIALED, INPUT_PATH, NOT_PRIVATE
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.cluster import ClusterKeys, ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
@@ -58,7 +58,10 @@ class Redis(Section, frozen=True, kw_only=True):
         DIALED,
     ] = "tcp:127.0.0.1:6379"
     ca: Annotated[
-        str, Meta(description="PEM file with the trusted CA certificates for TLS; empty: the system's"), INPUT_PATH
+        str,
+        Meta(description="PEM file with the trusted CA certificates for TLS; empty: the system's"),
+        INPUT_PATH,
+        NOT_PRIVATE,
     ] = ""
     seeds: Annotated[
         tuple[Text, ...],

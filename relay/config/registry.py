@@ -4,7 +4,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import DIALED, INPUT_PATH
+from relay.config._markers import DIALED, INPUT_PATH, NOT_PRIVATE
 from relay.config.types import Name, Percent, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 REGISTRY: Final = "registry"
@@ -50,7 +50,7 @@ class OutsideService(Section, frozen=True, kw_only=True):
     ] = False
     tls: Annotated[bool, Meta(description="connect with TLS; certificates must name the instances' addresses")] = False
     ca: Annotated[
-        str, Meta(description="PEM file with the trusted CA certificates; empty: the system's"), INPUT_PATH
+        str, Meta(description="PEM file with the trusted CA certificates; empty: the system's"), INPUT_PATH, NOT_PRIVATE
     ] = ""
     port_name: Annotated[
         str, Meta(description="Kubernetes: the name of the port. ServiceComb: the endpoint's scheme. Empty: the first")
@@ -95,6 +95,7 @@ class Registry(Section, frozen=True, kw_only=True):
         str,
         Meta(description="PEM file with the trusted CA certificates for `https`; empty: the system's, or the pod's"),
         INPUT_PATH,
+        NOT_PRIVATE,
     ] = ""
     prefix: Annotated[
         str, Meta(pattern=r"^(/[A-Za-z0-9._-]+)+\Z", description="etcd, ZooKeeper: instances are at `PREFIX/NAME/ID`")

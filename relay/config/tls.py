@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config._markers import INPUT_PATH
+from relay.config._markers import INPUT_PATH, NOT_PRIVATE, private_entries
 from relay.config.types import PositiveSeconds, Secret, Section, Text
 
 
@@ -12,7 +12,10 @@ class Tls(Section, frozen=True, kw_only=True):
     """A listener's TLS certificates. relay reloads the files when they change."""
 
     certificate: Annotated[
-        Text, Meta(description="PEM file with the certificate and its intermediate certificates"), INPUT_PATH
+        Text,
+        Meta(description="PEM file with the certificate and its intermediate certificates"),
+        INPUT_PATH,
+        NOT_PRIVATE,
     ]
     key: Annotated[Text, Meta(description="PEM file with the private key"), INPUT_PATH]
     directory: Annotated[
@@ -22,6 +25,7 @@ class Tls(Section, frozen=True, kw_only=True):
             "`NAME/fullchain.pem` with `NAME/privkey.pem`"
         ),
         INPUT_PATH,
+        private_entries("*.key", "*/privkey.pem"),
     ] = ""
     key_password: Annotated[Secret | None, Meta(description="password of an encrypted private key")] = None
     client_ca: Annotated[
@@ -31,6 +35,7 @@ class Tls(Section, frozen=True, kw_only=True):
             "certificates"
         ),
         INPUT_PATH,
+        NOT_PRIVATE,
     ] = ""
     client_required: Annotated[bool, Meta(description="refuse clients without a certificate; needs `client_ca`")] = (
         False

@@ -1,12 +1,13 @@
 """Serves static files from a directory, reading them from disk on each request.
 
 Paths with a component that starts with a dot are not served, and neither are symbolic links that lead outside the
-directory. A request for a directory returns its ``index.html``, never a listing.
+directory, or the node's own files. A request for a directory returns its ``index.html``, never a listing.
 """
 
 from __future__ import annotations
 
 import mimetypes
+import os
 from collections.abc import AsyncGenerator
 from http import HTTPStatus
 from pathlib import Path
@@ -18,6 +19,7 @@ from relay.http.response_writer import PIECE_BYTES_MAX
 from relay.http.site import Route
 from relay.http.static_memory import etag_matches
 from relay.util import platforms
+from relay.util.own_files import OwnFiles
 
 INDEX: Final = "index.html"
 TYPES: Final = {".js": "text/javascript", ".mjs": "text/javascript", ".wasm": "application/wasm"}
@@ -27,21 +29,21 @@ Browsers require the exact type for these files, and the system's MIME table may
 """
 
 
-def routes(directory: str) -> list[Route]:
+def routes(directory: str, own_files: OwnFiles) -> list[Route]:
     """Return a catch-all route for the directory, and a route for ``/`` if it has an index page."""
 
     async def serve(request: Request) -> Response:
-        return _serve_file(Path(directory), request)
+        return _serve_file(Path(directory), request, own_files)
 
     paths = ("/*", "/") if Path(directory, INDEX).is_file() else ("/*",)
     return [Route("GET", path, serve) for path in paths]
 
 
-def mounted_routes(path: str, directory: str) -> list[Route]:
+def mounted_routes(path: str, directory: str, own_files: OwnFiles) -> list[Route]:
     """Return the routes that serve the directory under ``path``, which has no final slash."""
 
     async def serve(request: Request) -> Response:
-        return _serve_file(Path(directory), request)
+        return _serve_file(Path(directory), request, own_files)
 
     async def add_slash(request: Request) -> Response:
         query = f"?{request.query}" if request.query else ""
@@ -51,7 +53,7 @@ def mounted_routes(path: str, directory: str) -> list[Route]:
     return [Route("GET", f"{path}/*", serve), Route("GET", path, add_slash)]
 
 
-def _serve_file(directory: Path, request: Request) -> Response:
+def _serve_file(directory: Path, request: Request, own_files: OwnFiles) -> Response:
     segments = [segment for segment in request.rest.split("/") if segment]
     try:
         root = directory.resolve(strict=True)
@@ -66,8 +68,10 @@ def _serve_file(directory: Path, request: Request) -> Response:
             file /= INDEX
         if not file.resolve(strict=True).is_relative_to(root) or not file.is_file():
             raise FileNotFoundError
-        file.open("rb").close()
         status = file.stat()
+        if own_files.includes(file, status):
+            raise FileNotFoundError
+        file.open("rb").close()
     except (OSError, ValueError, RuntimeError):  # Also a NUL in the name, or a symlink loop.
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no page at this path") from None
 
@@ -80,11 +84,16 @@ def _serve_file(directory: Path, request: Request) -> Response:
     if content_type.startswith("text/"):
         content_type += "; charset=utf-8"
     return Response(
-        _read_file(file), headers=[(b"Content-Type", content_type.encode()), *headers], length=status.st_size
+        _read_file(file, status, own_files),
+        headers=[(b"Content-Type", content_type.encode()), *headers],
+        length=status.st_size,
     )
 
 
-async def _read_file(file: Path) -> AsyncGenerator[bytes, None]:
+async def _read_file(file: Path, checked: os.stat_result, own_files: OwnFiles) -> AsyncGenerator[bytes, None]:
     with file.open("rb") as opened:
+        status = os.fstat(opened.fileno())
+        if not os.path.samestat(status, checked) and own_files.includes(file, status):
+            raise PermissionError(f"{file} was replaced by one of the node's own files")
         while piece := opened.read(PIECE_BYTES_MAX):
             yield piece

@@ -301,9 +301,9 @@ class ListenersService(NodeService, MultiService):
                 routes += integration.http_routes(self._node, listener)
         routes += self._node[FileService].routes()
         if listener.http.files:
-            routes += static_directory.routes(listener.http.files)
+            routes += static_directory.routes(listener.http.files, self._node.own_files)
         for mount in listener.http.directories:
-            routes += static_directory.mounted_routes(mount.path, mount.directory)
+            routes += static_directory.mounted_routes(mount.path, mount.directory, self._node.own_files)
         return routes
 
     def _create_site(

@@ -19,12 +19,14 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.config import Config
+from relay.config.loader.own_paths import private_paths
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.interfaces.problems import Problem
 from relay.node.process.logs import LogLevelFilter
 from relay.node.stop_deadline import StopDeadline
 from relay.node.stop_sequence import StopSequence
+from relay.util.own_files import OwnFiles
 from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
@@ -139,6 +141,7 @@ class NodeServices(MultiService):
 
     Attributes:
         config_file: The configuration file, for reloads.
+        own_files: The files that the node must not serve.
         without_config_file: Whether the node was started without a configuration file.
         deployment: How the node is deployed. The default is that of ``config``, in a single process.
         process: What this process does within the node.
@@ -174,6 +177,8 @@ class NodeServices(MultiService):
         self.config = config
         self.reactor = reactor
         self.config_file = file
+        self.own_files = OwnFiles()
+        self.own_files.add(private_paths(config))
         self.deployment = deployment or choose_deployment(config)
         self.process = self.deployment.process
         self.worker = self.process.worker
@@ -252,6 +257,7 @@ class NodeServices(MultiService):
 
     def reconfigure(self, config: Config) -> None:
         """Apply ``config`` to every service. On ``ConfigError``, roll back to the current configuration."""
+        self.own_files.add(private_paths(config))
         reconfigured: list[NodeService] = []
         try:
             for service in self._services:
@@ -274,6 +280,7 @@ class NodeServices(MultiService):
         The services that come after ``source`` are reconfigured with it.
         """
         self.config = config
+        self.own_files.add(private_paths(config))
         for service in self._services[self._services.index(source) + 1 :]:
             service.reconfigure(config)
 

@@ -21,6 +21,7 @@ from relay.core.permissions import permissions_for
 from relay.dialects.base import ListenerSettings
 from relay.dialects.registry import MAJULA
 from relay.protocols.listener_context import ListenerContext
+from relay.util.own_files import OwnFiles
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -53,6 +54,7 @@ class CoreAdapter:
         listener_context: ListenerContext,
         tunnel: Callable[[str], TunnelEndpoint | None],
         in_thread: InThread,
+        own_files: OwnFiles | None = None,
     ) -> None:
         self.setting: ListenerSettings = listener_context
         self._listener_context = listener_context
@@ -62,7 +64,9 @@ class CoreAdapter:
 
         link_identity = Identity("", options.realm, permissions_for(Permit(), ""), MAJULA)
         self.network = Network(options, self, link_identity)
-        self.folder = None if options.files is None else SharedFolder(options.files, self.network.streams, in_thread)
+        self.folder: SharedFolder | None = None
+        if options.files is not None:
+            self.folder = SharedFolder(options.files, self.network.streams, in_thread, own_files or OwnFiles())
         targets = TargetConnector(self.network, listener_context.clock, hub.wheel, tunnel)
         self.inbound_streams = InboundStreams(self.network, targets, self.folder)
         listener_context.common[MAJULA] = self.network

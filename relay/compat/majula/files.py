@@ -2,7 +2,7 @@
 
 Majula sends neither a size nor a hash, so a file is considered complete when the sender closes the stream. Until then,
 the file is stored under a hidden temporary name. Existing files are never replaced, and symbolic links are not
-followed.
+followed. The node's own files can be neither read nor created.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from relay import errors
 from relay.compat.majula.protocol.streams import StreamEndpoint, Streams, Stub
 from relay.config.majula import MajulaFiles
 from relay.util import platforms
+from relay.util.own_files import OwnFiles
 from relay.wire.files import check_file_name
 
 READ_BYTES: Final = 131_072
@@ -62,7 +63,8 @@ class _FileEndpoint:
 class SharedFolder:
     """Sends and receives the files of the shared directory. ``in_thread`` runs disk I/O off the reactor thread."""
 
-    def __init__(self, options: MajulaFiles, streams: Streams, in_thread: InThread) -> None:
+    def __init__(self, options: MajulaFiles, streams: Streams, in_thread: InThread, own_files: OwnFiles) -> None:
+        self._own_files = own_files
         self._options = options
         self._path = Path(options.folder).absolute()
         self._streams = streams
@@ -122,7 +124,7 @@ class SharedFolder:
 
         path = self._path / name
         endpoint = _FileEndpoint(writing)
-        check_path = self._check_destination if writing else _check_readable
+        check_path = self._check_destination if writing else self._check_readable
         transfer = self._receive if writing else self._send
         try:
             await self._in_thread(check_path, path)
@@ -139,7 +141,7 @@ class SharedFolder:
             raise errors.Unavailable(str(endpoint.inbox.pending[0]) or "the other node has closed the stream early")
 
     async def _send(self, path: Path, endpoint: _FileEndpoint, on_open: Callable[[Stub], None]) -> None:
-        with await self._in_thread(_open_regular_file, path) as file:
+        with await self._in_thread(self._open_for_sending, path) as file:
             on_open(endpoint.stub)
             while not endpoint.finished:
                 data = await self._in_thread(file.read, READ_BYTES)
@@ -186,8 +188,21 @@ class SharedFolder:
             raise errors.Full(f"the folder's limit of {limit} bytes is reached (majula.files.bytes_max)")
         self._used_bytes += size
 
+    def _refuse_own_file(self, path: Path) -> None:
+        if self._own_files.includes(path):
+            raise errors.Denied(f"{path.name} is reserved for the node's own data or configuration")
+
+    def _open_for_sending(self, path: Path) -> BinaryIO:
+        self._refuse_own_file(path)
+        return _open_regular_file(path)
+
+    def _check_readable(self, path: Path) -> None:
+        """Check that ``path`` is a regular file that may be sent."""
+        self._open_for_sending(path).close()
+
     def _check_destination(self, path: Path) -> int:
         """Return the total size of the directory's files. Raise ``Conflict`` if ``path`` exists."""
+        self._refuse_own_file(path)
         if os.path.lexists(path):
             raise errors.Conflict(f"{path.name} already exists and will not be replaced")
         # Partial files may disappear during the scan. They are counted as they are written instead.
@@ -205,11 +220,6 @@ def _open_regular_file(path: Path) -> BinaryIO:
         os.close(descriptor)
         raise errors.Denied(f"{path.name} is not a plain file")
     return os.fdopen(descriptor, "rb")
-
-
-def _check_readable(path: Path) -> None:
-    """Check that ``path`` is a readable regular file."""
-    _open_regular_file(path).close()
 
 
 def _commit_file(file: BinaryIO, part: Path, path: Path) -> None:

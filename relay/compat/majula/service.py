@@ -69,7 +69,9 @@ class MajulaService(NodeService):
             "relay-majula", THREADS_MAX, "read and write Majula's files", "check the disk that holds them"
         )
         in_thread = partial(self._threads.run, node.reactor)
-        self._adapter = CoreAdapter(options, core.hub, self._listener_context, self._find_tunnel, in_thread)
+        self._adapter = CoreAdapter(
+            options, core.hub, self._listener_context, self._find_tunnel, in_thread, node.own_files
+        )
         self.network = self._adapter.network
         self.outbound_streams = OutboundStreams(self._adapter, node.reactor, core.hub.wheel)
 

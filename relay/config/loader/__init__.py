@@ -9,6 +9,7 @@ _urls             moves the parts of a server's URL into the settings that they 
 _secret_text      the type of a secret whose reference has been resolved
 _reload           decides which changes a running node applies
 protocol_plugins  registers the wire protocols that other packages provide
+own_paths         lists the paths that the settings name, and which of them are private
 source_overlap    finds the ``config_sources`` that overlap the node's configuration or data
 coercion          converts values such as ``2m`` and ``127.0.0.1:8080`` to their settings' types
 invisible         finds invisible characters

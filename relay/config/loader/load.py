@@ -31,6 +31,7 @@ from relay.config.loader.coercion import coerce_to_type
 from relay.config.loader.env import override, variable_at
 from relay.config.loader.error_messages import explain, insert_placeholder, not_one_of
 from relay.config.loader.fabrica_env import with_fabrica_variables
+from relay.config.loader.own_paths import files_to_read, record_private_paths
 from relay.config.loader.parsers import Tree, describe_yaml_error, parse_yaml, read_file, read_sent, read_text
 from relay.config.loader.paths import expand_all_paths
 from relay.config.loader.paths import resolve_file_path as expand_path
@@ -65,6 +66,7 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
         config = expand_all_paths(config, environ, os.path.dirname(path or ""))
         for _, message in source_overlaps(config, path):
             raise ConfigError(message)
+        record_private_paths(files_to_read(config, path))
         return follow_secrets(config, environ)
     except ConfigError as error:
         raise ConfigError(f"{path or 'the environment'}: {error}") from None
@@ -189,6 +191,8 @@ def review(
 
     for setting_path, message in source_overlaps(config, path):
         report(setting_path, message)
+    if sent is None:
+        record_private_paths(files_to_read(config, path))
     resolved = _resolve_references(config, follow, lambda at, reason: report(at, f"{dotted(at)}: {reason}"))
     return resolved, problems, invalid_paths, source
 
@@ -364,6 +368,7 @@ def follow_secrets(config: Config, environ: Mapping[str, str]) -> Config:
     def refuse(path: Path, reason: str) -> None:
         raise ConfigError(f"{dotted(path)}: {reason}")
 
+    record_private_paths(files_to_read(config, None))
     return _resolve_references(config, lambda secret, path: _secret_text(secret, path, environ), refuse)
 
 

@@ -20,6 +20,7 @@ from twisted.logger import Logger
 from relay.config.proxy import Acme
 from relay.http.message import TEXT, HttpError, Response
 from relay.nat.proxy.child_process import ProcessResult, run
+from relay.util.own_files import OwnFiles
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.proxy")
@@ -31,14 +32,15 @@ HOUR_S: Final = 3600.0
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{1,200}")
 
 
-def serve_challenge(acme: Acme, path: str) -> Response:
+def serve_challenge(acme: Acme, path: str, own_files: OwnFiles) -> Response:
     """Serve the challenge file for ``path``, which starts with ``CHALLENGE_PATH``. Raises ``HttpError``."""
     token = path.removeprefix(CHALLENGE_PATH)
     missing = HttpError(HTTPStatus.NOT_FOUND, "there is no such challenge")
-    if not _TOKEN.fullmatch(token):
+    challenge = Path(acme.webroot, CHALLENGE_PATH[1:], token)
+    if not _TOKEN.fullmatch(token) or own_files.includes(challenge):
         raise missing
     try:
-        with Path(acme.webroot, CHALLENGE_PATH[1:], token).open("rb") as file:
+        with challenge.open("rb") as file:
             return Response(file.read(CHALLENGE_BYTES_MAX), headers=[TEXT])
     except OSError:
         raise missing from None

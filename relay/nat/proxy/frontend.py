@@ -134,7 +134,7 @@ class ProxyFrontend(HttpFactory):
                 raise HttpError(*NO_PATH)
             acme = proxy.options.acme
             if acme is not None and head.path.startswith(CHALLENGE_PATH):
-                return self._respond_locally(connection, head, serve_challenge(acme, head.path))
+                return self._respond_locally(connection, head, serve_challenge(acme, head.path, proxy.own_files))
             entry = match_path(match.entries, head.path)
             if entry is None:
                 raise HttpError(*NO_ROUTE)

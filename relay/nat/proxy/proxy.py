@@ -22,6 +22,7 @@ from relay.nat.proxy.connectors import TUNNEL, Connector, DynamicBackend
 from relay.nat.proxy.health import HealthChecker
 from relay.nat.proxy.pool import Pool
 from relay.nat.proxy.routes import RouteEntry, RouteIndex
+from relay.util.own_files import OwnFiles
 from relay.util.timer_wheel import TimerWheel
 
 LONG_AGO: Final = float("-inf")
@@ -43,6 +44,7 @@ class Proxy:
         opener: Creates the connector for a backend address.
         pass_on: Hands a transport over to another protocol.
         https_port: Returns the text to append to the host name in an HTTPS redirect, such as ':8443' or ''.
+        own_files: The files that must not be served as ACME challenges.
 
     Attributes:
         now: The time of the last tick.
@@ -57,7 +59,9 @@ class Proxy:
         opener: Callable[[str], Connector],
         pass_on: Callable[[Any, IProtocol, bytes], None],
         https_port: Callable[[], str] = str,
+        own_files: OwnFiles | None = None,
     ) -> None:
+        self.own_files = own_files or OwnFiles()
         self.options = options
         self.clock = clock
         self.wheel = wheel

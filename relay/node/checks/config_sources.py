@@ -8,7 +8,8 @@ from collections.abc import Iterator
 
 from relay.config import Config
 from relay.config.config_sources import ConfigSource
-from relay.config.loader.source_overlap import contains, overlap_message
+from relay.config.loader.own_paths import contains
+from relay.config.loader.source_overlap import overlap_message
 from relay.config.registry import Registry
 from relay.node.data_layout import has_separate_stores
 

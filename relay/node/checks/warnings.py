@@ -27,6 +27,7 @@ from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings, message_size_notes
 from relay.node.checks.per_node import per_node_warnings
+from relay.node.checks.published_directories import published_directory_warnings
 from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.wide_access import unrestricted_credential_warnings
 from relay.node.endpoints import parse_endpoint
@@ -69,6 +70,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in guard_warnings(config):
         yield text, True
     for text in unrestricted_credential_warnings(config):
+        yield text, True
+    for text in published_directory_warnings(config):
         yield text, True
     for text in component_warnings(config):
         yield text, True

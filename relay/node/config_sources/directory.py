@@ -17,6 +17,7 @@ from twisted.internet import defer
 
 from relay.node.config_sources.documents import DOCUMENTS_MAX, FORMATS, Document, DocumentError, SourceError
 from relay.util.atomic_write import atomic_write, sync_directory
+from relay.util.own_files import OwnFiles
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import BULK_FILES
 
@@ -28,19 +29,21 @@ FILES_MAX: Final = 10_000
 """How many files and directories are looked at, including those that are not documents."""
 TIMEOUT_S: Final = 10.0
 MARKER: Final = ".relay-source"
+OWN_FILE: Final = "it is linked to the node's own data or configuration; remove the link"
 
 
 class DirectorySource:
     """Reads and writes the files in a thread, because the directory may be on a slow network file system."""
 
-    def __init__(self, directory: str, reactor: IReactor) -> None:
+    def __init__(self, directory: str, reactor: IReactor, own_files: OwnFiles) -> None:
+        self._own_files = own_files
         self._directory = os.path.abspath(directory)
         self._reactor = reactor
         self._is_busy = False
 
     async def read(self) -> list[Document]:
         """Return all documents."""
-        return await self._in_thread(_read_all)
+        return await self._in_thread(lambda root: [self._hide_own_file(root, each) for each in _read_all(root)])
 
     async def is_missing(self, path: str) -> bool:
         """Return whether the file is gone, although the directory is there."""
@@ -48,15 +51,26 @@ class DirectorySource:
 
     async def write(self, path: str, data: bytes, previous: Document | None) -> bool:
         """Replace or create a file, unless it has changed."""
-        return await self._in_thread(_replace, path, data, previous)
+        return await self._in_thread(self._replace_unless_own, path, data, previous)
 
     async def delete(self, previous: Document) -> bool:
         """Delete a file, unless it has changed."""
-        return await self._in_thread(_replace, previous.path, None, previous)
+        return await self._in_thread(self._replace_unless_own, previous.path, None, previous)
 
     async def identity(self) -> str:
         """Return the token that tells this directory from that of another node. A directory without one gets one."""
         return await self._in_thread(_read_or_create_marker)
+
+    def _hide_own_file(self, root: Path, document: Document) -> Document:
+        """Loading refuses a directory that overlaps the node's files, but a link can be made at any time."""
+        if self._own_files.includes(root / document.path):
+            return Document(document.path, error=OWN_FILE)
+        return document
+
+    def _replace_unless_own(self, root: Path, path: str, data: bytes | None, previous: Document | None) -> bool:
+        if self._own_files.includes(root / path):
+            raise DocumentError(OWN_FILE)
+        return _replace(root, path, data, previous)
 
     async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call ``function`` with the directory's real path. A file system that hangs can hold only one thread."""

@@ -191,7 +191,7 @@ class _SourceTask:
 def _open_source(section: ConfigSource, node: NodeServices) -> tuple[Source, float]:
     """Return the source and the interval at which to read it."""
     if section.directory:
-        return DirectorySource(section.directory, node.reactor), DIRECTORY_POLL_S
+        return DirectorySource(section.directory, node.reactor, node.own_files), DIRECTORY_POLL_S
 
     # Imported lazily: they load the HTTP client.
     from relay.node.bridges.registry import RegistryService

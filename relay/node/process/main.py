@@ -24,6 +24,7 @@ from relay.admin.dispatcher import Caller
 from relay.config import Config
 from relay.config.listener import EXTERNAL
 from relay.config.loader.load import load
+from relay.config.loader.own_paths import PrivatePath, record_private_paths
 from relay.config.loader.parsers import read_file
 from relay.core.fastpath.check import WITHOUT_EXTENSION
 from relay.core.fastpath.route_cache import COMPILED
@@ -113,6 +114,8 @@ class Node(RelayService):
         self._logfile = logfile
         log_path = config.log.file or logfile
         self._log_path = os.path.abspath(log_path) if log_path else ""  # twistd changes its directory later
+        if self._log_path:
+            record_private_paths([PrivatePath("the log file", self._log_path, is_input=False)])
         self._command_line = CommandLineOverrides(ports, origins)
         self._terminal: DaemonStartupTerminal | None = None
         self._signals: Signals | None = None

@@ -21,6 +21,7 @@ from zope.interface import implementer
 
 from relay.config import Config
 from relay.config.loader.load import follow_secrets
+from relay.config.loader.own_paths import PrivatePath, record_private_paths
 from relay.config.loader.plugin_values import as_resolved
 from relay.errors import ConfigError
 
@@ -67,10 +68,14 @@ def receive(end: socket.socket) -> tuple[ControlMessage, list[int]] | None:
     return (_decode(data), files) if data else None
 
 
-def config_to_fd(config: Config) -> int:
-    """Write ``config`` to an unnamed file and return its descriptor. This keeps the control message small."""
+def config_to_fd(config: Config, private_paths: Sequence[PrivatePath] = ()) -> int:
+    """Write ``config`` to an unnamed file and return its descriptor. This keeps the control message small.
+
+    Args:
+        private_paths: The files that the receiver must not serve. It cannot derive all of them from ``config``.
+    """
     with tempfile.TemporaryFile() as file:
-        file.write(_encode(config))
+        file.write(_encode((config, private_paths)))
         file.seek(0)
         return os.dup(file.fileno())
 
@@ -78,7 +83,9 @@ def config_to_fd(config: Config) -> int:
 def config_from_fd(file: int) -> Config:
     """Read the configuration from a descriptor created by ``config_to_fd``, and close it."""
     with os.fdopen(file, "rb") as opened:
-        config = follow_secrets(msgspec.msgpack.decode(opened.read(), type=Config), {})
+        config, private_paths = msgspec.msgpack.decode(opened.read(), type=tuple[Config, list[PrivatePath]])
+    record_private_paths(private_paths)
+    config = follow_secrets(config, {})
     return msgspec.structs.replace(config, plugin_settings=as_resolved(config.plugin_settings))
 
 

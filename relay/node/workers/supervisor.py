@@ -107,7 +107,7 @@ class Worker:
         supervisor = self._supervisor
         try:
             sockets = supervisor.identity.sockets.for_worker(self.number, config.listeners)
-            file = config_to_fd(config)
+            file = config_to_fd(config, supervisor.own_files.paths)
         except (ConfigError, OSError) as error:
             log.error("worker {number} cannot listen: {error}", number=self.number, error=str(error))
             self._channel.close()  # it is started again later
@@ -196,6 +196,7 @@ class WorkerSupervisor(NodeService):
         self.identity: WorkerIdentity = node.worker
         self.reactor = node.reactor
         self.config = node.config
+        self.own_files = node.own_files
         self._node = node
         self.stopping = False
         self._handing_over_until_s = 0.0

@@ -104,7 +104,13 @@ class ProxyRuntime:
         """The requests for which a restart has already waited in vain."""
         self._acme = AcmeRunner(node.reactor, self._has_certificate, self._reload_certificates)
         self.proxy = Proxy(
-            config.proxy, node.reactor, core.hub.wheel, self._create_connector, switch_protocol, self._https_port_suffix
+            config.proxy,
+            node.reactor,
+            core.hub.wheel,
+            self._create_connector,
+            switch_protocol,
+            self._https_port_suffix,
+            node.own_files,
         )
         self.driver: ExternalProxyDriver | None = None
         self._open(directory)

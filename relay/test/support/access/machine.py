@@ -28,6 +28,7 @@ from relay.test.support.access.clients import (
 from relay.test.support.access.comparison import Comparison, serial_numbers
 from relay.test.support.access.model import CHANNELS, PATTERNS, REALMS, USERS, Credential, Model, Session, is_pattern
 from relay.test.support.access.nodes import last_value
+from relay.test.support.access.own_files import check_own_files_are_private
 from relay.test.support.polling import wait_until
 
 MAIN_PROTOCOLS = (RelayClient, MqttClient, WampClient, CentrifugeClient)
@@ -252,6 +253,10 @@ class AccessMachine(Comparison):
                 check(f"channel.{what}", may_read, channel=channel)
             self.remove(actor)
             self.await_everybody(text)
+
+    @rule(node=draw.numbers)
+    def download_files(self, node):
+        check_own_files_are_private(self.nodes[node], self.nodes[node].majula)
 
     @rule(node=draw.numbers)
     def visit(self, node):

@@ -200,7 +200,7 @@ class ChannelNodes(Nodes):
             node.teleport = self._add_listener(node, "teleport", teleport={"version": 7, "auth": True})
             node.cable = self._add_listener(node, "cable")
             node.janus = self._add_listener(node, "janus", janus={"encrypted": False, "idle_timeout_s": 3600})
-            node.majula = self._add_listener(node, "majula", "http")
+            node.majula = self._add_listener(node, "majula", "http", http={"files": str(node.folder)})
 
     def _add_listener(self, node, *protocols, **settings):
         port = free_port()

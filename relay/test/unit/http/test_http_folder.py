@@ -11,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.http import static_directory
 from relay.http.connection import HttpFactory
 from relay.http.site import Site
+from relay.util.own_files import OwnFiles
 from relay.util.timer_wheel import TimerWheel
 
 
@@ -26,9 +27,9 @@ class FolderTests(SynchronousTestCase):
     def get(self, path: str, line: str = "Accept: */*") -> str:
         clock = Clock()
         transport = StringTransport()
-        connection = HttpFactory(Site(static_directory.routes(str(self.root))), clock, TimerWheel(clock)).buildProtocol(
-            None
-        )
+        connection = HttpFactory(
+            Site(static_directory.routes(str(self.root), OwnFiles())), clock, TimerWheel(clock)
+        ).buildProtocol(None)
         connection.makeConnection(transport)
         connection.dataReceived(f"GET {path} HTTP/1.1\r\nHost: h\r\n{line}\r\n\r\n".encode())
         return str(transport.value().decode())

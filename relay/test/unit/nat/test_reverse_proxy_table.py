@@ -10,6 +10,8 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.config import Config
+from relay.config.loader.own_paths import private_paths
 from relay.config.proxy import Acme, Pool, Route, Table
 from relay.config.proxy import Proxy as Options
 from relay.nat.proxy import validation as tables
@@ -91,6 +93,15 @@ class RouteTests(ProxyCase):
         self.assertTrue(self.get("/.well-known/acme-challenge/t-1").take().endswith(b"\r\n\r\nproof"))
         for token in ("t-2", "../../secret", ""):
             self.assertEqual(status(self.get(f"/.well-known/acme-challenge/{token}")), 404)
+
+    def test_acme_challenge_that_is_linked_to_an_own_file_is_not_served(self):
+        root = Path(self.mktemp()).absolute()
+        (root / ".well-known/acme-challenge").mkdir(parents=True)
+        (root / "identity.key").write_text("secret")
+        (root / ".well-known/acme-challenge/t-1").symlink_to(root / "identity.key")
+        self.options(acme=Acme(webroot=str(root)))
+        self.proxy.own_files.add(private_paths(Config(data=str(root))))
+        self.assertEqual(status(self.get("/.well-known/acme-challenge/t-1")), 404)
 
     def test_table_change_applies_to_next_request(self):
         client = self.get()

@@ -7,6 +7,8 @@ from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.logger import capturedLogs, formatEvent
 
 from relay.cluster.kv.commands import Put, Txn
+from relay.config import Config, Log
+from relay.config.loader.own_paths import private_paths
 from relay.errors import BadName, Denied, NotFound
 from relay.node.cluster.app_config import encode_entry
 from relay.node.config_sources import directory
@@ -141,6 +143,11 @@ class ReadingTests(SourceCase):
         outside.write_text("1")
         (self.directory / "leak.json").symlink_to(outside)
         self.assertIn("leak.json", self.wait_for_problem())
+        self.assertIsNone(self.value("shop.leak"))
+
+    def test_hard_link_to_an_own_file_is_not_mirrored(self):
+        (self.directory / "leak.txt").hardlink_to(Path(self.service.config.data, "node.id"))
+        self.assertIn("leak.txt", self.wait_for_problem())
         self.assertIsNone(self.value("shop.leak"))
 
     def test_links_to_directories_outside_or_above_are_not_followed(self):
@@ -366,6 +373,12 @@ class WritingTests(SourceCase):
         self.wait(self.service.parts.key_store().execute(Txn((entry,))))
         self.assertNotIn("escaped", self.wait_for_problem())
         self.assertEqual(list(self.directory.parent.rglob("escaped*")), [])
+
+    def test_own_file_is_not_created(self):
+        self.service.parts.own_files.add(private_paths(Config(log=Log(file=str(self.directory / "new.yaml")))))
+        self.put("shop.new", "workers: 2", format="yaml")
+        self.wait_for_problem()
+        self.assertEqual(list(self.files()), ["prices.yaml"])
 
     def test_such_a_name_does_not_become_a_hidden_file(self):
         entry = Put("relay.config.default/shop..hidden", encode_entry("1", "json"))

@@ -10,6 +10,8 @@ from typing import Any
 
 from relay.compat.majula.protocol import frames
 from relay.compat.majula.protocol.streams import CHUNK_BYTES, Stub
+from relay.config import Config
+from relay.config.loader.own_paths import private_paths
 from relay.config.majula import MajulaFiles, MajulaTarget
 from relay.errors import Denied, Full
 from relay.test.support.fixtures.majula import MajulaCase, ScriptedPeer
@@ -248,6 +250,17 @@ class FileTests(StreamCase):
         (self.folder / ".relay-1.part").touch()
         assert self.relay.home.folder is not None
         self.relay.home.folder.prepare()
+        self.assertEqual(self.names(), ["there"])
+
+    def test_own_files_are_not_sent(self) -> None:
+        self.relay.own_files.add(private_paths(Config(data=str(self.folder))))
+        (self.folder / "identity.key").write_bytes(b"secret")
+        self.assertIn("the node's own data", self.open("identity.key", "r")["error"])
+
+    def test_upload_cannot_take_the_name_of_an_own_file(self) -> None:
+        self.relay.own_files.add(private_paths(Config(data=str(self.folder))))
+        for name in ("relay.db-wal", "revoked.jsonl", "key-group.new.db"):
+            self.assertIn("the node's own data", self.open(name, "w")["error"])
         self.assertEqual(self.names(), ["there"])
 
     def test_unsafe_paths_are_refused(self) -> None:
