@@ -28,6 +28,7 @@ from relay.node.process.reactor import choose_reactor, track_application_threads
 from relay.node.process.restart import Launch, take_restart_state
 from relay.node.service import TICK_S
 from relay.util import platforms
+from relay.util.escaping import escape
 
 __all__ = ["GC_THRESHOLDS", "TICK_S", "TWISTD_LOG", "Node", "Options", "banner", "choose_reactor", "log", "makeService"]
 
@@ -99,7 +100,7 @@ class Options(usage.Options):
 
                 failure = fetch_at_start(*remote_source, self._load)
                 if failure:
-                    print(f"relay: starting with the last fetched configuration: {failure}", file=sys.stderr)
+                    print(escape(f"relay: starting with the last fetched configuration: {failure}"), file=sys.stderr)
             self._load()
             if self.restart_state is not None:
                 self.kept = claim(self.restart_state.listeners, self.loaded)

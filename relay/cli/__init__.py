@@ -26,6 +26,7 @@ Commands:
     bench, _demo                        ``relay bench`` and ``relay demo``
 
 Helpers:
+    terminal                            writes all output, and escapes it for terminals
     output, progress, exit_codes        what commands print, and their exit status
     aliases, param_types                alternative names for commands, and types of parameters
     confirmation                        makes a destructive command ask first

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shlex
 import shutil
-import sys
 from datetime import UTC, datetime
 from typing import Any, Final
 
@@ -17,6 +16,7 @@ from relay.cli.client_run import Command, Options, run_command
 from relay.cli.exit_codes import FAILED
 from relay.cli.node_names import add_node_names
 from relay.cli.restart_run import waiting_for_restart
+from relay.cli.terminal import echo, echo_json, is_terminal
 from relay.client.aio import Client
 from relay.errors import BadBody, DeadlineExceeded
 
@@ -100,18 +100,18 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
         timeout_s = _time_limit_s(operation, arguments, options["timeout_s"])
         reply: Row = (await client.call(f"{PREFIX}.{operation.name}", arguments, timeout_s=timeout_s)).value
         if options["as_json"]:
-            print(json.dumps(reply, ensure_ascii=False))
+            echo_json(reply)
         else:
             await add_node_names(client, operation.name, reply)
             if operation.name == "token.revoke":
                 _print_revoked_realm(reply.pop("realm", ""), reply["sessions"])
             elif operation.name in ("session.end", "session.refresh") and not reply["sessions"]:
-                print("relay: no session matched; a key for one realm does not see the others", file=sys.stderr)
+                echo("relay: no session matched; a key for one realm does not see the others", err=True)
             _print_reply(reply)
 
         if operation.name in ("queue.cancel", "queue.withdraw") and reply["outcome"] in _NOT_CANCELLED:
             if not options["as_json"]:
-                print(f"relay: not cancelled: {_NOT_CANCELLED[reply['outcome']]}", file=sys.stderr)
+                echo(f"relay: not cancelled: {_NOT_CANCELLED[reply['outcome']]}", err=True)
             return FAILED
         return 0
 
@@ -159,7 +159,8 @@ def _streaming_command(operation: Operation[Any, Any], request: Row) -> Command:
                 ) as replies:
                     async for reply in replies:
                         if reply.body:
-                            print(_format_streamed_row(reply.value, options["as_json"]), flush=True)
+                            row = _format_streamed_row(reply.value, options["as_json"])
+                            echo(row, as_json=options["as_json"])
                 return 0
             except DeadlineExceeded:
                 continue
@@ -212,11 +213,11 @@ def summary(row: Row) -> str:
 def _print_revoked_realm(realm: str, session_count: int) -> None:
     """Say where a revocation applies, if the node has reported it. Scripts expect only the count on stdout."""
     if realm == "*":
-        print("relay: revoked in all realms", file=sys.stderr)
+        echo("relay: revoked in all realms", err=True)
     elif realm:
-        print(f"relay: revoked only in realm {_format_value('realm', realm)}", file=sys.stderr)
+        echo(f"relay: revoked only in realm {_format_value('realm', realm)}", err=True)
         if not session_count:
-            print("relay: no session matched there; for another realm, use its key or --of-realm", file=sys.stderr)
+            echo("relay: no session matched there; for another realm, use its key or --of-realm", err=True)
 
 
 def _print_reply(reply: Row) -> None:
@@ -225,22 +226,22 @@ def _print_reply(reply: Row) -> None:
     answered = reply.pop("answered", 1)
     if missing:
         reasons = "; ".join(f"node {failure['node']}: {failure['why']}" for failure in missing)
-        print(f"relay: {answered} of {answered + len(missing)} nodes answered; {reasons}", file=sys.stderr)
+        echo(f"relay: {answered} of {answered + len(missing)} nodes answered; {reasons}", err=True)
 
     for name, value in reply.items():
         if name == "body":  # Its keys and lists are the application's, not fields of the reply.
-            print(f"body  {_format_value(name, value)}")
+            echo(f"body  {_format_value(name, value)}")
         elif isinstance(value, list):
             _print_list(name, value)
         elif isinstance(value, dict):
             _print_reply(value)
         elif name == "next":
             if value:
-                print(f"relay: more with --after {_quote_for_shell(str(value))}", file=sys.stderr)
+                echo(f"relay: more with --after {_quote_for_shell(str(value))}", err=True)
         else:
             text = _format_cell(name, value)
             if text:
-                print(f"{_heading(name)}  {text}")
+                echo(f"{_heading(name)}  {text}")
 
 
 def _quote_for_shell(text: str) -> str:
@@ -253,15 +254,15 @@ def _quote_for_shell(text: str) -> str:
 
 def _print_list(name: str, items: list[Any]) -> None:
     if not items:
-        print(EMPTY_LIST_TEXT.get(name, f"no {name}"))
+        echo(EMPTY_LIST_TEXT.get(name, f"no {name}"))
     elif name == "parts":
-        print("\n\n".join(map(_describe_part, items)))
+        echo("\n\n".join(map(_describe_part, items)), multiline=True)
     elif name == "errors" and "traceback" in items[0]:
-        print("\n\n".join(map(_describe_error, items)))
+        echo("\n\n".join(map(_describe_error, items)), multiline=True)
     elif name == "running" and "stack" in items[0]:
-        print("\n\n".join(map(_describe_work, items)))
+        echo("\n\n".join(map(_describe_work, items)), multiline=True)
     elif isinstance(items[0], dict):
-        if name == "sessions" and sys.stdout.isatty():
+        if name == "sessions" and is_terminal():
             items = narrow_sessions(items, shutil.get_terminal_size().columns)
         elif name == "queues":
             items = [_rename_waiting(row) for row in items]
@@ -273,9 +274,9 @@ def _print_list(name: str, items: list[Any]) -> None:
             items = [_retained_row(row) for row in items]
         elif name == "loggers":
             items = [row | {"logger": row.get("logger") or "(default)"} for row in items]
-        print("\n".join(format_table(items)))
+        echo("\n".join(format_table(items)), multiline=True)
     else:
-        print(f"{_heading(name)}  {', '.join(_format_value(name, item) for item in items)}")
+        echo(f"{_heading(name)}  {', '.join(_format_value(name, item) for item in items)}")
 
 
 def _describe_part(part: Row) -> str:

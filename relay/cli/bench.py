@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -18,6 +16,7 @@ from relay.bench.plot import render_chart
 from relay.bench.server import Server, benchmark_node, resident_bytes
 from relay.bench.workloads import NAMES, loads_for_workload
 from relay.cli.param_types import FiniteRange
+from relay.cli.terminal import echo, echo_json, is_terminal, redraw_status
 from relay.client.protocol.reconnect import parse
 from relay.errors import ConfigError
 from relay.util import platforms
@@ -157,16 +156,16 @@ def _run_with_generator(
             choose_generator()[1] if compiled_for(address) else "the compiled one does not speak this transport"
         )
         if fallback_reason:
-            click.echo(f"relay: the load comes from Python and may be the limit: {fallback_reason}", err=True)
+            echo(f"relay: the load comes from Python and may be the limit: {fallback_reason}", err=True)
 
         memory_before = resident_bytes(server.pid) if server is not None else 0
         rate_samples: list[tuple[float, float]] = []
-        show_progress = sys.stderr.isatty() and not as_json
+        show_progress = is_terminal(err=True) and not as_json
         result = run_all(
             requested_loads, server.pid if server is not None else None, _progress_recorder(rate_samples, show_progress)
         )
         if show_progress:
-            click.echo("\r" + " " * 32 + "\r", nl=False, err=True)
+            redraw_status("")
 
     bytes_per_connection = None
     if workload == "idle" and result.resident_bytes is not None:
@@ -184,11 +183,11 @@ def _run_with_generator(
             "progress": rate_samples,
             "generator": "python" if fallback_reason else "go",
         }
-        click.echo(json.dumps(report))
+        echo_json(report, ensure_ascii=True)
     else:
         _print_result(workload, result, bytes_per_connection)
         for measurement in measurements:
-            click.echo(measurement.line())
+            echo(measurement.line())
     if plot:
         Path(plot).write_text(_plot_latencies(workload, result), "utf-8")
 
@@ -201,9 +200,9 @@ def _run_raft(reactor: str, rounds: int, as_json: bool, parameters: dict[str, An
     payload = parameters["payload"] or raft.PAYLOAD_BYTES
     measurements = raft.measure(outstanding, payload, parameters["seconds"], parameters["warmup"], rounds, reactor)
     if as_json:
-        click.echo(json.dumps({"workload": RAFT, **measurements}))
+        echo_json({"workload": RAFT, **measurements}, ensure_ascii=True)
     else:
-        click.echo("\n".join(raft.table(measurements)))
+        echo("\n".join(raft.table(measurements)), multiline=True)
 
 
 def _run_engine(reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
@@ -213,9 +212,9 @@ def _run_engine(reactor: str, as_json: bool, parameters: dict[str, Any]) -> None
     payload = parameters["payload"] or cluster_backends.PAYLOAD_BYTES
     measurements = cluster_backends.measure(parameters["seconds"], parameters["warmup"], payload, reactor)
     if as_json:
-        click.echo(json.dumps({"workload": ENGINE, **measurements}))
+        echo_json({"workload": ENGINE, **measurements}, ensure_ascii=True)
     else:
-        click.echo("\n".join(cluster_backends.table(measurements)))
+        echo("\n".join(cluster_backends.table(measurements)), multiline=True)
 
 
 def _run_in_process(workload: str, transport: str, reactor: str, as_json: bool, parameters: dict[str, Any]) -> None:
@@ -249,7 +248,7 @@ def _run_in_process(workload: str, transport: str, reactor: str, as_json: bool, 
     elif workload == "tunnel":
         measurements = tunnel.measure(reactor, seconds)
     elif workload == "files":
-        measurements = files.measure(reactor, lambda step: click.echo(f"relay: {step}", err=True))
+        measurements = files.measure(reactor, lambda step: echo(f"relay: {step}", err=True))
     elif workload == "rooms":
         measurements = rooms.measure(reactor, seconds)
     elif workload == "proxy":
@@ -267,12 +266,12 @@ def _run_in_process(workload: str, transport: str, reactor: str, as_json: bool, 
             "load": load_before,
             "figures": [measurement.as_json() for measurement in measurements],
         }
-        click.echo(json.dumps(report))
+        echo_json(report, ensure_ascii=True)
         return
     for measurement in measurements:
-        click.echo(measurement.line())
+        echo(measurement.line())
     if load_before is not None:
-        click.echo(f"load average before the run: {load_before:.1f}")
+        echo(f"load average before the run: {load_before:.1f}")
 
 
 def _measure_durable(server: Server, transport: str, parameters: dict[str, Any]) -> list[Measurement]:
@@ -311,7 +310,7 @@ def _progress_recorder(samples: list[tuple[float, float]], display: bool) -> Cal
     def progress(at_s: float, rate: float) -> None:
         samples.append((at_s, rate))
         if display:
-            click.echo(f"\r{at_s:5.0f} s  {rate:12,.0f}/s ", nl=False, err=True)
+            redraw_status(f"{at_s:5.0f} s  {rate:12,.0f}/s")
 
     return progress
 
@@ -333,9 +332,9 @@ def _print_result(workload: str, result: Result, per_connection: float | None) -
     if result.errors:
         rows.append(("errors", f"{result.errors}: {result.first_error}"))
     for name, text in rows:
-        click.echo(f"{name:9} {text}")
+        echo(f"{name:9} {text}")
     if result.generator_is_limit:
-        click.echo("the load generator was saturated, so the server can do more than this")
+        echo("the load generator was saturated, so the server can do more than this")
 
 
 def _plot_latencies(workload: str, result: Result) -> str:

@@ -23,13 +23,13 @@ from relay.cli import trace_env
 from relay.cli.exit_codes import FAILED, INTERRUPTED, USAGE, exit_status, show_error
 from relay.cli.output import (
     CannotWrite,
-    discard_stdout,
+    LogOutput,
     format_local_time,
     format_utc,
-    one_line,
     show_bytes,
     show_result,
 )
+from relay.cli.terminal import discard_stdout, echo, is_terminal
 from relay.client.aio import Client, ClientOptions, connect
 from relay.client.events import Answer, Call, Event
 from relay.client.options import KcpSettings, SecureChannel, TlsFiles
@@ -79,6 +79,7 @@ def run_command(
     means that it starts processes that get none of the terminal's signals. It is then cancelled, so that it ends them,
     before any signal may end this process.
     """
+    logging.lastResort = LogOutput(logging.WARNING)
     # The command reports the end of a subscription itself.
     logging.getLogger("relay.client").addFilter(lambda record: "has ended" not in record.getMessage())
     postponed: list[int] = []
@@ -125,7 +126,7 @@ async def _run_with_signals(command: Command, options: Options, endless: bool) -
         show_error(error, options["as_json"])
         has_credentials = options["token"] or options["password"] or options["key"]
         if isinstance(error, Unauthenticated) and not has_credentials and not options["as_json"]:
-            print("relay: give a token or API key with --token or RELAY_TOKEN", file=sys.stderr)
+            echo("relay: give a token or API key with --token or RELAY_TOKEN", err=True)
         return exit_status(error)
     except asyncio.CancelledError:
         return 0 if endless else INTERRUPTED
@@ -220,19 +221,19 @@ class _StateReporter:
                     outcome = "continuing from the last change"
                 else:
                     outcome = "as a new session; messages may have been missed"
-                print(f"relay: connected again, {outcome}", file=sys.stderr)
+                echo(f"relay: connected again, {outcome}", err=True)
             self._has_connected = True
             self._is_reconnecting = False
         elif changed.state == "waiting" and (self._has_connected or self._waits_for_node) and not self._is_reconnecting:
             self._is_reconnecting = True
             if not self._as_json:
-                print(f"relay: {changed.reason}; trying again", file=sys.stderr)
+                echo(f"relay: {changed.reason}; trying again", err=True)
 
 
 def _report_recovery(channel: str, recovered: bool) -> None:
     """Report on standard error whether a channel's missed events were recovered."""
     outcome = "nothing was missed" if recovered else "the missed messages are no longer available"
-    print(f"relay: {channel}: {outcome}", file=sys.stderr)
+    echo(f"relay: {channel}: {outcome}", err=True)
 
 
 # --- values -------------------------------------------------------------------------------------------------------
@@ -292,7 +293,7 @@ def _print_event(event: Event, as_json: bool) -> None:
     sender = sender_name(event)
     if event.kind in ("joined", "left", "occupied", "vacated"):
         line = event.kind
-    show_result(as_json, fields, one_line(f"{event.name}  <{sender}>  {line}"))
+    show_result(as_json, fields, f"{event.name}  <{sender}>  {line}")
 
 
 def _pluralize(number: int, noun: str) -> str:
@@ -388,9 +389,9 @@ async def _subscribe(client: Client, options: Options) -> int:
     for subscription in subscriptions:
         await subscription
         if recovery and subscription.recovered is False:
-            print(f"relay: {subscription.name}: the requested history is not available", file=sys.stderr)
+            echo(f"relay: {subscription.name}: the requested history is not available", err=True)
     if not as_json:
-        print(f"relay: listening as {client.welcome.user or 'an anonymous user'}", file=sys.stderr)
+        echo(f"relay: listening as {client.welcome.user or 'an anonymous user'}", err=True)
 
     closed = asyncio.ensure_future(client.wait_closed())
     closed.add_done_callback(lambda done: None if done.cancelled() else end(done.result()))
@@ -448,7 +449,7 @@ async def _history(client: Client, options: Options) -> int:
             f"{event.offset}  {format_utc(at_ms)}  <{sender_name(event)}>  {line}",
         )
     if page.next and not last and not as_json:
-        print(f"relay: more with --{'before' if backwards else 'after'} {page.next}", file=sys.stderr)
+        echo(f"relay: more with --{'before' if backwards else 'after'} {page.next}", err=True)
     return 0
 
 
@@ -473,7 +474,7 @@ async def _last(client: Client, options: Options) -> int:
             f"{event.name}  {format_utc(at_ms)}  <{sender_name(event)}>  {line}",
         )
     if len(events) == limit and not as_json:
-        print(f"relay: there may be more: --after {events[-1].name}", file=sys.stderr)
+        echo(f"relay: there may be more: --after {events[-1].name}", err=True)
     return 0
 
 
@@ -529,10 +530,10 @@ async def _call(client: Client, options: Options) -> int:
             show_result(
                 as_json=True, result={"value": json_value, "codec": event.codec, "metadata": event.metadata}, line=""
             )
-        elif event.codec == "raw" and not sys.stdout.isatty():
+        elif event.codec == "raw" and not is_terminal():
             show_bytes(event.body)
         else:
-            show_result(as_json=False, result={}, line=line)
+            show_result(as_json=False, result={}, line=line, multiline=True)
 
     if options["stream"]:
         async with client.call_stream(name, value, codec=codec, **targets) as replies:
@@ -577,7 +578,7 @@ async def _serve(client: Client, options: Options) -> int:
 
     await client.register(options["name"], answer, policy=options["policy"], on_end=end)
     if not as_json:
-        print(f"relay: answering {options['name']}", file=sys.stderr)
+        echo(f"relay: answering {options['name']}", err=True)
     error = await finished
     if error is not None:
         raise error
@@ -682,7 +683,7 @@ async def _presence(client: Client, options: Options) -> int:
             columns.append(json.dumps(member.info, ensure_ascii=False))
         show_result(as_json, to_builtins(member), "  ".join(filter(None, columns)))
     if members.count > len(members.members) and not as_json:
-        print(f"relay: {members.count} in all", file=sys.stderr)
+        echo(f"relay: {members.count} in all", err=True)
     return 0
 
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import re
-import sys
 import urllib.error
 import urllib.request
 from http.client import RemoteDisconnected
@@ -16,6 +14,7 @@ import msgspec
 from relay.admin.schema.status import ClusterStatus
 from relay.cli.attention import AttentionCheck, find_concerns, own_troubles, with_node_names
 from relay.cli.exit_codes import FAILED, exit_status, show_error
+from relay.cli.terminal import echo, echo_json
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
 
@@ -150,12 +149,12 @@ def show_status(url: str, timeout_s: float, as_json: bool, token: str = "") -> i
 
     if as_json:
         facts = {"url": base_url, "healthy": is_healthy, "ready": is_ready, "problems": problems, "metrics": metrics}
-        print(json.dumps(facts | {"attention": concerns, "unchecked": check.failure}))
+        echo_json(facts | {"attention": concerns, "unchecked": check.failure}, ensure_ascii=True)
     else:
-        print(f"{base_url} is {_describe_state(is_healthy, is_ready, state if is_healthy else health_text)}")
+        echo(f"{base_url} is {_describe_state(is_healthy, is_ready, state if is_healthy else health_text)}")
         _print_problems(problems, concerns, check, status or ClusterStatus())
         if check.failure:
-            print(f"relay: other nodes, queues and bridges were not checked: {check.failure}", file=sys.stderr)
+            echo(f"relay: other nodes, queues and bridges were not checked: {check.failure}", err=True)
         _print_metrics(metrics, metrics_status)
 
     if not metrics and metrics_status == 200:
@@ -176,21 +175,21 @@ def _print_problems(
 ) -> None:
     """Print the problems from ``/readyz``, and then the concerns that do not repeat them."""
     for problem in problems:
-        print(with_node_names(f"  problem ({problem.get('kind')}): {problem.get('message')}", status))
+        echo(with_node_names(f"  problem ({problem.get('kind')}): {problem.get('message')}", status))
 
     # A problem may have begun since /readyz was read, and then has not been printed yet.
     printed = tuple(str(problem.get("message")) for problem in problems)
     repeated = {trouble for trouble in own_troubles(check, status) if trouble.endswith(printed)}
     for concern in concerns:
         if concern not in repeated:
-            print(with_node_names(f"  needs attention: {concern}", status))
+            echo(with_node_names(f"  needs attention: {concern}", status))
 
 
 def _print_metrics(metrics: dict[str, float], http_status: int) -> None:
     labels = dict(_METRIC_LABELS)
     for name, value in metrics.items():
         number = f"{value:,.0f}" if value == int(value) else f"{value:.4f}"
-        print(f"  {labels[name]:<16} {number}")
+        echo(f"  {labels[name]:<16} {number}")
     if not metrics:
         reason = "not a relay node?" if http_status == 200 else f"HTTP {http_status}"
-        print(f"  no metrics: {reason}")
+        echo(f"  no metrics: {reason}")

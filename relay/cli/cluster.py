@@ -11,6 +11,7 @@ import click
 
 from relay.cli.client import connection
 from relay.cli.param_types import FiniteRange
+from relay.cli.terminal import echo
 from relay.config.types import SECONDS_MAX
 from relay.errors import ConfigError
 
@@ -68,4 +69,4 @@ def token(file: str, lifetime_s: int) -> None:
     if section is None or not section.secret:
         raise ConfigError(f"{file}: cluster.secret is not set; tokens are made from it")
     expires_at_s = int(time.time()) + lifetime_s
-    click.echo(make_token(str(section.secret).encode(), section.name, expires_at_s, os.urandom(ID_BYTES)))
+    echo(make_token(str(section.secret).encode(), section.name, expires_at_s, os.urandom(ID_BYTES)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import os.path
 import time
 from contextlib import suppress
@@ -13,6 +12,7 @@ import msgspec
 
 from relay.cli.client_run import Options, run_command
 from relay.cli.progress import ProgressBar
+from relay.cli.terminal import echo, echo_json
 from relay.client.aio import Client
 from relay.client.files.transfer import Progress
 from relay.errors import ConfigError, RelayError
@@ -45,9 +45,9 @@ class _Output:
         """Print the command's result."""
         self._bar.clear()
         if self._as_json:
-            print(json.dumps({"event": "done", **fields, **msgspec.to_builtins(contents)}))
+            echo_json({"event": "done", **fields, **msgspec.to_builtins(contents)}, ensure_ascii=True)
         else:
-            print(text)
+            echo(text, multiline=True)
 
 
 def run_backup(options: Options) -> int:

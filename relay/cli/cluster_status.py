@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import Iterator
 from datetime import timedelta
@@ -17,6 +16,7 @@ from relay.cli.admin_run import format_table
 from relay.cli.client_run import Options, run_command
 from relay.cli.exit_codes import FAILED
 from relay.cli.progress import format_size
+from relay.cli.terminal import echo, echo_json
 from relay.client.aio import Client
 
 RETRY_S = 0.5
@@ -36,7 +36,10 @@ def run(wait_s: float, options: Options) -> int:
                 break
             await asyncio.sleep(RETRY_S)
 
-        print(json.dumps(reply, ensure_ascii=False) if options["as_json"] else "\n".join(lines(status)))
+        if options["as_json"]:
+            echo_json(reply)
+        else:
+            echo("\n".join(lines(status)), multiline=True)
         return 0 if status.well else FAILED
 
     return run_command(command, {**options, "operates": True, "connect_wait_s": wait_s})

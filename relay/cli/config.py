@@ -5,7 +5,6 @@ Like a node, ``check`` and ``show`` apply ``RELAY_…`` environment variables.
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Callable
@@ -15,6 +14,7 @@ import click
 import msgspec
 import yaml
 
+from relay.cli.terminal import ask_for_new_password, echo, echo_json
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.config.imports.defaults import default_notes
@@ -52,14 +52,14 @@ def check(file: str, as_json: bool, connect: bool) -> int:
         report: dict[str, object] = {"valid": not problems, "problems": problems}
         if notes:
             report["notes"] = notes
-        click.echo(json.dumps(report, ensure_ascii=False))
+        echo_json(report)
     else:
         for note in notes:
-            click.echo(f"{file}: note: {note}", err=True)
+            echo(f"{file}: note: {note}", err=True)
         for problem in problems:
-            click.echo(problem, err=True)
+            echo(problem, err=True, multiline=True)
         if not problems:
-            click.echo(f"{file}: valid")
+            echo(f"{file}: valid")
     return 2 if problems else 0
 
 
@@ -72,11 +72,11 @@ def show(file: str | None, as_json: bool) -> None:
 
     document = to_plain_data(config_load.mask_secrets(config_load.read(file, os.environ)))
     if as_json:
-        click.echo(json.dumps(document, ensure_ascii=False, indent=2))
+        echo_json(document, indent=2)
     else:
-        click.echo(dump_yaml(document), nl=False)
+        echo(dump_yaml(document), end="", multiline=True)
     for problem in find_conflicts(file, os.environ):
-        click.echo(f"# error: {problem}", err=True)
+        echo(f"# error: {problem}", err=True)
 
 
 def _import_mosquitto(path: str) -> tuple[dict[str, Any], list[str]]:
@@ -136,7 +136,7 @@ def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
     comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
-    click.echo(comments + dump_yaml(msgspec.to_builtins(converted)), nl=False)
+    echo(comments + dump_yaml(msgspec.to_builtins(converted)), end="", multiline=True)
 
     access_notes = [note for note in notes if isinstance(note, AccessNote)]
     if access_notes:
@@ -147,7 +147,7 @@ def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
 @config.command()
 def schema() -> None:
     """Print the JSON Schema of the configuration, for editors and other programs."""
-    click.echo(json.dumps({"$schema": SCHEMA_DIALECT} | msgspec.json.schema(Config), ensure_ascii=False, indent=2))
+    echo_json({"$schema": SCHEMA_DIALECT} | msgspec.json.schema(Config), indent=2)
 
 
 @config.command()
@@ -155,7 +155,7 @@ def docs() -> None:
     """Print the configuration reference as Markdown."""
     from relay.cli.config_docs import page
 
-    click.echo(page(), nl=False)
+    echo(page(), end="", multiline=True)
 
 
 @config.command()
@@ -166,7 +166,7 @@ def password(from_stdin: bool) -> None:
 
     text = _read_password(from_stdin)
     try:
-        click.echo(hash_password(text, os.urandom(SALT_BYTES)).line())
+        echo(hash_password(text, os.urandom(SALT_BYTES)).line())
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
@@ -179,7 +179,7 @@ def device_password(count: int) -> None:
 
     for _ in range(count):
         text, stored = generate_password()
-        click.echo(f"{text} {stored.line()}")
+        echo(f"{text} {stored.line()}")
 
 
 @config.command()
@@ -190,17 +190,17 @@ def wamp_password(from_stdin: bool) -> None:
 
     credentials = derive_credentials(_read_password(from_stdin))
     for name, text in credentials.items():
-        click.echo(f"{name}: {text}")
+        echo(f"{name}: {text}")
 
 
 def _read_password(from_stdin: bool) -> str:
     if from_stdin:
         return sys.stdin.readline().rstrip("\r\n")
     try:
-        return str(click.prompt("Password", hide_input=True, confirmation_prompt=True, err=True))
+        return ask_for_new_password()
     except click.Abort:
         if not sys.stdin.isatty():
-            click.echo("\nrelay: to read the password from a pipe, add --stdin", err=True)
+            echo("\nrelay: to read the password from a pipe, add --stdin", err=True, multiline=True)
         raise
 
 

@@ -8,6 +8,8 @@ from typing import Any
 
 import click
 
+from relay.cli.terminal import confirm, is_terminal
+
 
 def require_confirmation(command: click.Command, warning: str = "") -> None:
     """Make ``command`` ask first, and give it the option ``--yes``. Without a terminal, it runs at once.
@@ -22,10 +24,10 @@ def require_confirmation(command: click.Command, warning: str = "") -> None:
 
     @functools.wraps(run)
     def confirm_and_run(yes: bool, **options: Any) -> None:
-        if not yes and sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty():
+        if not yes and sys.stdin is not None and sys.stdin.isatty() and is_terminal(err=True):
             path = click.get_current_context().command_path
             action = warning.format_map(options) or summary
-            if not click.confirm(f"{path}: {action} This cannot be undone. Continue?", err=True):
+            if not confirm(f"{path}: {action} This cannot be undone. Continue?"):
                 raise click.ClickException("nothing was changed")
         run(**options)
 

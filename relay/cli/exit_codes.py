@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import sys
 from typing import Final
 
-from relay.cli.output import TEXT_ESCAPES
+from relay.cli.terminal import echo, echo_json
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError, DeadlineExceeded, Denied, Expired, Refused, RelayError, Unauthenticated, number_of
+from relay.util.escaping import escape
 
 FAILED: Final = 1
 USAGE: Final = 2
@@ -52,10 +51,10 @@ def show_error(error: RelayError, as_json: bool) -> None:
             "temporary": error.temporary,
             "outcome": error.outcome,
         }
-        print(json.dumps(fields, ensure_ascii=False), file=sys.stderr)
+        echo_json(fields, err=True)
     else:
         if isinstance(error, CannotConnect):
             text += next((f"; {hint}" for cause, hint in HINTS.items() if text.endswith(cause)), "")
         label = error.label.replace("_", " ")
         line = f"relay: {text}" if label in text else f"relay: {label}: {text}"
-        print(line.translate(TEXT_ESCAPES), file=sys.stderr)
+        echo(escape(line), err=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from contextlib import suppress
 from typing import Final, Literal
@@ -13,8 +12,9 @@ import msgspec
 from relay.cli.client_run import Options, run_command
 from relay.cli.event_loop import fast_loop
 from relay.cli.exit_codes import show_error
-from relay.cli.output import JSON_ESCAPES, show_result
+from relay.cli.output import show_result
 from relay.cli.progress import ProgressBar, format_size
+from relay.cli.terminal import echo
 from relay.client.api import Client
 from relay.client.files.receiving import Incoming, Received, Receiver
 from relay.client.files.sending import send
@@ -96,7 +96,7 @@ async def _receive(client: Client, options: Options) -> int:
         if as_json:
             show_result(as_json=True, result={"event": "ready"}, line="")
         else:
-            print(f"relay: waiting for files: relay send FILE --to {client.welcome.user or 'USER'}", file=sys.stderr)
+            echo(f"relay: waiting for files: relay send FILE --to {client.welcome.user or 'USER'}", err=True)
 
         tasks = [
             asyncio.ensure_future(coroutine)
@@ -180,12 +180,12 @@ class _Inbox:
             self.limit_reached.set()
 
     async def _prompt(self, incoming: Incoming) -> bool:
-        sender = (incoming.user or "a client without a user").translate(JSON_ESCAPES)
+        sender = incoming.user or "a client without a user"
         async with self._prompting:
             self.bar.clear()
             self.bar.hidden = True
             question = f"{sender} sends {incoming.name} ({format_size(incoming.size)}). Accept? [y/N] "
-            print(question, end="", file=sys.stderr, flush=True)
+            echo(question, err=True, end="")
             try:
                 answer = await platforms.read_terminal_line()
             finally:

@@ -16,6 +16,7 @@ from twisted.internet.abstract import isIPv6Address
 
 from relay.cli import _config_generator as generator
 from relay.cli._config_generator import ApiKeys, Node
+from relay.cli.terminal import echo
 from relay.config import Config
 from relay.config._redis_url import parse_redis_url
 from relay.errors import ConfigError
@@ -90,14 +91,16 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
         path.unlink()
     _create_private_file(path, "\n".join(sections))
 
-    click.echo(f"wrote {written}")
+    echo(f"wrote {written}")
     _print_next_steps(file, peers, keys)
     if redis is not None:
-        click.echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.")
+        echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.", multiline=True)
     if hosts:
-        click.echo(f"\nCopy {file} and any {SECRETS_DIRECTORY} directory to every host, and keep them private.")
+        echo(
+            f"\nCopy {file} and any {SECRETS_DIRECTORY} directory to every host, and keep them private.", multiline=True
+        )
     for reason in check_ports(Config()):  # The file has the default addresses.
-        click.echo(f"\nnote: before you start the node: {reason}", err=True)
+        echo(f"\nnote: before you start the node: {reason}", err=True, multiline=True)
 
 
 def _nodes_on_hosts(hosts: tuple[str, ...]) -> list[Node]:
@@ -153,17 +156,18 @@ def _start_command(file: str, node: Node, first: Node) -> str:
 def _print_next_steps(file: str, peers: list[Node], keys: ApiKeys) -> None:
     quoted = shlex.quote(file)
     for node in peers:
-        click.echo(f"  start node {node.number:<5} {_start_command(file, node, peers[0])}")
+        echo(f"  start node {node.number:<5} {_start_command(file, node, peers[0])}")
     if not peers:
-        click.echo(f"  start the node   relay run --config={quoted}")
-    click.echo(
+        echo(f"  start the node   relay run --config={quoted}")
+    echo(
         f"  create a token   relay token create ann --config={quoted}\n"
         "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”\n"
         "\n"
         "Save these API keys now. The file holds only their hashes.\n"
         f"  back end         {keys.backend}\n"
         f"  operator         {keys.operator}\n"
-        "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console."
+        "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console.",
+        multiline=True,
     )
 
 

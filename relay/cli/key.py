@@ -12,6 +12,8 @@ from pathlib import Path
 
 import click
 
+from relay.cli.terminal import echo, echo_json
+
 
 @click.group()
 def key() -> None:
@@ -42,12 +44,12 @@ def make(file: str, as_json: bool) -> int:
     from relay.wire.secure import public_identity
 
     if Path(file).exists():
-        click.echo(f"{file}: the file already exists", err=True)
+        echo(f"{file}: the file already exists", err=True)
         return 2
     try:
         private = write_identity(Path(file))
     except OSError as error:
-        click.echo(f"{error.filename or file}: {error.strerror}", err=True)
+        echo(f"{error.filename or file}: {error.strerror}", err=True)
         return 1
     _print_public_key(public_identity(private), as_json)
     return 0
@@ -70,12 +72,18 @@ def api(name: str, role: str, as_json: bool) -> None:
 
     new_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
     if as_json:
-        click.echo(json.dumps({"key": new_key, "hash": hash_of(new_key)}))
+        echo_json({"key": new_key, "hash": hash_of(new_key)}, ensure_ascii=True)
         return
     section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {hash_of(new_key)}}}"
-    click.echo(f"{new_key}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}")
+    echo(
+        f"{new_key}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}",
+        multiline=True,
+    )
     if role != "publish":
-        click.echo("\n# To use it as --token too, add session_listeners: [NAME], with the listener that commands use.")
+        echo(
+            "\n# To use it as --token too, add session_listeners: [NAME], with the listener that commands use.",
+            multiline=True,
+        )
 
 
 def _print_public_key(public: bytes, as_json: bool) -> None:
@@ -83,6 +91,6 @@ def _print_public_key(public: bytes, as_json: bool) -> None:
 
     text = base64.b64encode(public).decode()
     if as_json:
-        click.echo(json.dumps({"fingerprint": fingerprint(public), "public": text}))
+        echo_json({"fingerprint": fingerprint(public), "public": text}, ensure_ascii=True)
     else:
-        click.echo(f"fingerprint  {fingerprint(public)}\npublic key   {text}")
+        echo(f"fingerprint  {fingerprint(public)}\npublic key   {text}", multiline=True)

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
-import os
+import io
 import sys
 from difflib import get_close_matches
 from typing import Final, cast
@@ -30,6 +30,7 @@ import click
 from click.shell_completion import CompletionItem, get_completion_class
 
 from relay.cli.aliases import alias
+from relay.cli.terminal import discard_stdout, echo
 from relay.errors import RelayError
 
 FAILED: Final = 1
@@ -188,7 +189,7 @@ def completion(shell: str) -> None:
     """
     completion_class = get_completion_class(shell)
     assert completion_class is not None  # Click supports all three.
-    click.echo(completion_class(cli, {}, "relay", COMPLETION_VARIABLE).source())
+    echo(completion_class(cli, {}, "relay", COMPLETION_VARIABLE).source(), multiline=True)
 
 
 def run(arguments: list[str]) -> int:
@@ -198,15 +199,17 @@ def run(arguments: list[str]) -> int:
     except (click.exceptions.Abort, KeyboardInterrupt):
         return INTERRUPTED
     except click.ClickException as error:
-        error.show()
+        text = io.StringIO()
+        error.show(text)
+        echo(text.getvalue(), err=True, end="", multiline=True)
         return error.exit_code
     except RelayError as error:
         from relay.cli.exit_codes import exit_status  # Lazy: it imports the client.
 
         return _print_error(str(error), exit_status(error))
     except BrokenPipeError:
-        # The reader has closed the pipe. Redirect stdout so that the flush at exit does not fail.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        # The reader has closed the pipe.
+        discard_stdout()
         return FAILED
     except OSError as error:
         where = f"{error.filename}: " if error.filename else ""
@@ -215,7 +218,7 @@ def run(arguments: list[str]) -> int:
 
 
 def _print_error(message: str, status: int) -> int:
-    click.echo(f"relay: {' '.join(message.split())}", err=True)
+    echo(f"relay: {' '.join(message.split())}", err=True)
     return status
 
 

@@ -44,7 +44,7 @@ async def _report(client: Client, options: dict[str, Any]) -> int:
 
     network = await client.network()
     lines = "\n".join(textwrap.fill(text, 100) for text in describe_network(network))
-    show_result(options["as_json"], to_builtins(network), lines)
+    show_result(options["as_json"], to_builtins(network), lines, multiline=True)
     return 0
 
 

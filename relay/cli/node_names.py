@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Any, Final
 
 from relay.admin.schema.catalog import PREFIX
+from relay.cli.terminal import echo
 from relay.client.aio import Client
 from relay.errors import RelayError
 
@@ -24,7 +24,7 @@ async def add_node_names(client: Client, operation_name: str, reply: dict[str, A
     try:
         names = await fetch_names(client)
     except RelayError as error:
-        print(f"relay: showing nodes by number, because their names are not available: {error}", file=sys.stderr)
+        echo(f"relay: showing nodes by number, because their names are not available: {error}", err=True)
         return
 
     for row in rows:

@@ -1,4 +1,4 @@
-"""Writes command results to standard output, escaping untrusted text for terminals.
+"""Writes command results to standard output, as text or as JSON.
 
 ``show_result`` prints one result. ``Output`` prints queue messages, which must not be acknowledged until the program
 that reads the output has received them. It waits for a slow reader asynchronously, because the session would time out
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import stat
 import sys
@@ -20,9 +21,11 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from relay.cli.terminal import echo, echo_bytes, is_terminal
 from relay.errors import RelayError
 from relay.util import platforms
 from relay.util.backoff import Backoff
+from relay.util.escaping import escape
 
 PIECE_BYTES: Final = 512
 """The number of bytes that can be written to a writable pipe without blocking (POSIX PIPE_BUF)."""
@@ -33,12 +36,6 @@ It polls once per event loop iteration. A reader that is already waiting for inp
 """
 PAUSE_S_MIN: Final = 0.0005
 PAUSE_S_MAX: Final = 0.05
-
-
-_CONTROLS: Final = (*range(0x20), *range(0x7F, 0xA0))
-TEXT_ESCAPES: Final = {code: f"\\x{code:02x}" for code in _CONTROLS if chr(code) not in "\t\n"}
-"""A translation table that escapes control characters, so that untrusted text cannot manipulate the terminal."""
-JSON_ESCAPES: Final = {code: f"\\u{code:04x}" for code in _CONTROLS}
 
 
 class CannotWrite(RelayError):
@@ -54,35 +51,35 @@ def cannot_write(error: OSError) -> OSError | CannotWrite:
     return CannotWrite(f"cannot write to the standard output: {error.strerror}")
 
 
-def show_result(as_json: bool, result: dict[str, Any], line: str) -> None:
+def show_result(as_json: bool, result: dict[str, Any], line: str, *, multiline: bool = False) -> None:
     """Print ``result`` as JSON, or else print ``line``. Raises ``BrokenPipeError`` or ``CannotWrite``."""
-    text = json.dumps(result, ensure_ascii=False) if as_json else line
-    if sys.stdout.isatty():
-        text = text.translate(JSON_ESCAPES if as_json else TEXT_ESCAPES)
-    encoding = sys.stdout.encoding or "utf-8"
+    _show(json.dumps(result, ensure_ascii=False) if as_json else line, as_json, multiline)
+
+
+def _show(text: str, as_json: bool, multiline: bool = False) -> None:
     try:
-        print(text.encode(encoding, "backslashreplace").decode(encoding), flush=True)
+        echo(text, multiline=multiline, as_json=as_json)
     except OSError as error:
         raise cannot_write(error) from None
-
-
-def one_line(text: str) -> str:
-    """Escape line breaks on a terminal, so that untrusted text cannot appear to be a separate line of output."""
-    return text.replace("\r", "\\r").replace("\n", "\\n") if sys.stdout.isatty() else text
 
 
 def show_bytes(data: bytes) -> None:
-    """Write raw bytes. Raises the same errors as :func:`show_result`."""
+    """Write a raw value. Raises the same errors as :func:`show_result`."""
     try:
-        sys.stdout.buffer.write(data)
-        sys.stdout.buffer.flush()
+        echo_bytes(data)
     except OSError as error:
         raise cannot_write(error) from None
 
 
-def discard_stdout() -> None:
-    """Redirect a broken or full standard output to /dev/null, so that Python's final flush does not fail."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+class LogOutput(logging.Handler):
+    """Prints log records on standard error. The client's warnings can quote what others have sent."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print one record."""
+        try:
+            echo(self.format(record), err=True, multiline=record.exc_info is not None)
+        except OSError:
+            self.handleError(record)
 
 
 class Output:
@@ -94,16 +91,16 @@ class Output:
         self._encoding = sys.stdout.encoding
         self._lock = asyncio.Lock()
 
-    async def write(self, line: str) -> None:
+    async def write(self, line: str, as_json: bool = False) -> None:
         """Write ``line`` and, on a pipe, wait until it has been read.
 
         Raises the same errors as :func:`show_result`, possibly after a partial write.
         """
-        if sys.stdout.isatty():
+        if is_terminal():
             if not platforms.IS_POSIX:
-                show_result(False, {}, line)  # A Windows console would decode the bytes with a legacy code page.
+                _show(line, as_json)  # A Windows console would decode the bytes with a legacy code page.
                 return
-            line = line.translate(TEXT_ESCAPES)
+            line = escape(line, as_json=as_json)
         data = memoryview(f"{line}\n".encode(self._encoding, "backslashreplace"))
         async with self._lock:
             try:

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import gzip
-import json
+import io
 import pstats
-import sys
 import tempfile
 from collections.abc import Iterable
 from pathlib import Path
@@ -17,6 +16,7 @@ from relay.admin.schema.catalog import PREFIX
 from relay.admin.schema.profiles import PROFILE, ProcessProfile, ProfilesTaken
 from relay.cli.client_run import Options, run_command
 from relay.cli.exit_codes import FAILED
+from relay.cli.terminal import echo, echo_json
 from relay.client.aio import Client
 from relay.errors import ConfigError
 
@@ -33,12 +33,14 @@ async def _profile(client: Client, options: Options) -> int:
     timeout_s = options["seconds"] + options["timeout_s"]
     reply = (await client.call(f"{PREFIX}.{PROFILE.name}", request, timeout_s=timeout_s)).value
     taken = msgspec.convert(reply, ProfilesTaken)
-    stats = _combine(taken.profiles)
+    table = io.StringIO()
+    stats = _combine(taken.profiles, table)
 
     if options["as_json"]:
-        print(json.dumps(reply))
+        echo_json(reply, ensure_ascii=True)
     else:
         stats.sort_stats(pstats.SortKey.TIME).print_stats(FUNCTIONS_SHOWN)
+        echo(table.getvalue(), end="", multiline=True)
     if options["output"]:
         try:
             stats.dump_stats(options["output"])
@@ -46,12 +48,12 @@ async def _profile(client: Client, options: Options) -> int:
             raise ConfigError(f"--output {options['output']}: {error.strerror}") from None
 
     for missing in taken.missing:
-        print(f"relay: the profile of node {missing.node} is incomplete: {missing.why}", file=sys.stderr)
+        echo(f"relay: the profile of node {missing.node} is incomplete: {missing.why}", err=True)
     return FAILED if taken.missing else 0
 
 
-def _combine(profiles: Iterable[ProcessProfile]) -> pstats.Stats:
-    stats = pstats.Stats()
+def _combine(profiles: Iterable[ProcessProfile], table: io.StringIO) -> pstats.Stats:
+    stats = pstats.Stats(stream=table)
     with tempfile.TemporaryDirectory() as directory:
         path = Path(directory, "profile")  # pstats reads only files
         for profile in profiles:

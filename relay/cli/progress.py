@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-import sys
 from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from relay.cli.terminal import echo_json, is_terminal, redraw_status
 from relay.client.files.transfer import Progress
 
 DRAW_S: Final = 0.1
@@ -72,11 +71,11 @@ class ProgressBar:
         rate = self._update_rate(progress, now)
 
         if self._as_json:
-            print(json.dumps({"event": "progress", **progress._asdict(), "bytes_per_s": round(rate)}), flush=True)
-        elif sys.stderr.isatty():
+            echo_json({"event": "progress", **progress._asdict(), "bytes_per_s": round(rate)}, ensure_ascii=True)
+        elif is_terminal(err=True):
             self._is_visible = True
             line = format_progress(progress, rate, shutil.get_terminal_size().columns)
-            print(f"\r{line}\x1b[K", end="", file=sys.stderr, flush=True)
+            redraw_status(line)
 
     def _update_rate(self, progress: Progress, now: float) -> float:
         """Record a sample, and return the transfer's recent rate in bytes per second."""
@@ -96,4 +95,4 @@ class ProgressBar:
         """Erase the bar so that another line can be printed."""
         if self._is_visible:
             self._is_visible = False
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+            redraw_status("")

@@ -22,6 +22,7 @@ from relay.cli.client_run import (
 )
 from relay.cli.exit_codes import FAILED
 from relay.cli.output import CannotWrite, Output, show_result
+from relay.cli.terminal import echo
 from relay.client.aio import Client
 from relay.client.events import Event
 from relay.client.queues import Delivery
@@ -110,7 +111,7 @@ async def _consume(client: Client, options: Options) -> int:
                 await delivery.nack(reason=f"status {status}")
 
         try:
-            await output.write(json.dumps(fields, ensure_ascii=False) if as_json else line)
+            await output.write(json.dumps(fields, ensure_ascii=False) if as_json else line, as_json)
         except (BrokenPipeError, CannotWrite) as error:
             if not delivery.settled:
                 await delivery.release()
@@ -130,7 +131,7 @@ async def _consume(client: Client, options: Options) -> int:
     )
     await consumption
     if not as_json:
-        print(f"relay: consuming from {options['queue']}", file=sys.stderr)
+        echo(f"relay: consuming from {options['queue']}", err=True)
 
     error = await finished
     if error is not None:
@@ -166,19 +167,19 @@ async def _run_operation(client: Client, options: Options) -> int:
         for message in reply["messages"]:
             _show_stored(message, options["as_json"])
         if reply["more"] and not options["as_json"]:
-            print(f"there are more: --after {reply['messages'][-1]['offset']}")
+            echo(f"there are more: --after {reply['messages'][-1]['offset']}")
         return 0
 
     lines = [f"{key:10} {_format_value(value)}" for key, value in reply.items()]
     if options["op"] == "info" and reply["waiting"] and not options["as_json"]:
         lines.append(f"{'delayed':10} {await _describe_delayed(client, options['queue'])}")
-    show_result(options["as_json"], reply, "\n".join(lines))
+    show_result(options["as_json"], reply, "\n".join(lines), multiline=True)
     if options["op"] == "info" and not any(reply.values()) and not options["as_json"]:
         # This is not an error, because a node keeps no record of a queue that has been emptied.
-        print(
+        echo(
             f"relay: {options['queue']} is empty and unused, or the name is misspelled; "
             "`relay queue list` shows the queues in use",
-            file=sys.stderr,
+            err=True,
         )
     if options["op"] == "requeue" and not reply["requeued"] and not options["everything"]:
         return FAILED

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import json
 import secrets
 from pathlib import Path
 from typing import Final
@@ -12,6 +11,7 @@ import click
 
 from relay.cli._config_generator import SECRET_BYTES, Node, cluster_section, node_sections, quote
 from relay.cli.exit_codes import USAGE
+from relay.cli.terminal import echo, echo_json
 from relay.util.atomic_write import PRIVATE_MODE, atomic_write
 
 WEB_PORT_OFFSET: Final = 80
@@ -46,7 +46,7 @@ def write_files(
     files = [root / f"n{node}.yaml" for node in range(1, nodes + 1)]
     existing = [str(file) for file in files if file.exists()]
     if existing and not force:
-        click.echo(f"relay: {', '.join(existing)}: already present; use --force to overwrite", err=True)
+        echo(f"relay: {', '.join(existing)}: already present; use --force to overwrite", err=True)
         return USAGE
 
     root.mkdir(parents=True, exist_ok=True)
@@ -74,12 +74,12 @@ def write_files(
         file.write_text("\n".join(sections), "utf-8")
 
     if as_json:
-        click.echo(json.dumps({"files": [str(file) for file in files]}))
+        echo_json({"files": [str(file) for file in files]}, ensure_ascii=True)
     else:
         for file in files:
-            click.echo(f"relay run --config={file}")
+            echo(f"relay run --config={file}")
         if not is_local:
-            click.echo(f"{root / SECRET_FILE} must be copied to every host and kept private", err=True)
+            echo(f"{root / SECRET_FILE} must be copied to every host and kept private", err=True)
     return 0
 
 

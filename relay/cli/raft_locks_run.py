@@ -8,7 +8,6 @@ import math
 import os
 import signal
 import socket
-import sys
 from contextlib import suppress
 from typing import Final
 
@@ -16,11 +15,12 @@ import msgspec
 
 from relay.cli.client_run import COMMAND_NOT_STARTED, Options
 from relay.cli.exit_codes import FAILED, UNKNOWN, show_error
-from relay.cli.output import TEXT_ESCAPES
+from relay.cli.terminal import echo
 from relay.client.aio import Client
 from relay.client.coordination.elections import FencingToken, Leader, Lock
 from relay.client.coordination.leases import MARGIN, LeaseLost
 from relay.util import platforms
+from relay.util.escaping import escape
 
 TOKEN_VARIABLE: Final = "FENCING_TOKEN"
 """It does not begin with ``RELAY_``, because a node that runs as the command would take it for a setting."""
@@ -45,7 +45,7 @@ async def run_under_lock(client: Client, options: Options) -> int:
 
 
 def _explain_refusal() -> None:
-    print("relay: cannot be suspended while it holds a lock; press Ctrl-C to end the command", file=sys.stderr)
+    echo("relay: cannot be suspended while it holds a lock; press Ctrl-C to end the command", err=True)
 
 
 async def _run_process(command: tuple[str, ...], lock: Lock, ttl_s: float) -> int:
@@ -54,7 +54,7 @@ async def _run_process(command: tuple[str, ...], lock: Lock, ttl_s: float) -> in
         # In a session of its own, the command can be ended together with its children.
         process = await asyncio.create_subprocess_exec(*command, env=environment, start_new_session=True)
     except OSError as error:
-        print(f"relay: cannot run {command[0]}: {error.strerror}", file=sys.stderr)
+        echo(f"relay: cannot run {command[0]}: {error.strerror}", err=True)
         return COMMAND_NOT_STARTED
 
     try:
@@ -100,8 +100,8 @@ def _print_leader(leader: Leader | None, options: Options) -> None:
         line = f"{name} has no leader"
     else:
         line = f"{name} is led by {leader.value or leader.candidate}, with the token {_format_token(leader.token)}"
-        line = line.translate(TEXT_ESCAPES)
-    print(line, flush=True)
+        line = escape(line, multiline=True)  # also for a pipe
+    echo(line, as_json=options["as_json"])
 
 
 def _format_token(token: FencingToken) -> str:

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from relay.cli.client_run import Command, Options, run_command
 from relay.cli.exit_codes import FAILED, UNKNOWN, USAGE, exit_status, show_error
+from relay.cli.terminal import echo, echo_bytes
 from relay.client.aio import Client
 from relay.client.coordination.calls import StoreCalls
 from relay.client.coordination.key_watch import KeyWatch
@@ -56,14 +57,14 @@ def write_command(command: Command) -> Command:
             if error.outcome != "unknown":
                 return exit_status(error)
             if not options["as_json"]:
-                print("relay: it may have been done", file=sys.stderr)
+                echo("relay: it may have been done", err=True)
             return UNKNOWN
 
     return write
 
 
 def _print_result(options: Options, reply: Reply | list[Reply], line: str) -> None:
-    print(json.dumps(reply, ensure_ascii=False) if options["as_json"] else line, flush=True)
+    echo(json.dumps(reply, ensure_ascii=False) if options["as_json"] else line, as_json=options["as_json"])
 
 
 # --- keys ---------------------------------------------------------------------------------------------------------
@@ -103,7 +104,7 @@ async def _load(client: Client, options: Options) -> int:
             value = pair.get("value")
             data = pair.get("data")
         except (ValueError, TypeError, KeyError, AttributeError):
-            print(f'relay: line {number} is not in the format of "relay raft get --prefix --json"', file=sys.stderr)
+            echo(f'relay: line {number} is not in the format of "relay raft get --prefix --json"', err=True)
             return USAGE
 
         if pair.get("lease") or str(key).startswith(RESERVED) or is_internal(str(key)):
@@ -123,9 +124,9 @@ async def _get(client: Client, options: Options) -> int:
         if options["as_json"]:
             _print_result(options, pair, "")
         elif options["keys"]:
-            print(pair["key"])
+            echo(pair["key"])
         else:
-            _write_value(_value_bytes(pair))
+            echo_bytes(_value_bytes(pair))
         return 0
 
     start = ""
@@ -153,7 +154,7 @@ async def _watch(client: Client, options: Options) -> int:
     watch = KeyWatch(calls, options["prefix"], _change_as_json, options["revision"], math.inf)
     async with watch:
         if not options["revision"] and not options["as_json"]:
-            print(f"relay: watching from revision {watch.next_revision}", file=sys.stderr, flush=True)
+            echo(f"relay: watching from revision {watch.next_revision}", err=True)
         printed = 0
         async for change in watch:
             _print_result(options, change, _format_change(change))
@@ -200,13 +201,6 @@ def _format_value(pair: Reply) -> str:
 def _escape(text: str) -> str:
     """Escape ``text`` as in a JSON string, without the enclosing quotes."""
     return json.dumps(text, ensure_ascii=False)[1:-1]
-
-
-def _write_value(value: bytes) -> None:
-    sys.stdout.buffer.write(value)
-    if sys.stdout.isatty() and not value.endswith(b"\n"):
-        sys.stdout.buffer.write(b"\n")
-    sys.stdout.buffer.flush()
 
 
 # --- the group ----------------------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Final
 
+from relay.cli.terminal import echo
 from relay.node.process.early_signals import request_restart
 from relay.node.process.reload_supervisor import follow_stop_deadline
 
@@ -246,7 +247,7 @@ def _remove_bytecode(paths: Iterable[str]) -> None:
 
 
 def _say(text: str) -> None:
-    print(f"relay: {text}", file=sys.stderr, flush=True)
+    echo(f"relay: {text}", err=True)
 
 
 # --- in the child -----------------------------------------------------------------------------------------------------

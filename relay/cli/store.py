@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 import os
 import sqlite3
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from typing import Any, Final
 import attrs
 import click
 
+from relay.cli.terminal import echo, echo_json
 from relay.config.store import Store
 from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
 from relay.errors import ConfigError, RelayError
@@ -68,11 +68,11 @@ def check(file: str, as_json: bool) -> int:
         return 1
 
     if as_json:
-        click.echo(json.dumps({"sound": not report.problems, **attrs.asdict(report)}, ensure_ascii=False))
+        echo_json({"sound": not report.problems, **attrs.asdict(report)})
     else:
         for problem in report.problems:
-            click.echo(f"{path}: {problem}", err=True)
-        click.echo(
+            echo(f"{path}: {problem}", err=True)
+        echo(
             f"{path}: {'damaged' if report.problems else 'sound'}: version {report.version}; "
             f"{_describe_contents(report)}; {report.bytes} bytes, {report.free_bytes} of them free"
         )
@@ -107,18 +107,18 @@ def backup(file: tuple[str, ...], target: str, config: str | None, log_bytes_max
             "backup`, or --local-only for this node's last-seen times and pending webhook events"
         )
     if os.path.isdir(os.path.join(data, CLUSTER_DIRECTORY)) and not local_only:
-        click.echo(f"{data}: the cluster's keys are not included; `relay cluster backup` includes them", err=True)
+        echo(f"{data}: the cluster's keys are not included; `relay cluster backup` includes them", err=True)
 
     try:
         name, report = backup_file(path, target, log_bytes_max, Path(data, REVOCATIONS_FILE))
     except sqlite3.Error as error:
         _raise_unless_damage(path, error)
-        click.echo(f"{path}: {error}", err=True)
+        echo(f"{path}: {error}", err=True)
         return 1
 
     for problem in report.problems:
-        click.echo(f"{name}: {problem}", err=True)
-    click.echo(f"{name}: {'damaged, like the original' if report.problems else 'sound'}: {_describe_contents(report)}")
+        echo(f"{name}: {problem}", err=True)
+    echo(f"{name}: {'damaged, like the original' if report.problems else 'sound'}: {_describe_contents(report)}")
     return 1 if report.problems else 0
 
 
@@ -144,12 +144,12 @@ def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool) -
         saved_as, report = restore_file(copy, path, Path(data, REVOCATIONS_FILE), even_if_damaged=force)
     except sqlite3.Error as error:
         _raise_unless_damage(copy, error)
-        click.echo(f"{copy}: {error}", err=True)
+        echo(f"{copy}: {error}", err=True)
         return 1
 
-    click.echo(f"{path}: restored: {_describe_contents(report)}")
+    echo(f"{path}: restored: {_describe_contents(report)}")
     if saved_as:
-        click.echo(f"the previous store is {saved_as} now: remove it when you do not need it")
+        echo(f"the previous store is {saved_as} now: remove it when you do not need it")
     return 0
 
 
@@ -163,24 +163,24 @@ def repair(file: str) -> int:
     path = _database_path(file)
     side_repairs = repair_side_files(path)
     for line in side_repairs:
-        click.echo(line, err=True)
+        echo(line, err=True)
     if side_repairs and not os.path.exists(path):
         return 0
 
     report = repair_file(path)
     for problem in report.problems:
-        click.echo(f"{path}: {problem}", err=True)
+        echo(f"{path}: {problem}", err=True)
 
     if report.kept_as:
         recovered = ", ".join(f"{count} {table}" for table, count in report.rows.items() if count)
-        click.echo(f"{path}: rewritten with {recovered or 'nothing'}; the damaged file is {report.kept_as}")
+        echo(f"{path}: rewritten with {recovered or 'nothing'}; the damaged file is {report.kept_as}")
         if report.unread:
-            click.echo(f"{path}: parts of {', '.join(report.unread)} could not be read")
-        click.echo(f"{path}: every channel has a new epoch")
+            echo(f"{path}: parts of {', '.join(report.unread)} could not be read")
+        echo(f"{path}: every channel has a new epoch")
     elif report.problems:
-        click.echo(f"{path}: corrected the counts")
+        echo(f"{path}: corrected the counts")
     else:
-        click.echo(f"{path}: sound, nothing to repair")
+        echo(f"{path}: sound, nothing to repair")
     return 0
 
 
@@ -200,12 +200,12 @@ def dump(file: str, realm: str | None, channel: str | None, queue: str | None) -
         try:
             for row in _dump_rows(connection, realm, channel, queue):
                 row["frame"] = base64.b64encode(row["frame"]).decode("ascii")
-                click.echo(json.dumps(row, ensure_ascii=False))
+                echo_json(row)
         finally:
             connection.close()
     except sqlite3.Error as error:
         _raise_unless_damage(path, error)
-        click.echo(f"{path}: {error}", err=True)
+        echo(f"{path}: {error}", err=True)
         return 1
     return 0
 
@@ -222,9 +222,9 @@ def compact(file: str) -> int:
         before, after = compact_file(path)
     except sqlite3.Error as error:
         _raise_unless_damage(path, error)
-        click.echo(f"{path}: {error}", err=True)
+        echo(f"{path}: {error}", err=True)
         return 1
-    click.echo(f"{path}: {before} bytes, now {after}")
+    echo(f"{path}: {before} bytes, now {after}")
     return 0
 
 
@@ -238,9 +238,9 @@ def import_(data: str) -> int:
     """
     channels, queues = stage_for_import(_database_path(data), str(slots_directory(data)))
     if channels or queues:
-        click.echo(f"{channels} histories and {queues} queues wait to be handed over; start the node")
+        echo(f"{channels} histories and {queues} queues wait to be handed over; start the node")
     else:
-        click.echo(f"{_database_path(data)} has no histories and no queues")
+        echo(f"{_database_path(data)} has no histories and no queues")
     return 0
 
 
@@ -273,20 +273,20 @@ def move_to_redis(directories: tuple[str, ...], file: str) -> int:
         try:
             counts = run_move(config, data)
         except RelayError as error:
-            click.echo(f"the move is incomplete and can be repeated: {error}", err=True)
+            echo(f"the move is incomplete and can be repeated: {error}", err=True)
             return 1
-        click.echo("moved to Redis: " + ", ".join(f"{count} {kind}" for kind, count in counts.items()))
+        echo("moved to Redis: " + ", ".join(f"{count} {kind}" for kind, count in counts.items()))
         for path in data.retire_files():
-            click.echo(f"the previous store is {path} now: remove it when you do not need it")
+            echo(f"the previous store is {path} now: remove it when you do not need it")
     return 0
 
 
 def _print_problems(path: str, problems: list[str], as_json: bool) -> None:
     if as_json:
-        click.echo(json.dumps({"sound": False, "problems": problems}, ensure_ascii=False))
+        echo_json({"sound": False, "problems": problems})
         return
     for problem in problems:
-        click.echo(f"{path}: {problem}", err=True)
+        echo(f"{path}: {problem}", err=True)
 
 
 def _locate_store(files: tuple[str, ...], config_file: str | None) -> tuple[str, str]:

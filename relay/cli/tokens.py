@@ -13,6 +13,7 @@ import click
 from relay.cli.admin import group
 from relay.cli.aliases import alias
 from relay.cli.param_types import FiniteRange
+from relay.cli.terminal import echo
 from relay.config._permission_lists import LIST_NAMES
 from relay.config.loader import load as config_load
 from relay.config.types import SECONDS_MAX
@@ -139,4 +140,4 @@ def _print_token(
 ) -> None:
     entry = issuer_of(config_load.load(file, os.environ).auth.jwt, issuer)
     signed, claims = make_token(entry, user, granted, lifetime_s, time.time(), realm)
-    click.echo(json.dumps({"token": signed, "claims": claims}, ensure_ascii=False) if as_json else signed)
+    echo(json.dumps({"token": signed, "claims": claims}, ensure_ascii=False) if as_json else signed, as_json=as_json)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import sys
+import io
 import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
@@ -15,6 +15,7 @@ import msgspec
 from relay.cli.client_run import Options, run_command
 from relay.cli.event_loop import fast_loop
 from relay.cli.output import show_result
+from relay.cli.terminal import echo, is_terminal
 from relay.client.api import Client
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward, TunnelsFile, describe_validation_error, target_of
@@ -119,7 +120,7 @@ async def _start_private_tunnels(plan: TunnelsFile, forwards: Forwards, user: st
 async def _drain(count_streams: Callable[[], int], drain_s: float) -> None:
     await asyncio.sleep(POLL_S)  # Let streams in flight arrive, and the node close unused ones.
     if count_streams() and drain_s:
-        print(f"relay: {count_streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", file=sys.stderr)
+        echo(f"relay: {count_streams()} open; waiting up to {drain_s:g} s, Ctrl-C cuts them off", err=True)
         with suppress(TimeoutError):
             await asyncio.wait_for(_wait_until(lambda: not count_streams()), drain_s)
 
@@ -135,7 +136,7 @@ class _Reporter:
     def __init__(self, as_json: bool, quiet: bool) -> None:
         self._as_json = as_json
         self._quiet = quiet
-        self._should_show_qr_code = not (as_json or quiet) and sys.stdout.isatty()
+        self._should_show_qr_code = not (as_json or quiet) and is_terminal()
 
     def emit(self, fields: dict[str, object], line: str) -> None:
         with suppress(BrokenPipeError, RelayError):
@@ -156,7 +157,9 @@ class _Reporter:
                 import segno
 
                 self._should_show_qr_code = False
-                segno.make_qr(tunnel.url, error="L").terminal(compact=True, border=2)
+                picture = io.StringIO()
+                segno.make_qr(tunnel.url, error="L").terminal(picture, compact=True, border=2)
+                echo(picture.getvalue(), end="", multiline=True)
 
     def path(self, forward: Forward, path: str) -> None:
         route = "directly" if path == "direct" else "through the node"

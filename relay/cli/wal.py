@@ -11,6 +11,7 @@ from collections import Counter
 import attrs
 import click
 
+from relay.cli.terminal import echo, echo_json
 from relay.errors import ConfigError
 from relay.store.filesystem import OsFileSystem
 from relay.store.wal.format import LogDamaged, Record, RecordType, decode_vote
@@ -45,23 +46,23 @@ def check(directory: str, as_json: bool) -> int:
     except LogDamaged as error:
         if as_json:
             fault = {"file": error.path, "offset": error.offset, "reason": error.reason}
-            click.echo(json.dumps({"sound": False, "damage": fault}, ensure_ascii=False))
+            echo_json({"sound": False, "damage": fault})
         else:
-            click.echo(str(error), err=True)
+            echo(str(error), err=True)
         return 1
 
     if as_json:
-        click.echo(json.dumps({"sound": True, **attrs.asdict(report)}, ensure_ascii=False))
+        echo_json({"sound": True, **attrs.asdict(report)})
         return 0
 
-    click.echo(
+    echo(
         f"{directory}: sound: segments {report.first_segment} to {report.last_segment}, {report.spare_segments} spare; "
         f"{report.records} records; ends at offset {report.end} of segment {report.last_segment}"
     )
     if report.torn_bytes:
-        click.echo(f"a torn tail of {report.torn_bytes} bytes follows; a starting node will cut it")
+        echo(f"a torn tail of {report.torn_bytes} bytes follows; a starting node will cut it")
     for group in report.groups:
-        click.echo(
+        echo(
             f"group {group.group}: entries {group.first_index} to {group.last_index}, snapshot {group.snapshot_index}, "
             f"term {group.term}, vote {group.vote}, commit {group.commit}"
         )
@@ -77,13 +78,13 @@ def dump(directory: str, as_json: bool, group: int | None) -> int:
 
     def show(segment: Segment, record: Record) -> None:
         if group is None or record.group == group:
-            click.echo(_as_json(segment, record) if as_json else _as_line(segment, record))
+            echo(_as_json(segment, record) if as_json else _as_line(segment, record), as_json=as_json)
 
     _list_segments(directory)
     try:
         result = scan(OsFileSystem(), directory, show, repair=False)
     except LogDamaged as error:
-        click.echo(str(error), err=True)
+        echo(str(error), err=True)
         return 1
     for segment in result.segments + result.spares:
         segment.file.close()

@@ -12,11 +12,10 @@ import time
 from contextlib import ExitStack
 from typing import Final
 
-import click
-
 from relay.cli._config_generator import LOOPBACK, Node
 from relay.cli._demo.cluster import Cluster, wait_for
 from relay.cli._demo.traffic import ACTIVITIES, Traffic
+from relay.cli.terminal import echo
 
 INPUT_BYTES: Final = 4096
 STOP_TIMEOUT_S: Final = 10.0
@@ -44,12 +43,12 @@ async def run_until_stopped() -> None:
         await asyncio.wait([presentation], timeout=STOP_TIMEOUT_S)
         if presentation.done() and not presentation.cancelled():
             presentation.result()  # It ends by itself only with an error.
-    click.echo("\nStopped the nodes and deleted their files.")
+    echo("\nStopped the nodes and deleted their files.", multiline=True)
 
 
 async def _present(cluster: Cluster) -> None:
     started_at = time.monotonic()
-    click.echo(f"Starting three nodes in {cluster.directory}, which also has their configuration and logs.")
+    echo(f"Starting three nodes in {cluster.directory}, which also has their configuration and logs.")
     await cluster.start()
 
     traffic = Traffic(cluster)
@@ -58,12 +57,12 @@ async def _present(cluster: Cluster) -> None:
             for client in traffic.clients():
                 tasks.create_task(client)
             await _wait_for_progress(traffic)
-            click.echo(f"Ready after {time.monotonic() - started_at:.1f} s.")
+            echo(f"Ready after {time.monotonic() - started_at:.1f} s.")
             _print_counts(traffic)
             _print_things_to_try(cluster, await cluster.find_leader())
 
             while True:
-                click.echo(INVITATION)
+                echo(INVITATION, multiline=True)
                 await _wait_for_enter()
                 await _show_failover(cluster, traffic)
     except ExceptionGroup as errors:
@@ -75,17 +74,17 @@ async def _show_failover(cluster: Cluster, traffic: Traffic) -> None:
     old_leader = await cluster.find_leader()
     killed_at = time.monotonic()
     cluster.kill(old_leader)
-    click.echo(f"Killed node {old_leader.number}, the leader, with SIGKILL.")
+    echo(f"Killed node {old_leader.number}, the leader, with SIGKILL.")
     new_leader = await cluster.find_leader()
-    click.echo(f"Node {new_leader.number} took over after {time.monotonic() - killed_at:.2f} s.")
+    echo(f"Node {new_leader.number} took over after {time.monotonic() - killed_at:.2f} s.")
 
     await _wait_for_progress(traffic)
-    click.echo(f"All clients were working on the two other nodes after {time.monotonic() - killed_at:.1f} s.")
+    echo(f"All clients were working on the two other nodes after {time.monotonic() - killed_at:.1f} s.")
     _print_counts(traffic)
     await _compare_orders(traffic)
 
     await cluster.start()
-    click.echo(f"Node {old_leader.number} is back.")
+    echo(f"Node {old_leader.number} is back.")
 
 
 async def _wait_for_progress(traffic: Traffic) -> None:
@@ -109,7 +108,7 @@ async def _compare_orders(traffic: Traffic) -> None:
 
     await wait_for(find_obstacle)
     received = min(traffic.orders_received, acknowledged)  # Later orders keep arriving.
-    click.echo(f"Orders: {acknowledged} acknowledged, {received} received in order, {acknowledged - received} lost.")
+    echo(f"Orders: {acknowledged} acknowledged, {received} received in order, {acknowledged - received} lost.")
 
 
 async def _wait_for_enter() -> None:
@@ -131,7 +130,7 @@ async def _wait_for_enter() -> None:
 
 def _print_counts(traffic: Traffic) -> None:
     for name, description in ACTIVITIES.items():
-        click.echo(f"  {traffic.counts[name]:>5} {description}")
+        echo(f"  {traffic.counts[name]:>5} {description}")
 
 
 def _print_things_to_try(cluster: Cluster, leader: Node) -> None:
@@ -139,12 +138,13 @@ def _print_things_to_try(cluster: Cluster, leader: Node) -> None:
     follower = next(node for node in cluster.nodes if node != leader)
     url = f"http://{LOOPBACK}:{follower.web_port}"
     curl = f"curl -H 'Authorization: Bearer {cluster.keys.backend}'"
-    click.echo(
+    echo(
         "\nOpen the console; the link signs you in:\n"
         f"  {url}/console#{cluster.keys.operator}\n"
         "Find out there why the job in the queue `invoices` fails, and enqueue a corrected copy.\n"
         "Fetch a page through the tunnel:\n"
         f"  curl http://{LOOPBACK}:{cluster.tunnel_port}/\n"
         "Ask the Autobahn component for the MQTT sensor's latest reading:\n"
-        f"  {curl} -X POST {url}/api/v1/call/greenhouse.latest"
+        f"  {curl} -X POST {url}/api/v1/call/greenhouse.latest",
+        multiline=True,
     )
