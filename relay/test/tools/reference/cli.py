@@ -51,6 +51,8 @@ SHARED_OPTIONS: Final = {
 """For each set of shared options, a command that has them, and their names. No names means all of its options."""
 CONFIRMED_COMMAND: Final = "queue purge"
 """A command with the usual ``--yes``. That of ``relay receive`` has another meaning."""
+ESCAPING = r"""On a terminal, control characters and characters that change the direction of text are shown as escapes.
+JSON keeps its value, and raw values that go to a pipe or a file are exact."""
 
 HelpRecord = tuple[str, str]
 """An option's syntax and its description."""
@@ -63,6 +65,7 @@ def page() -> str:
     blocks = [
         INTRODUCTION,
         f"These aliases are also accepted: {aliases}.",
+        ESCAPING,
         "## Exit codes",
         table(("Code", "Meaning"), [(str(code), meaning) for code, meaning in EXIT_CODES.items()]),
         OPERATION_COMMANDS,
