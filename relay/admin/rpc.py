@@ -9,22 +9,28 @@ identity anyway. A session that was opened with an API key is limited to that ke
 from __future__ import annotations
 
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.schema.base import Operation, Reply, Request
+from relay.admin.monitoring.trace_access import masked, needs_to_read
+from relay.admin.schema.base import Operation, Reply, Request, SessionNeed
 from relay.admin.schema.catalog import OPERATIONS, PREFIX
+from relay.admin.schema.traces import TraceShown
 from relay.app import Application, Context
 from relay.core.authorization import consult_authorizer, require
+from relay.errors import RelayError, Unsupported
 from relay.wire.trace_context import with_trace_context_of
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 
     from relay.admin.key_sessions import ApiKeySessions
     from relay.core.sessions.session import Session
+
+DECISIONS_MAX: Final = 1000
+"""The most decisions that a session's trace remembers. Other clients choose the names that they are about."""
 
 
 def add_procedures(application: Application, dispatcher: AdminDispatcher, keys: ApiKeySessions) -> None:
@@ -43,7 +49,7 @@ def _make_procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., Awaitable[Reply]]:
     async def procedure(ctx: Context, request: Request) -> Reply:
-        await _check_session_needs(ctx.session, request)
+        await _check_session_needs(ctx.session, request.session_needs())
         reply: Reply = await dispatcher.execute(operation, request, _identify_caller(ctx, keys))
         return reply
 
@@ -56,19 +62,54 @@ def _make_streaming_procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
 ) -> Callable[..., AsyncGenerator[Reply, None]]:
     async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
+        trace_filter = _TraceFilter(ctx.session)
         async with aclosing(dispatcher.start_stream(operation, request, _identify_caller(ctx, keys))) as replies:
             async for reply in replies:
-                yield reply
+                yield await trace_filter.apply(reply) if isinstance(reply, TraceShown) else reply
 
     procedure.__annotations__ = {"ctx": Context, "request": operation.request}
     return procedure
 
 
-async def _check_session_needs(session: Session, request: Request) -> None:
-    """Raise ``RelayError`` if ``request`` would let the session read or change what it could not by itself."""
-    for action, name in request.session_needs():
+class _TraceFilter:
+    """Masks the traces of calls whose arguments a session could not read by itself.
+
+    Decisions last until the session's identity changes. Asking the authorizer about every trace could continue forever,
+    because whatever it does to answer is traced too.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._identity = session.identity
+        self._decisions: dict[tuple[SessionNeed, ...], bool] = {}
+
+    async def apply(self, trace: TraceShown) -> TraceShown:
+        """Return what the session may see of ``trace``."""
+        session = self._session
+        if session.identity is not self._identity or len(self._decisions) >= DECISIONS_MAX:
+            self._identity = session.identity
+            self._decisions.clear()
+
+        key_groups = [group.name for group in session.hub.config.key_groups]
+        needs = tuple(needs_to_read(trace.name, key_groups))
+        if needs not in self._decisions:
+            try:
+                await _check_session_needs(session, needs)
+            except RelayError:
+                self._decisions[needs] = False
+            else:
+                self._decisions[needs] = True
+        return trace if self._decisions[needs] else masked(trace)
+
+
+async def _check_session_needs(session: Session, needs: Iterable[SessionNeed]) -> None:
+    """Raise ``RelayError`` unless the session may do all of ``needs`` by itself."""
+    for action, name in needs:
         if action == "call":
-            session.hub.system_procedure_guards[name.partition(".")[0]](session, name)
+            guard = session.hub.system_procedure_guards.get(name.partition(".")[0])
+            if guard is None:
+                raise Unsupported(f"this node does not provide {name}")
+            guard(session, name)
             await consult_authorizer(session, action, "procedure", name)
         else:
             require(session.identity.permissions, action, "channel", name)

@@ -22,6 +22,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.bodies import describe_body
+from relay.admin.monitoring.trace_access import caller_may_read, has_credential_field, masked
 from relay.admin.monitoring.trace_assembly import TraceFragment
 from relay.admin.schema.traces import Follow, ReplyShown, StepShown, TraceShown
 from relay.core.auth.dynamic import is_authenticator
@@ -61,8 +62,6 @@ READ_KINDS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
 
 They are not traced when they come from the admin API, because the console sends them constantly.
 """
-PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$keys.", "$raft.")
-"""The procedures whose arguments only admins see. The right to trace does not include reading what these store."""
 SYSTEM_PREFIXES: Final = ("$", "wamp.")
 """The procedures whose replies are not shown, because they hold the node's own data."""
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
@@ -121,7 +120,7 @@ class MessageTrace:
         self.forwarded_count = 0  # The number of nodes it was forwarded to.
         self.offset = message.get(kinds.OFFSET, 0)
         self.is_finished = False
-        self.has_credentials = False  # Whether it calls an authenticator, so that its body and error stay hidden.
+        self.has_credentials = False  # If so, its body and its error stay hidden.
         self.may_show_reply = False
         self.reply: Message | None = None
 
@@ -144,13 +143,13 @@ class TraceSubscriber:
         self._filter = request
         self._realm = caller.realm or "default"
         self._permissions = caller.name_permissions
+        self.caller = caller
         self._hub = hub
         self._waiting: Deferred[None] | None = None
         self.traces: deque[MessageTrace] = deque()
         self.skipped = 0
         self.verbatim_bodies = caller.verbatim_bodies
         self.is_operator = "operate" in caller.permissions
-        self.is_admin = caller.is_node_wide and "admin" in caller.permissions
 
     def matches_sender(self, realm: str, message: Message, user: str, session: str) -> bool:
         """Return True if a message sent by this user and session matches the filter."""
@@ -524,6 +523,7 @@ class MessageTracer(MessageObserver):
         self._budget -= 1
         trace = MessageTrace(message, user, session, int(self._hub.unix_time() * 1000), self.now())
         trace.has_credentials = is_authenticator(self._hub.config.auth.procedures, message.name)
+        trace.has_credentials |= has_credential_field(message.name, message.body)
         trace.may_show_reply = message.kind == kinds.PULL and not self._has_secret_reply(message.name)
         trace.subscribers = subscribers
         trace.fragment_subscribers = fragment_subscribers
@@ -564,7 +564,7 @@ class MessageTracer(MessageObserver):
 
         body_fields: dict[str, Any] = _body_fields(trace, subscriber)
         parent = read_parent(trace.fields[kinds.TRACEPARENT])
-        return TraceShown(
+        shown = TraceShown(
             number=0,
             at_ms=trace.at_ms,
             kind=LABELS.get(trace.kind, "message"),
@@ -583,13 +583,12 @@ class MessageTracer(MessageObserver):
             reply=None if trace.reply is None else _describe_reply(trace.reply, subscriber),
             **body_fields,
         )
+        return shown if caller_may_read(subscriber.caller, trace.name) else masked(shown)
 
 
 def _body_fields(trace: MessageTrace, subscriber: TraceSubscriber) -> dict[str, Any]:
     """Return the reply fields for the body, without credentials."""
     if len(trace.body) > BODY_BYTES_MAX or trace.kind == kinds.BIND or trace.has_credentials:
-        return {}
-    if trace.name.startswith(PRIVILEGED_PREFIXES) and not subscriber.is_admin:
         return {}
     # The options of a request may include a token, which only JSON allows to be found reliably.
     if trace.kind not in PAYLOAD_KINDS and trace.codec != kinds.JSON:

@@ -14,7 +14,7 @@ from relay.admin.schema.traces import Follow, ReplyShown, TraceShown
 from relay.config.api import Api as ApiConfig
 from relay.config.auth import Auth, Permit, Procedures
 from relay.core.permissions import permissions_for
-from relay.errors import LimitExceeded
+from relay.errors import BadBody, LimitExceeded
 from relay.test.support.fixtures.admin_resource import OverResource
 from relay.test.support.fixtures.api import ApiCase
 from relay.wire import kinds
@@ -97,6 +97,42 @@ class TraceTests(ApiCase):
 
     def test_value_of_a_key_is_shown_to_an_admin(self):
         self.assertIn("its address", self.trace_key_write(self.ann))
+
+    def trace_error(self, name, caller):
+        """Return what ``caller`` sees of a call that fails with an error that quotes its arguments."""
+
+        def pull(session, message, answer):
+            answer.fail(BadBody("cannot parse the password"))
+
+        self.core.hub.add_local_providers({name: SimpleNamespace(pull=pull)})
+        self.core.hub.system_procedure_guards[name.partition(".")[0]] = lambda session, name: None
+        stream = self.traces.follow(Follow(), caller)
+        first = Deferred.fromCoroutine(self.next_of(stream))
+        self.ann.send(kinds.PULL, name, {"text": "the password"})
+        self.core.pass_time(0.1)
+        trace = self.successResultOf(first)
+        self.successResultOf(Deferred.fromCoroutine(self.close(stream)))
+        self.assertEqual(trace.outcome, "refused")
+        return repr(trace)
+
+    async def next_of(self, stream):
+        return await anext(stream)
+
+    async def close(self, stream):
+        await stream.aclose()
+
+    def test_error_of_a_privileged_procedure_is_hidden_from_an_operator(self):
+        operator = Caller(name="operator", permissions=ALL_PERMISSIONS - {"admin"})
+        for name in ("$config.put", "$raft.put", "$keys.orders.put", "$backup.read", "$admin.kv.save"):
+            self.assertNotIn("the password", self.trace_error(name, operator))
+
+    def test_error_of_a_privileged_procedure_is_shown_to_an_admin(self):
+        self.assertIn("cannot parse the password", self.trace_error("$config.put", Caller(name="admin")))
+
+    def test_document_is_hidden_from_an_admin_whose_names_lack_documents(self):
+        names = permissions_for(Permit(subscribe=("$config.**", "$admin.**", "config.prices")), "")
+        for name in ("$config.put", "$admin.kv.save"):
+            self.assertNotIn("the password", self.trace_error(name, Caller(name="admin", name_permissions=names)))
 
     def trace_reply(self, name, reply, before_reply=lambda: None, **caller):
         """Return what a trace shows of the reply to a call of ``name``."""

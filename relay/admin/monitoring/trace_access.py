@@ -1,0 +1,64 @@
+"""Decides who sees the arguments and errors of the node's privileged procedures in a trace.
+
+They hold keys, documents and credentials, and an error can quote the arguments or what is stored. The right to trace
+does not include reading any of that, so a trace shows them only to a reader who could read them directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from msgspec import UNSET, structs
+
+from relay.core.authorization import is_allowed
+from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
+
+if TYPE_CHECKING:
+    from relay.admin.dispatcher import Caller
+    from relay.admin.schema.base import SessionNeed
+    from relay.admin.schema.traces import TraceShown
+
+PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$keys.", "$raft.")
+DOCUMENT_PREFIXES: Final = ("$config.", "$admin.kv.document", "$admin.kv.save")
+ALL_DOCUMENTS: Final = "config.**"
+CREDENTIAL_FIELDS: Final = {"$room.join": ("code", "key"), "$direct.rejoin": ("key",)}
+"""The arguments that admit a client to a room or call. Their names are too common for ``redact`` to mask them."""
+
+
+def has_credential_field(name: str, body: bytes) -> bool:
+    """Return whether a call has one of the ``CREDENTIAL_FIELDS``, whether its body is JSON or MessagePack."""
+    fields = CREDENTIAL_FIELDS.get(name, ())
+    return any(msgspec.json.encode(field) in body or msgspec.msgpack.encode(field) in body for field in fields)
+
+
+def caller_may_read(caller: Caller, name: str) -> bool:
+    """Return whether an API caller may see the arguments and errors of the messages named ``name``."""
+    if not name.startswith(PRIVILEGED_PREFIXES):
+        return True
+    if not caller.is_node_wide or "admin" not in caller.permissions:
+        return False
+    if name.startswith(DOCUMENT_PREFIXES):
+        return is_allowed(caller.name_permissions, "subscribe", "channel", ALL_DOCUMENTS)
+    return True
+
+
+def needs_to_read(name: str, key_groups: Iterable[str]) -> list[SessionNeed]:
+    """Return what a session must be allowed to do, to see the arguments and errors of the messages named ``name``.
+
+    A session has no API role, and its permission for ``$admin.trace`` says nothing about the other procedures.
+    """
+    if name.startswith(DOCUMENT_PREFIXES):
+        return [("call", "$config.get"), ("subscribe", ALL_DOCUMENTS)]
+    if name.startswith(("$raft.", "$keys.")):
+        return [("call", f"{name.rpartition('.')[0]}.range")]
+    if name.startswith("$admin.kv."):  # Its arguments can name the keys of any group.
+        return [("call", f"{procedure_prefix(group)}.range") for group in (DEFAULT_GROUP, *key_groups)]
+    return [("call", name)] if name.startswith(PRIVILEGED_PREFIXES) else []
+
+
+def masked(trace: TraceShown) -> TraceShown:
+    """Return ``trace`` without the message's body and the text of its error."""
+    steps = tuple(structs.replace(step, about="") if step.step == "refused" else step for step in trace.steps)
+    return structs.replace(trace, steps=steps, body=UNSET, text=UNSET, data=UNSET, codec="raw")
