@@ -618,7 +618,15 @@ def _as_subscriber(caller: Caller) -> Identity | str:
     if "read" not in caller.permissions:
         reason = f"{caller.name} may not read: /events needs a key with the role read, operate or admin"
         raise HttpError(HTTPStatus.FORBIDDEN, reason)
-    return session_identity(caller, "", caller.name_permissions.permit)
+    return stream_identity(caller, caller.name_permissions.permit)
+
+
+def stream_identity(caller: Caller, permit: Permit) -> Identity:
+    """Build the identity of the session that feeds an API caller's event stream.
+
+    The caller cannot send anything through it, so it is a helper session, unless the key gives it an ``authrole``.
+    """
+    return attrs.evolve(session_identity(caller, "", permit), is_helper=not caller.authrole)
 
 
 def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:

@@ -98,6 +98,12 @@ class ApiKeySessions:
             raise Unauthenticated(KEY_REVOKED)
         return identity
 
+    def check_listener(self, identity: Identity, listener: str) -> None:
+        """Raise ``Unauthenticated`` if ``identity`` is that of an API key that ``listener`` does not accept."""
+        caller = self.caller_of(identity)
+        if caller is not None and (caller.source.decode(), listener) not in self._identities:
+            raise key_session_error(listener)
+
     def caller_of(self, identity: Identity) -> Caller | None:
         """Return the ``Caller`` for the API key that opened a session, or None if the session did not use a key.
 

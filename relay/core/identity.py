@@ -51,6 +51,9 @@ class Identity:
         is_from_cookie: Whether a cookie has repeated that login.
         configured_subscriptions: Those of ``subscriptions`` that came only from a token issuer's or webhook's settings,
             and so change with them.
+        has_listener_realm: Whether it has its realm from the listener, because its credential names none.
+        is_helper: Whether the node itself uses it, to act for an API caller or for its own work. Such a session has no
+            role, so only its permissions apply. relay sets it, and clears it in the result of every authenticator.
     """
 
     user: str
@@ -85,6 +88,8 @@ class Identity:
     is_from_cookie: bool = False
     configured_subscriptions: tuple[str, ...] = ()
     claimed_extra: str = attrs.field(default="", repr=False)
+    has_listener_realm: bool = False
+    is_helper: bool = False
 
     @property
     def source_kind(self) -> str:
@@ -109,5 +114,7 @@ class Identity:
 
     @property
     def known_as(self) -> str:
-        """The role shown to WAMP clients."""
+        """The role shown to WAMP clients, or "" for one of the node's helper sessions."""
+        if self.is_helper:
+            return ""
         return self.authrole or ("user" if self.acting_user else "anonymous")

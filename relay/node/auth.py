@@ -80,6 +80,7 @@ class AuthService(NodeService):
 
         node[CoreService].sessions.rights.reviewers[""] = lambda identity: self._chain.revalidate(identity)
         node[CoreService].sessions.rights.reviewers[SOURCE] = self.api_keys.review
+        node[CoreService].sessions.rights.admitters.append(self._as_admitted_on)
         self._install_authorizer(config)
 
     def identify(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
@@ -104,6 +105,10 @@ class AuthService(NodeService):
 
     def _ask_chain(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity]:
         return self._chain.identify(hello, peer, self._default_realms.get(peer.listener, "default"))
+
+    def _as_admitted_on(self, identity: Identity, peer: IPeer) -> Identity:
+        self.api_keys.check_listener(identity, peer.listener)
+        return self._chain.as_admitted_on(identity, peer, self._default_realms.get(peer.listener, "default"))
 
     def _await_revocations_of(self, identity: Identity, peer: IPeer | None) -> Awaitable[None] | None:
         """Call ``await_revocations``, unless no revocation that this process has missed could refuse ``identity``."""

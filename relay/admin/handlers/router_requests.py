@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from relay.core.identity import Identity
-from relay.core.sessions.internal_session import METHOD, InternalSession
+from relay.core.sessions.internal_session import InternalSession, helper_identity
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import Caller
@@ -49,7 +48,7 @@ class RouterRequester:
         if session is not None and session.identity.permissions is caller.name_permissions:
             session.act_for(None)
         else:
-            identity = Identity("", realm, caller.name_permissions, METHOD)
+            identity = helper_identity(realm, caller.name_permissions)
             if session is None:
                 session = InternalSession(self._hub, identity)
             else:

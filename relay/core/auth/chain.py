@@ -307,6 +307,16 @@ class AuthenticatorChain:
         self._check_not_revoked(identity)
         return self._sources.revalidate(identity)
 
+    def as_admitted_on(self, identity: Identity, peer: IPeer, realm: str) -> Identity:
+        """Return ``identity`` as if it had logged in on the connection ``peer``, whose listener has ``realm``.
+
+        Raises:
+            Unauthenticated: If its credential is not accepted there.
+        """
+        if identity.has_listener_realm and identity.realm != realm:
+            raise Unauthenticated(f"its credential names no realm, and the listener's is {realm!r}")
+        return self._sources.as_admitted_on(identity, peer)
+
     def inherit_keys(self, previous: AuthenticatorChain) -> None:
         """Take over the key sets of the chain that this one replaces, since their issuers may be unreachable now."""
         for new, old in product(self._chain, previous._chain):
@@ -409,6 +419,9 @@ class AuthenticatorChain:
                 f"the credentials are for realm {granted_realm!r}, but the client asked for {attempt.hello.realm!r}"
             )
 
+        lets_client_choose = isinstance(
+            authenticator, AnonymousAuthenticator | GuestAuthenticator | ProcedureAuthenticator
+        )
         completed = attrs.evolve(
             identity,
             realm=granted_realm,
@@ -416,6 +429,8 @@ class AuthenticatorChain:
             authenticated_at=attempt.began_at,
             expires_at=None if identity.expires_at is None else identity.expires_at + self._skew.behind_s(),
             plugin_index=index if index < self._plugin_count else None,
+            has_listener_realm=not identity.realm and not lets_client_choose,
+            is_helper=False,  # A plugin may have built the identity from what its client sent.
         )
         self._check_not_revoked(completed)
         return completed

@@ -32,7 +32,7 @@ from relay.core.auth.wamp_logins import wamp_listener_of
 from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.core.sessions.internal_session import SEQ, InternalSession
+from relay.core.sessions.internal_session import SEQ, InternalSession, helper_identity
 from relay.core.wamp.crossbar_details import authenticator_details, authorizer_details, expects_crossbar_messages
 from relay.core.wamp.meta_objects import session_details, uri_and_match
 from relay.core.wamp.request_options import options_of
@@ -86,7 +86,7 @@ class ProcedureCaller:
         body = b'{"args":%b,"kwargs":{}}' % msgspec.json.encode(args)
         fields = {kinds.DEADLINE_MS: int(settings.timeout_s * 1000)}
         request = Message(kinds.PULL, name_of(procedure), body, kinds.WAMP, seq=SEQ, fields=fields)
-        identity = Identity(user="", realm=settings.realm, permissions=permissions_for(EVERYTHING, ""), method=NAME)
+        identity = helper_identity(settings.realm, permissions_for(EVERYTHING, ""), NAME)
         caller = InternalSession(self._hub, identity)
 
         try:
@@ -311,6 +311,15 @@ def has_authenticator_for(settings: Procedures | None, method: str, listener: st
     if settings.authenticators:
         return _find_entry(settings, method, listener) is not None
     return method in settings.methods
+
+
+def has_same_authenticator(settings: Procedures | None, method: str, listener: str, other_listener: str) -> bool:
+    """Return whether the same procedure, if any, decides about the logins by ``method`` on two listeners."""
+    if settings is None:
+        return True
+    entries = [_find_entry(settings, method, label) for label in (listener, other_listener)]
+    first, second = (entry and (entry.procedure, entry.realm) for entry in entries)
+    return first == second
 
 
 def is_authenticator(settings: Procedures | None, name: str) -> bool:

@@ -22,7 +22,12 @@ from zope.interface import implementer
 from relay.config.auth import EVERYTHING, Auth, Permit
 from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.callout import CallOutAuthenticator
-from relay.core.auth.dynamic import GuestAuthenticator, ProcedureAuthenticator, has_authenticator_for
+from relay.core.auth.dynamic import (
+    GuestAuthenticator,
+    ProcedureAuthenticator,
+    has_authenticator_for,
+    has_same_authenticator,
+)
 from relay.core.auth.grant import KeyReplaced, further_subscriptions
 from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
@@ -97,6 +102,7 @@ class CredentialSources:
         self._by_authenticator: dict[int, str] = {}  # by id(), because a plugin need not be hashable
         self._by_user: dict[tuple[str, str, str], str] = {}
         self._by_key: dict[str, str] = {}
+        self._listeners: dict[str, tuple[str, ...]] = {}  # for the sources that are valid only on some listeners
         self._anonymous: IAuthenticator | None = None
         self._guests: GuestAuthenticator | None = None
         self._procedures = config.procedures
@@ -111,8 +117,7 @@ class CredentialSources:
         if source is not None:
             return source
         if isinstance(authenticator, AnonymousAuthenticator | GuestAuthenticator) and peer is not None:
-            locality = "local" if peer.local else "remote"
-            return sys.intern(f"{self._guest_kind(peer.listener)}:{locality}:{peer.listener}")
+            return self._guest_source(peer)
         if isinstance(authenticator, KeyAuthenticator) and peer is not None:
             return self._by_key[peer.key]
         if isinstance(authenticator, StaticAuthenticator | WampAuthenticator):
@@ -153,6 +158,37 @@ class CredentialSources:
             identity, permissions=permissions, subscriptions=subscriptions, configured_subscriptions=configured
         )
 
+    def as_admitted_on(self, identity: Identity, peer: IPeer) -> Identity:
+        """Return ``identity`` as if it had logged in on the connection ``peer``, or raise ``Unauthenticated``.
+
+        Webhooks and plugins are not asked again, because the credential is no longer known.
+        """
+        listeners = self._listeners.get(identity.source)
+        if listeners is not None and peer.listener not in listeners:
+            raise Unauthenticated("its user may not log in on this listener (listeners of auth.wamp)")
+        if identity.source_kind == KeyAuthenticator.name and not peer.key:
+            raise Unauthenticated("it has logged in with a public key, and this connection has none (auth.keys)")
+        if identity.source_kind == ANY_ROLE and identity.wamp_method:
+            self._check_same_authenticator(identity.wamp_method, identity.wamp_listener, peer.listener)
+        if identity.source_kind in (ANONYMOUS, APPROVED_GUEST):
+            identity = self._as_guest_on(identity, peer)
+        return attrs.evolve(identity, wamp_listener=peer.listener) if identity.wamp_method else identity
+
+    def _as_guest_on(self, identity: Identity, peer: IPeer) -> Identity:
+        kind, _, first_listener = identity.source.split(":", 2)
+        if self._guest_kind(peer.listener) == APPROVED_GUEST:
+            self._check_same_authenticator(ANONYMOUS, first_listener, peer.listener)
+        elif kind == APPROVED_GUEST:
+            # On this listener, no procedure would have assigned it a name, role or realm.
+            identity = attrs.evolve(identity, user="", subject=None, dropped_user="", authrole="", has_guest_realm=True)
+        return self.revalidate(attrs.evolve(identity, source=self._guest_source(peer)))
+
+    def _check_same_authenticator(self, method: str, first_listener: str, listener: str) -> None:
+        if not has_same_authenticator(self._procedures, method, first_listener, listener):
+            raise Unauthenticated(
+                f"the listeners have different authenticators for {method} (auth.procedures.authenticators)"
+            )
+
     def _resolve_unlisted_source(self, identity: Identity) -> Entry:
         """Return the entry for a source that is not in the table, or raise ``Unauthenticated``."""
         kind, _, detail = identity.source.partition(":")
@@ -177,6 +213,10 @@ class CredentialSources:
         if kind == APPROVED_GUEST:
             return self._entry_of_role(identity.authrole, identity.realm)
         return Entry(renewed.permissions.permit, authrole=renewed.authrole, guest_authrole=renewed.authrole)
+
+    def _guest_source(self, peer: IPeer) -> str:
+        locality = "local" if peer.local else "remote"
+        return sys.intern(f"{self._guest_kind(peer.listener)}:{locality}:{peer.listener}")
 
     def _guest_kind(self, listener: str) -> str:
         """Return the kind of source that the anonymous clients of a listener get."""
@@ -228,6 +268,8 @@ class CredentialSources:
                 source = source_name(name, signer.realm, signer.name, secrets)
                 self._by_user[name, signer.realm, signer.name] = source
                 self._entries[source] = Entry(signer.permissions, signer.subscriptions, authrole=signer.authrole)
+                if signer.listeners:
+                    self._listeners[source] = signer.listeners
         elif isinstance(authenticator, KeyAuthenticator):
             for holder in config.keys:
                 source = source_name(name, holder.realm, holder.name, holder.key)

@@ -11,7 +11,9 @@ from relay.config.auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 
-FIELDS: Final = tuple(field.name for field in attrs.fields(Identity) if field.name != "plugin_index")
+LOCAL_FIELDS: Final = ("plugin_index", "is_helper")
+"""The fields that hold only in the process that has set them."""
+FIELDS: Final = tuple(field.name for field in attrs.fields(Identity) if field.name not in LOCAL_FIELDS)
 JSON_KEYS: Final = {"info": "info_json", "meta": "meta_json", "extra": "extra_json"}
 """The fields that hold the application's JSON, and the keys for their text if MessagePack cannot represent it."""
 

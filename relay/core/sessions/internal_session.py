@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
 
+from relay.core.identity import Identity
 from relay.core.realm import Realm
 from relay.core.rpc.pending_calls import error_of
 from relay.core.sessions.session import Session
@@ -22,12 +23,17 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.identity import Identity
+    from relay.core.permissions import Permissions
 
 SEQ = 1
 """The sequence number used for every request."""
 METHOD = "operator"
 """The authentication method reported for API callers and other back ends."""
+
+
+def helper_identity(realm: str, permissions: Permissions, method: str = METHOD) -> Identity:
+    """Build the identity of a session that the node opens for itself. No role's rules or authorizer apply to it."""
+    return Identity("", realm, permissions, method, is_helper=True)
 
 
 class InternalSession(Session):

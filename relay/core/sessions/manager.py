@@ -276,6 +276,17 @@ class SessionManager:
 
         if not self.rights.review(session):
             return None
+        try:
+            self.rights.check_may_continue_on(session.identity, peer)
+        except errors.Unauthenticated as error:
+            # The session stays as it is, so its client can still resume it on a listener that accepts it.
+            log.info(
+                "session {id} cannot be resumed on {listener}: {error}",
+                id=session.id,
+                listener=peer.listener,
+                error=str(error),
+            )
+            return None
         if can_resume(session, received):
             return session
         if received <= session.sent:
@@ -515,7 +526,12 @@ class SessionManager:
         self.replace_identity(
             session,
             attrs.evolve(
-                previous, user=user, permissions=permissions, subject=previous.owner, dropped_user=dropped_user
+                previous,
+                user=user,
+                permissions=permissions,
+                subject=previous.owner,
+                dropped_user=dropped_user,
+                is_helper=False,
             ),
         )
 

@@ -66,6 +66,7 @@ class SessionRights:
     Attributes:
         reviewers: The function that reviews each kind of credential. The key is the part of ``Identity.source`` before
             the colon. The function under the key "" handles all other kinds.
+        admitters: Each returns an identity as if it had logged in on another connection, or raises ``Unauthenticated``.
         settle_approvals: Asks the HTTP hooks, if there are any, about the pending subscriptions of a returning client.
     """
 
@@ -75,6 +76,7 @@ class SessionRights:
         self._sessions = sessions
         self._unreviewed: list[Session] = []
         self.reviewers: dict[str, Review] = {"": lambda identity: identity}
+        self.admitters: list[Callable[[Identity, IPeer], Identity]] = []
         self.settle_approvals: Callable[[Channels, Session, Identity, IPeer], Awaitable[None]] | None = None
 
     # --- credentials ----------------------------------------------------------------------------------------------
@@ -88,11 +90,24 @@ class SessionRights:
         check_wamp_login(config, identity)
         review = self.reviewers.get(identity.source_kind) or self.reviewers[""]
         reviewed = review(identity)
-        if config.auth.lacks_role(reviewed.known_as, reviewed.realm):
-            raise errors.Unauthenticated(
-                f"the realm {reviewed.realm!r} has no role {reviewed.known_as!r} (auth.required_roles)"
-            )
+        self._check_role_exists(reviewed)
         return reviewed
+
+    def check_may_continue_on(self, identity: Identity, peer: IPeer) -> None:
+        """Raise ``Unauthenticated`` unless a session with ``identity`` could have logged in on the connection ``peer``.
+
+        A session that passes keeps its identity, and so the permissions and role of its first listener.
+        """
+        for admit in self.admitters:
+            identity = admit(identity, peer)
+        check_wamp_login(self._hub.config, identity)
+        self._check_role_exists(identity)
+
+    def _check_role_exists(self, identity: Identity) -> None:
+        if self._hub.config.auth.lacks_role(identity.known_as, identity.realm):
+            raise errors.Unauthenticated(
+                f"the realm {identity.realm!r} has no role {identity.known_as!r} (auth.required_roles)"
+            )
 
     def review(self, session: Session) -> bool:
         """Check the session's credentials again and update its permissions. Return False if the session was closed."""

@@ -16,8 +16,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import describe_body
 from relay.admin.schema.channels import FOLLOW_CHANNEL, EventShown, FollowChannel
 from relay.core.authorization import require
-from relay.core.identity import Identity
-from relay.core.sessions.internal_session import METHOD
+from relay.core.sessions.internal_session import helper_identity
 from relay.errors import Denied, LimitExceeded, RelayError, Unavailable
 from relay.wire import kinds
 from relay.wire.names import GROUP_PREFIX
@@ -57,7 +56,7 @@ class ChannelFollower:
         client = None
         self._stream_realms.append(realm)
         try:
-            client = await self._clients.connect_as(Identity("", realm, caller.name_permissions, METHOD))
+            client = await self._clients.connect_as(helper_identity(realm, caller.name_permissions))
             await client.subscribe(channel, backlog.add, on_end=backlog.end)
             yield EventShown(channel=channel, subscribed=True)
             while True:

@@ -28,6 +28,7 @@ from relay.admin.auth import (
     TICKET,
     ApiKeyAuthenticator,
     session_identity,
+    stream_identity,
     with_trace_context,
 )
 from relay.admin.dispatcher import Caller
@@ -128,6 +129,8 @@ def credentials_for_session(caller: Caller, user: str) -> tuple[Identity | None,
     calls = explicit_patterns(caller.name_permissions, "call")
     pushes = explicit_patterns(caller.name_permissions, "push")
     permit = msgspec.structs.replace(caller.name_permissions.permit, register=calls, direct=pushes)
+    if not user:
+        return stream_identity(caller, permit), ""
     return session_identity(caller, user, permit), ""
 
 

@@ -22,6 +22,7 @@ from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.deployment import choose_deployment
 from relay.node.service import NodeServices
+from relay.test.support.fixtures.auth_service import create_service
 from relay.test.support.fixtures.core import Core, FakePeer
 from relay.test.support.fixtures.credentials import ISSUER, token
 from relay.test.support.fixtures.logins import JWT
@@ -30,31 +31,6 @@ from relay.wire import kinds
 from relay.wire.handshake import Hello
 
 KEY = "relay_" + "k" * 43
-
-
-class Services(dict):
-    """The part of ``NodeServices`` that the service uses."""
-
-    owns_data = True
-
-
-def create_service(core):
-    """Return a service that authenticates the clients of ``core``."""
-    node = Services()
-    node[CoreService] = SimpleNamespace(
-        hub=core.hub,
-        router=core.router,
-        sessions=core.sessions,
-        plugins=(),
-        host=None,
-        errors=None,
-        is_time_trusted=lambda: True,
-    )
-    node.config = core.hub.config
-    node.reactor = MemoryReactorClock()
-    service = AuthService(node)
-    core.identify = service.identify
-    return service
 
 
 class ApiKeyTests(SynchronousTestCase):

@@ -5,13 +5,18 @@ from __future__ import annotations
 import json
 from urllib.parse import urlencode
 
+import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.address import IPv4Address
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.auth import hash_of
 from relay.config import Http, Limits, Proxies, Slow, WebSocket
-from relay.config.api import Api
+from relay.config._procedures import UriRule
+from relay.config.api import Api, ApiKey
+from relay.config.auth import Auth, Procedures, Role
+from relay.core.auth.dynamic import install_authorizer
 from relay.core.auth.grant import Declined
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
@@ -307,6 +312,21 @@ class RequestTests(SynchronousTestCase):
         for query in ("?channel=news.a", "?channel=news.a&format=poll"):
             self.assertEqual(self.node.ask(query).problem(), (401, "the token has expired"))
         self.assertEqual(self.node.core.hub.sessions, {})
+
+    def stream_under_rules_for(self, role: str, authrole: str) -> EventsClient:
+        """Ask for a channel with a key that has ``authrole``, while the rules of ``role`` allow nothing."""
+        node = EventsNode(Api(keys=(ApiKey(name="reader", role="read", hash=hash_of(READER), authrole=authrole),)))
+        hub = node.core.hub
+        auth = Auth(procedures=Procedures(roles=(Role(name=role, rules=(UriRule(uri="", match="prefix"),)),)))
+        hub.reconfigure(msgspec.structs.replace(hub.config, auth=auth))
+        install_authorizer(hub, node.core.router)
+        return node.ask("?channel=news.a", CLIENT, Authorization=f"Bearer {READER}")
+
+    def test_rules_of_guests_do_not_apply_to_an_api_key(self) -> None:
+        self.assertEqual(self.stream_under_rules_for("anonymous", authrole="").receive(), b":\n\n")
+
+    def test_rules_of_its_authrole_apply_to_an_api_key(self) -> None:
+        self.assertEqual(self.stream_under_rules_for("feed", authrole="feed").problem()[0], 403)
 
     def test_api_key_limits_channels(self) -> None:
         bearer = {"Authorization": f"Bearer {READER}"}
