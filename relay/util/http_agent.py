@@ -97,19 +97,24 @@ class _BodyRefuser(Protocol):
         cast(IPushProducer, self.transport).stopProducing()
 
 
-def _is_tinyproxy_refusal(response: IResponse) -> bool:
-    """Return whether ``response`` is the 401 with which Tinyproxy itself answers a wrong password.
+def _is_refusal_by_proxy(response: IResponse) -> bool:
+    """Return whether ``response`` is a client error that the proxy has made itself, instead of forwarding it.
 
-    A 401 that it forwards keeps the ``Server`` header of the server, and normally gains a ``Via`` header.
+    Squid marks its error pages. A response that Tinyproxy forwards keeps the ``Server`` header of the server, and
+    normally gains a ``Via`` header.
     """
-    server = response.headers.getRawHeaders(b"server", [b""])[0]
-    is_from_proxy = server.startswith(b"tinyproxy") and not response.headers.hasHeader(b"via")
-    return response.code == HTTPStatus.UNAUTHORIZED and is_from_proxy
+    if response.code == LOGIN_REQUIRED:
+        return True
+    headers = response.headers
+    server = headers.getRawHeaders(b"server", [b""])[0]
+    is_from_tinyproxy = server.startswith(b"tinyproxy") and not headers.hasHeader(b"via")
+    is_client_error = HTTPStatus.BAD_REQUEST <= response.code < HTTPStatus.INTERNAL_SERVER_ERROR
+    return is_client_error and (is_from_tinyproxy or headers.hasHeader(b"x-squid-error"))
 
 
-def _raise_if_login_refused(response: IResponse) -> IResponse:
-    """Keep the proxy's demand for a login from being taken for the server's answer."""
-    if response.code == LOGIN_REQUIRED or _is_tinyproxy_refusal(response):
+def _raise_if_refused(response: IResponse) -> IResponse:
+    """Keep the proxy's refusal from being taken for the server's answer, such as a webhook's rejection of a login."""
+    if _is_refusal_by_proxy(response):
         response.deliverBody(_BodyRefuser())
         raise refusal(response.code)
     return response
@@ -168,7 +173,7 @@ class HttpAgent:
                 headers = headers.copy()
                 headers.setRawHeaders(b"proxy-authorization", [self._dialers.proxy_authorization])
             agent = ProxyAgent(self._dialers.proxy_endpoint, self._reactor, pool)
-            response = agent.request(method, uri, headers, bodyProducer).addCallback(_raise_if_login_refused)
+            response = agent.request(method, uri, headers, bodyProducer).addCallback(_raise_if_refused)
         else:
             agent = Agent.usingEndpointFactory(self._reactor, self._dialers, pool)
             response = agent.request(method, uri, headers, bodyProducer)
