@@ -42,6 +42,8 @@ if TYPE_CHECKING:
     from relay.bridges.brokers.interfaces import RowCommand
 
 PATH: Final = "/api"
+PATTERN_CHARACTERS_MAX: Final = 512
+"""Twice the longest name. The time to compile a pattern can grow with the square of its length."""
 CHANNELS_MAX: Final = 10_000
 """The most channels that the ``channels`` method returns."""
 HTTP_STATUS_BY_CODE: Final = {
@@ -278,6 +280,8 @@ class CentrifugoMethods:
 
     async def _channels(self, params: ApiParams, caller: Caller) -> Json:
         """List the channels that have subscribers, optionally filtered by a shell-style pattern."""
+        if len(params.pattern) > PATTERN_CHARACTERS_MAX:
+            raise ApiError(codes.BAD_REQUEST, f"pattern: at most {PATTERN_CHARACTERS_MAX} characters are allowed")
         matches: dict[str, Json] = {}
         after = ""
         while True:

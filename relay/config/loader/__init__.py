@@ -2,6 +2,8 @@
 
 load              the entry points; also resolves secrets and compares configurations
 parsers           parses YAML, JSON and TOML
+parser_limits     rejects documents that would be expensive to parse
+yaml_versions     reads YAML 1.2, and finds the values that YAML 1.1 reads differently
 xml_file          parses XML
 env               applies ``RELAY_*`` environment variables
 fabrica_env       reads the variables with which Fabrica describes a deployment

@@ -19,8 +19,10 @@ import yaml
 
 from relay.config import Config
 from relay.config.loader.invisible import cleaned, invisible_characters
+from relay.config.loader.parser_limits import DepthLimitedLoader, YamlLimits, check_json, check_toml, check_yaml
 from relay.config.loader.redaction import masked_line
 from relay.config.loader.schema import Path, struct
+from relay.config.loader.yaml_versions import TAG_PREFIX, VERSION_1_2, type_in_1_2
 from relay.config.types import Sent
 from relay.errors import ConfigError
 
@@ -76,7 +78,7 @@ def _parse_text(
         tree, line = parse(text)
     except ConfigError as error:
         raise ConfigError(f"{path}{error}") from None
-    except (ValueError, OverflowError) as error:  # a date or number that Python cannot represent
+    except (ValueError, OverflowError) as error:  # a limit, or a date or number that Python cannot represent
         raise ConfigError(f"{path}: {error}") from None
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply") from None
@@ -135,13 +137,25 @@ def decode_text(data: bytes, what: str, errors: str = "strict") -> str:
         raise ConfigError(f"{what}: not UTF-8 (byte {error.start}, line {line}); save the file as UTF-8") from None
 
 
-def parse_yaml(text: str) -> Tree:
-    """Parse YAML text. Raises ``yaml.YAMLError`` or ``ValueError``."""
-    return yaml.load(text, _Loader)  # a subclass of SafeLoader
+def parse_yaml(text: str, *, allows_aliases: bool = True) -> Tree:
+    """Parse YAML text. Raises ``yaml.YAMLError`` or ``ValueError``, which includes ``TooComplex``."""
+    check_yaml(text, allows_aliases=allows_aliases)
+    loader = _Loader(text, allows_aliases=allows_aliases)
+    try:
+        return loader.get_single_data()
+    finally:
+        loader.dispose()
+
+
+def parse_toml(text: str) -> Tree:
+    """Parse TOML text. Raises ``tomllib.TOMLDecodeError`` or ``TooComplex``."""
+    check_toml(text)
+    return tomllib.loads(text)
 
 
 def parse_json(text: str) -> Tree:
-    """Parse JSON text. Raises ``json.JSONDecodeError``, or ``ConfigError`` for a duplicate key."""
+    """Parse JSON text. Raises ``json.JSONDecodeError``, ``TooComplex``, or ``ConfigError`` for a duplicate key."""
+    check_json(text)
 
     def unique(pairs: list[tuple[str, Tree]]) -> dict[str, Tree]:
         members: dict[str, Tree] = {}
@@ -159,8 +173,37 @@ def _parse_foreign_json(text: str) -> Tree:
     return json.loads(text)
 
 
-class _Loader(yaml.SafeLoader):
-    """A safe YAML loader that rejects duplicate keys."""
+class _Loader(DepthLimitedLoader):
+    """A safe YAML loader that applies the limits, rejects duplicate keys and honours ``%YAML 1.2``."""
+
+    def __init__(self, stream: str, *, allows_aliases: bool = True) -> None:
+        super().__init__(stream)
+        self._limits = YamlLimits(allows_aliases=allows_aliases)
+        self._is_1_2 = False
+
+    def get_event(self) -> Any:
+        """Return the parser's next event."""
+        event = super().get_event()  # type: ignore[no-untyped-call]
+        self._limits.count(event)
+        if isinstance(event, yaml.DocumentStartEvent):
+            self._is_1_2 = event.version is not None and event.version >= VERSION_1_2
+        return event
+
+    def resolve(self, kind: type[yaml.Node], value: Any, implicit: Any) -> Any:
+        """Return the tag of a node that has none."""
+        if self._is_1_2 and kind is yaml.ScalarNode and implicit[0]:
+            return TAG_PREFIX + type_in_1_2(value)
+        return super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call]
+
+    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
+        """Return the value of a node."""
+        try:
+            if self._is_1_2 and isinstance(node, yaml.ScalarNode) and node.tag == f"{TAG_PREFIX}int":
+                return int(node.value, 0 if node.value.startswith(("0o", "0x")) else 10)
+            return super().construct_object(node, deep)
+        except (LookupError, AttributeError, TypeError):  # PyYAML assumes that a value fits its explicit tag.
+            problem = f"the value does not fit its tag {node.tag.replace(TAG_PREFIX, '!!')}"
+            raise yaml.constructor.ConstructorError(None, None, problem, node.start_mark) from None
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
         """Compose a mapping, and check it for duplicate keys."""
@@ -268,7 +311,7 @@ def _read_json(text: str, parse: Callable[[str], Tree] = parse_json) -> tuple[Tr
 
 def _read_toml(text: str) -> tuple[Tree, Line]:
     try:
-        return tomllib.loads(text), _no_line
+        return parse_toml(text), _no_line
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f": {error}") from None
 

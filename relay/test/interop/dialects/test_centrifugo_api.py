@@ -163,6 +163,7 @@ class BackEndTests(SynchronousTestCase):
         self.publish("private:joe", "for you")
         self.assertEqual(self.receive(stream)["pub"]["data"], "for you")
         self.assertIn("private:joe", self.backend.channels(cent.ChannelsRequest(pattern="private:*")).channels)
+        self.assertRaises(cent.CentError, self.backend.channels, cent.ChannelsRequest(pattern="[" * 513))
         self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="private:joe"))
         self.assertEqual(self.receive(stream)["unsubscribe"]["code"], 2000)
         self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client="another"))

@@ -103,7 +103,9 @@ class FileTests(ConfigCase):
     def test_unrepresentable_values_give_clear_errors(self):
         self.assertRegex(self.load_error("data: 2020-99-99"), r"^FILE: month must be in 1\.\.12(, not 99)?$")
         self.assertIn("FILE: Exceeds the limit", self.load_error(f"data: {'9' * 5000}"))
-        self.assertEqual(self.load_error("data: " + "[" * 5000), "FILE: nested too deeply")
+        self.assertEqual(
+            self.load_error("data: " + "[" * 5000), "FILE: nested too deeply (line 1); at most 100 levels are allowed"
+        )
         self.assertIn("FILE", self.load_error("data: &a [*a]"))
 
     @given(st.text() | st.binary().map(lambda data: data.decode("latin-1")))
