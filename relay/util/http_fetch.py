@@ -15,6 +15,8 @@ from twisted.web.iweb import IAgent, IBodyProducer, IResponse
 from zope.interface import implementer
 
 USER_AGENT: Final = b"relay"
+TOO_LARGE: Final = "the answer has more than"
+"""The start of ``FetchResponse.problem`` for a body that exceeds the limit."""
 
 
 class FetchFailed(Exception):
@@ -144,7 +146,7 @@ class _BodyCollector(Protocol):
         if self._size > self._bytes_max:
             self._abort()
             if not self.done.called:
-                self.done.callback(f"the answer has more than {self._bytes_max} bytes")
+                self.done.callback(f"{TOO_LARGE} {self._bytes_max} bytes")
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         # Imported lazily: they add a sixth to start-up time, and are already loaded by the time this runs.

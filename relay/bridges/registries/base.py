@@ -106,6 +106,9 @@ class DocumentCatalog(KeyValueCatalog, Protocol):
     async def read_prefix(self, prefix: str) -> list[VersionedKey]:
         """Return all keys that start with ``prefix``, which ends with a slash."""
 
+    async def read_versioned(self, key: str) -> VersionedKey | None:
+        """Return ``key`` with its version, or None if it does not exist. Its ``suffix`` is empty."""
+
     async def replace(self, key: str, value: bytes | None, version: int) -> bool:
         """Set ``key``, or delete it if ``value`` is None, and return True. If it is not at ``version``, return False.
 

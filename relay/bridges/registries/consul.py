@@ -51,6 +51,7 @@ class _Key(msgspec.Struct, rename="pascal"):
     key: str
     modify_index: int
     value: bytes | None = None
+    flags: int = 0
 
 
 class Consul:
@@ -139,11 +140,28 @@ class Consul:
         keys = [] if response.status == NOT_FOUND else decode_response(response, list[_Key])
         return [VersionedKey(key.key.removeprefix(prefix), key.value or b"", key.modify_index) for key in keys]
 
+    async def read_versioned(self, key: str) -> VersionedKey | None:
+        """Return ``key`` with its version, or None if it does not exist."""
+        found = await self._read_key(key)
+        return None if found is None else VersionedKey("", found.value or b"", found.modify_index)
+
     async def replace(self, key: str, value: bytes | None, version: int) -> bool:
-        """Set or delete ``key`` if it is at ``version``, and return whether it was."""
+        """Set or delete ``key`` if it is at ``version``, and return whether it was. The key keeps its flags."""
         path = f"/v1/kv/{quote(key.lstrip('/'))}?cas={version}"
+        if value is not None and version:
+            # A write without flags clears them. If they change after this reading, so does the version.
+            previous = await self._read_key(key)
+            if previous is None:
+                return False
+            path += f"&flags={previous.flags}"
         response = await self._servers.request(b"DELETE" if value is None else b"PUT", path, self._headers, value)
         return decode_response(response, bool)
+
+    async def _read_key(self, key: str) -> _Key | None:
+        path = f"/v1/kv/{quote(key.lstrip('/'))}?consistent=true"
+        response = await self._servers.request(b"GET", path, self._headers, allowed_statuses=(NOT_FOUND,))
+        keys = [] if response.status == NOT_FOUND else decode_response(response, list[_Key])
+        return keys[0] if keys else None
 
     async def close(self) -> None:
         """Close all connections."""

@@ -9,8 +9,9 @@ Source: https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
-from typing import Annotated, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from http import HTTPStatus
+from typing import Annotated, Final, TypeVar
 
 import msgspec
 
@@ -18,9 +19,21 @@ from relay.bridges.registries.base import Instance, Record, VersionedKey, record
 from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.registry import Registry
 from relay.errors import Unavailable
+from relay.util.http_fetch import FetchResponse
 from relay.wire._masked_repr import masked_repr
 
 T = TypeVar("T")
+
+STALE_TOKEN_ERRORS: Final = (
+    b"invalid auth token",
+    b"revision of auth store is old",
+    b"revision in header is old",
+    b"user name is empty",
+)
+"""The errors after which etcd's own client logs in again (``shouldRefreshToken`` in ``client/v3``).
+
+The token has expired, or users or roles have changed since it was issued. Early versions say "in header".
+"""
 
 
 class _Pair(msgspec.Struct):
@@ -123,6 +136,11 @@ class Etcd:
             for pair in response.kvs
         ]
 
+    async def read_versioned(self, key: str) -> VersionedKey | None:
+        """Return ``key`` with its version, or None if it does not exist."""
+        response = await self._call("kv/range", {"key": key.encode()}, _Range)
+        return next((VersionedKey("", pair.value, int(pair.mod_revision)) for pair in response.kvs), None)
+
     async def replace(self, key: str, value: bytes | None, version: int) -> bool:
         """Set or delete ``key`` if it is at ``version``, and return whether it was."""
         name = {"key": key.encode()}
@@ -142,6 +160,19 @@ class Etcd:
         return bool(response.result.ttl)
 
     async def _call(self, method: str, request: object, response_type: type[T]) -> T:
+        """Call etcd, and log in again once if it no longer accepts the token."""
+        try:
+            response = await self._send(method, request, STALE_TOKEN_ERRORS if self._section.username else ())
+            if response.status != HTTPStatus.OK:
+                # etcd checks the token before it changes anything, so any request can be repeated.
+                self._token = b""
+                response = await self._send(method, request, ())
+            return decode_response(response, response_type)
+        except Unavailable:
+            self._token = b""  # It may be unknown to the next server.
+            raise
+
+    async def _send(self, method: str, request: object, allowed_errors: Sequence[bytes]) -> FetchResponse:
         section = self._section
         if section.username and not self._token:
             login = {"name": section.username, "password": str(section.password)}
@@ -149,10 +180,4 @@ class Etcd:
             self._token = decode_response(response, _Token).token.encode()
 
         headers = {b"Authorization": self._token} if self._token else {}
-        try:
-            return decode_response(
-                await self._servers.request(b"POST", f"/v3/{method}", headers, request), response_type
-            )
-        except Unavailable:
-            self._token = b""  # it may have expired, or be unknown to the next server
-            raise
+        return await self._servers.request(b"POST", f"/v3/{method}", headers, request, allowed_errors=allowed_errors)

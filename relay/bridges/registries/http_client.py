@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
+from http import HTTPStatus
 from http.client import HTTPException
 from typing import Final, TypeVar
 
@@ -22,7 +23,7 @@ from relay.config.registry import Registry
 from relay.errors import ConfigError, Unavailable
 from relay.util.client_tls import TlsContext
 from relay.util.http_agent import HttpAgent
-from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
+from relay.util.http_fetch import TOO_LARGE, FetchFailed, FetchResponse, fetch
 from relay.util.reactor_interface import IReactor
 from relay.util.stdlib_tls import create_tls_context
 
@@ -36,6 +37,10 @@ IDLE_TIMEOUT_S: Final = 1.0
 
 This is shorter than a typical server's timeout, so the server will not close a connection just as it is reused.
 """
+
+
+class AnswerTooLarge(Unavailable):
+    """A registry's answer exceeds ``registry.answer_bytes_max``."""
 
 
 def load_tls_context(ca: str, setting: str, protocols: tuple[bytes, ...] = ()) -> TlsContext:
@@ -106,7 +111,7 @@ def blocking_sender(section: Registry) -> Send:
 
         problem = ""
         if len(content) > section.answer_bytes_max:
-            problem = f"the answer has more than {section.answer_bytes_max} bytes"
+            problem = f"{TOO_LARGE} {section.answer_bytes_max} bytes"
         return FetchResponse(response.status, content, problem, Headers())
 
     return send
@@ -126,26 +131,38 @@ class RegistryServers:
         headers: dict[bytes, bytes],
         body: object = None,
         allowed_statuses: Sequence[int] = (),
+        allowed_errors: Sequence[bytes] = (),
     ) -> FetchResponse:
         """Send ``body``, as JSON unless it is bytes, and return the response.
 
-        Raises ``Unavailable`` unless the status is 200 or is listed in ``allowed_statuses``.
+        Raises ``Unavailable`` unless the status is 200 or is listed in ``allowed_statuses``, or the body contains one
+        of ``allowed_errors``.
         """
         url = self._urls[0]
         content = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
         try:
             response = await self._send(method, url + path, headers, content)
         except FetchFailed as error:
-            reason = _describe_error(error)
+            failure = Unavailable(f"{url}: {_describe_error(error)}")
         else:
-            if not response.problem and response.status in (200, *allowed_statuses):
+            is_allowed_error = response.status != HTTPStatus.OK and any(
+                text in response.body for text in allowed_errors
+            )
+            if not response.problem and (response.status in (HTTPStatus.OK, *allowed_statuses) or is_allowed_error):
                 return response
-            error_body = response.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
-            reason = response.problem or f"status {response.status}, {error_body!r}"
+            failure = _error_for(url, response)
 
         if self._urls[0] == url:
             self._urls.append(self._urls.pop(0))
-        raise Unavailable(f"{url}: {reason}")
+        raise failure
+
+
+def _error_for(url: str, response: FetchResponse) -> Unavailable:
+    if response.problem:
+        error_class = AnswerTooLarge if response.problem.startswith(TOO_LARGE) else Unavailable
+        return error_class(f"{url}: {response.problem}")
+    explanation = response.body[:ERROR_BODY_BYTES_MAX].decode("utf-8", "replace").strip()
+    return Unavailable(f"{url}: status {response.status}, {explanation!r}")
 
 
 def _describe_error(error: FetchFailed) -> str:

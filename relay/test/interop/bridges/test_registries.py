@@ -168,6 +168,16 @@ class RealRegistryTests(WithServers):
             for _ in range(2):
                 await self.answered(partial(user.register, "relay", SECOND))
             await self.wait_for_instances(user, FIRST, SECOND)
+
+            # A new password ends the user's tokens, as their expiry does.
+            direct = self.catalog(username="root", password="right", servers=(self.server.address,))
+            await direct.read("key")
+            token = self.server.ask("POST", "/v3/auth/authenticate", {"name": "root", "password": "right"})["token"]
+            self.server.ask(
+                "POST", "/v3/auth/user/changepw", {"name": "root", "password": "right"}, {"Authorization": token}
+            )
+            self.assertTrue(await direct.replace("key", b"once", 0))
+
             wrong = self.catalog(username="root", password="wrong", servers=(self.server.address,))
             with self.assertRaisesRegex(Unavailable, "authentication failed"):
                 await wrong.instances("relay", "")

@@ -56,10 +56,10 @@ class Server(ServerProcess):
         except OSError:
             return False  # It is not listening yet.
 
-    def ask(self, method: str, path: str, body: Any = None) -> Any:
+    def ask(self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None) -> Any:
         """Send an HTTP request and return the decoded JSON. Raise ``OSError`` on failure."""
         data = body if body is None or isinstance(body, bytes) else json.dumps(body).encode()
-        request = urllib.request.Request(self.address + path, data, method=method)
+        request = urllib.request.Request(self.address + path, data, headers or {}, method=method)
         with urllib.request.urlopen(request, timeout=30) as response:
             return json.loads(response.read() or "null")
 
