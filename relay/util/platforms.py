@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import array
 import asyncio
+import contextlib
 import errno
 import io
 import os
@@ -191,6 +192,18 @@ def open_without_following(path: Path, flags: int) -> int:
 def set_mode(descriptor: int, mode: int) -> None:
     """Set a file's permissions. On Windows this does nothing, because files inherit those of their directory."""
     if IS_POSIX:
+        os.fchmod(descriptor, mode)
+
+
+def copy_permissions(original: os.stat_result, descriptor: int) -> None:
+    """Give a file the mode of ``original``, and its group and owner if that is permitted. Does nothing on Windows."""
+    if not IS_POSIX:
+        return
+    for owner, group in ((-1, original.st_gid), (original.st_uid, -1)):
+        with contextlib.suppress(OSError):  # Only root may give a file away, and only a member may choose its group.
+            os.fchown(descriptor, owner, group)
+    mode = original.st_mode & 0o777
+    if os.fstat(descriptor).st_mode & 0o777 != mode:  # Some file systems have one fixed mode, and refuse the call.
         os.fchmod(descriptor, mode)
 
 

@@ -14,8 +14,8 @@ write it. ``relay.node.config_sources`` mirrors entries from outside.
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from functools import cached_property, partial
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 from xml.etree import ElementTree
@@ -24,18 +24,26 @@ import msgspec
 import yaml
 from msgspec import Meta
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import Compare, Delete, Event, Put, Result, Step, Txn
+from relay.cluster.kv.commands import Compare, Delete, Event, Pair, Put, Result, Step, Txn
 from relay.config.config_sources import ConfigSource
-from relay.config.loader.parsers import describe_yaml_error, parse_json, parse_yaml
+from relay.config.loader.parser_limits import TooComplex, check_xml
+from relay.config.loader.parsers import describe_yaml_error, parse_json, parse_toml, parse_yaml
+from relay.config.loader.yaml_versions import ambiguity_notes, find_ambiguities
+from relay.config.registry import Registry
 from relay.core.authorization import consult_authorizer, require
 from relay.core.sessions.session import Session
+from relay.node.config_sources.capacity import Capacity
 from relay.node.config_sources.documents import Format as Format
-from relay.node.config_sources.records import MirroredEntries, record_key
+from relay.node.config_sources.records import MirroredEntries, decode_content, record_key
 from relay.node.workers.forwarded_caller import ForwardedCaller
+from relay.util.log_throttle import LogThrottle
 from relay.wire.names import check_name
+
+log = Logger(namespace="relay.config_sources")
 
 PREFIX: Final = "$config"
 KEYS: Final = "relay.config."
@@ -44,6 +52,9 @@ TEXT_LETTERS_MAX: Final = 65_536
 
 The text plus its parsed value must also fit within ``cluster.keys.value_bytes_max``.
 """
+WARNING_PERIOD_S: Final = 60.0
+WARNED_ENTRIES_MAX: Final = 10
+"""How many entries with ambiguous YAML are logged in a period. Clients choose the names, so this must be limited."""
 _PARSE_ERRORS: Final = (
     ValueError,
     TypeError,
@@ -82,28 +93,21 @@ def encode_entry(text: str, text_format: Format, *, quotes_text: bool = True) ->
     try:
         value = _PARSERS[text_format](text)
         return msgspec.json.encode(StoredConfig(text_format, text, value))
+    except TooComplex as error:
+        raise errors.BadBody(f"text: {error}") from None
     except _PARSE_ERRORS as error:
         problem = " ".join(str(error).split()).lstrip(": ")
         if not quotes_text and isinstance(error, yaml.MarkedYAMLError):
             line = "" if error.problem_mark is None else f" (line {error.problem_mark.line + 1})"
             problem = describe_yaml_error(error, text) + line
+        elif text_format == "yaml" and isinstance(error, TypeError):  # A key such as ``on`` has no form in JSON.
+            problem += next((f"; {found}" for found in find_ambiguities(text) if found.is_key), "")
         raise errors.BadBody(f"text: not {text_format}: {problem}") from None
 
 
-def _parse_yaml_without_aliases(text: str) -> object:
-    if any(isinstance(event, yaml.AliasEvent) for event in yaml.parse(text, yaml.SafeLoader)):
-        raise ValueError("aliases are not allowed, because they can expand to any size")
-    return parse_yaml(text)
-
-
-class _NoDoctypeBuilder(ElementTree.TreeBuilder):
-    def doctype(self, name: str, pubid: str | None, system: str | None) -> None:
-        """Reject DOCTYPE declarations, because they can define entities."""
-        raise ValueError("a DOCTYPE is not allowed")
-
-
 def _parse_xml(text: str) -> object:
-    root = ElementTree.fromstring(text, ElementTree.XMLParser(target=_NoDoctypeBuilder()))
+    check_xml(text)
+    root = ElementTree.fromstring(text)
     return {root.tag: _convert_element(root)}
 
 
@@ -130,8 +134,8 @@ def _convert_element(element: ElementTree.Element) -> object:
 
 _PARSERS: Final[dict[str, Callable[[str], object]]] = {
     "json": parse_json,
-    "yaml": _parse_yaml_without_aliases,
-    "toml": tomllib.loads,
+    "yaml": partial(parse_yaml, allows_aliases=False),
+    "toml": parse_toml,
     "xml": _parse_xml,
     "text": str,
 }
@@ -145,13 +149,19 @@ class AppConfig:
         in_thread: Runs a function in a thread. It is used for parsing, because a long YAML text could otherwise block
             the reactor for longer than the Raft election timeout.
         sources: The sources that this node has configured.
+        registry: The settings of the registry that holds some of those.
     """
 
     def __init__(
-        self, keys: KeyValueClient, in_thread: Callable[..., Awaitable[bytes]], sources: Sequence[ConfigSource] = ()
+        self,
+        keys: KeyValueClient,
+        in_thread: Callable[..., Awaitable[Any]],
+        sources: Sequence[ConfigSource] = (),
+        registry: Registry | None = None,
     ) -> None:
         self._keys = keys
         self._mirrored = MirroredEntries(sources)
+        self._registry = registry
         self._in_thread = in_thread
         self._waiters: dict[str, set[Deferred[None]]] = {}
         self._is_listening = False
@@ -174,10 +184,29 @@ class AppConfig:
         realm = ctx.session.realm.name
         self._mirrored.check_name(self._keys.state, realm, name)
         entry = await self._in_thread(encode_entry, text, format)
+        notes = await self._in_thread(ambiguity_notes, text) if format == "yaml" else []
+        self._check_capacity(realm, name, text)
         result = await self._change(realm, name, (Put(key, entry),), compare)
         if not result.succeeded:
             raise errors.Conflict(f"{name} is not at revision {revision}: get it again")
+        if notes and self._warning_throttle.allows(key):
+            for note in notes:
+                log.warn("the document {name!r} of the realm {realm!r}: {note}", name=name, realm=realm, note=note)
         return {"revision": result.revision}
+
+    @cached_property
+    def _warning_throttle(self) -> LogThrottle:
+        return LogThrottle(self._keys.clock, WARNING_PERIOD_S, WARNED_ENTRIES_MAX)
+
+    def _check_capacity(self, realm: str, name: str, text: str) -> None:
+        """Raise ``Full`` if the entry would be written to a source that has no room for it."""
+        source = self._mirrored.writable_source_of(realm, name)
+        if source is None:
+            return
+        base = entry_key(realm, f"{source.prefix}.")
+        entries = self._keys.state.keys.with_prefix(base)
+        sizes = {pair.key.removeprefix(base): _text_bytes(pair) for pair in entries}
+        Capacity(source, self._registry).check_write(sizes, name.removeprefix(f"{source.prefix}."), len(text.encode()))
 
     @app.pull
     async def delete(self, ctx: app.Context, request: ConfigName) -> dict[str, bool]:
@@ -260,7 +289,16 @@ class AppConfig:
             entry = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)
         except msgspec.MsgspecError:
             raise errors.Conflict(f"the key {key} was not written by {PREFIX}.put") from None
+        except RecursionError:  # Earlier versions stored such documents.
+            raise errors.Conflict(f"{name} is nested too deeply to be read; replace or delete it") from None
         return {"name": name, "revision": self._revision(key), **msgspec.structs.asdict(entry)}
+
+
+def _text_bytes(entry: Pair) -> int:
+    try:
+        return len(decode_content(entry).text.encode())
+    except msgspec.MsgspecError:
+        return 0  # It gets no document, and the mirror reports it.
 
 
 def _wake(waiters: set[Deferred[None]]) -> None:

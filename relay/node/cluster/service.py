@@ -282,7 +282,8 @@ class ClusterNodeService(NodeService):
         self._key_groups.start()
 
         in_thread = partial(PARSING.run, self._reactor)
-        self._core.application.add(AppConfig(self._coordination.keys, in_thread, self._config.config_sources), own=True)
+        documents = AppConfig(self._coordination.keys, in_thread, self._config.config_sources, self._config.registry)
+        self._core.application.add(documents, own=True)
         self._backups = BackupProcedures(
             self._config,
             self._coordination.keys,

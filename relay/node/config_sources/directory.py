@@ -15,7 +15,14 @@ from typing import Any, Final, TypeVar
 
 from twisted.internet import defer
 
-from relay.node.config_sources.documents import DOCUMENTS_MAX, FORMATS, Document, DocumentError, SourceError
+from relay.node.config_sources.documents import (
+    DOCUMENTS_MAX,
+    FORMATS,
+    Document,
+    DocumentError,
+    SourceError,
+    SourceTooLarge,
+)
 from relay.util.atomic_write import atomic_write, sync_directory
 from relay.util.own_files import OwnFiles
 from relay.util.reactor_interface import IReactor
@@ -24,7 +31,8 @@ from relay.util.threads import BULK_FILES
 T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 262_144
-BYTES_MAX: Final = 4_194_304
+BYTES_MAX: Final = 5_242_880
+"""The most that is read. Clients may write less; see ``relay.node.config_sources.capacity``."""
 FILES_MAX: Final = 10_000
 """How many files and directories are looked at, including those that are not documents."""
 TIMEOUT_S: Final = 10.0
@@ -44,6 +52,10 @@ class DirectorySource:
     async def read(self) -> list[Document]:
         """Return all documents."""
         return await self._in_thread(lambda root: [self._hide_own_file(root, each) for each in _read_all(root)])
+
+    async def read_one(self, path: str) -> Document | None:
+        """Return one document, or None if it does not exist."""
+        return await self._in_thread(lambda root: _read_document(root, path) if os.path.lexists(root / path) else None)
 
     async def is_missing(self, path: str) -> bool:
         """Return whether the file is gone, although the directory is there."""
@@ -103,7 +115,7 @@ def _read_all(root: Path) -> list[Document]:
         documents.append(_read_document(root, path))
         size += len(documents[-1].data)
         if len(documents) > DOCUMENTS_MAX or size > BYTES_MAX:
-            raise SourceError(f"it has more than {DOCUMENTS_MAX} documents or {BYTES_MAX} bytes; split it")
+            raise SourceTooLarge(f"it has more than {DOCUMENTS_MAX} documents or {BYTES_MAX} bytes; split it")
     return documents
 
 
@@ -118,7 +130,7 @@ def _document_paths(root: Path) -> Iterator[str]:
         for name in os.listdir(directory):
             count += 1
             if count > FILES_MAX:
-                raise SourceError(f"it has more than {FILES_MAX} files; give the documents a directory of their own")
+                raise SourceTooLarge(f"it has more than {FILES_MAX} files; give the documents a directory of their own")
             child = directory / name
             if name.startswith("."):
                 continue
@@ -160,7 +172,7 @@ def _replace(root: Path, path: str, data: bytes | None, previous: Document | Non
             location.unlink()
             sync_directory(location.parent)
         else:
-            atomic_write(target, data, mode=0o666 if previous is None else stat.S_IMODE(target.stat().st_mode))
+            atomic_write(target, data, keeps_permissions=True)
     except OSError as error:
         raise DocumentError(f"it cannot be written: {error.strerror}") from None
     return True

@@ -10,7 +10,8 @@ import attrs
 
 Format = Literal["json", "yaml", "toml", "xml", "text"]
 
-DOCUMENTS_MAX: Final = 1000
+DOCUMENTS_MAX: Final = 1250
+"""The most that are read. Clients may write fewer; see ``relay.node.config_sources.capacity``."""
 SUFFIXES: Final[dict[Format, str]] = {"json": ".json", "yaml": ".yaml", "toml": ".toml", "xml": ".xml", "text": ".txt"}
 FORMATS: Final[dict[str, Format]] = {suffix: name for name, suffix in SUFFIXES.items()}
 FORMATS[".yml"] = "yaml"
@@ -51,7 +52,10 @@ class Source(Protocol):
     """Holds documents. Each method raises ``SourceError`` if the source as a whole cannot be used."""
 
     async def read(self) -> list[Document]:
-        """Return all documents."""
+        """Return all documents. Raises ``SourceTooLarge`` if they exceed a limit."""
+
+    async def read_one(self, path: str) -> Document | None:
+        """Return one document, or None if it does not exist. This works even if the source is too large."""
 
     async def is_missing(self, path: str) -> bool:
         """Confirm that a document which ``read`` did not return is gone, and not merely hidden from relay."""
@@ -68,6 +72,10 @@ class Source(Protocol):
 
 class SourceError(Exception):
     """The source cannot be used. The message becomes a problem, so it must not contain secrets or clients' data."""
+
+
+class SourceTooLarge(SourceError):
+    """The source cannot be read as a whole, but single documents can still be read and deleted."""
 
 
 class DocumentError(Exception):

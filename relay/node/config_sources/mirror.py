@@ -10,13 +10,13 @@ write is conditional on what the round has read. A process that resumes after a 
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final
+from typing import Any, Final
 
 import attrs
 import msgspec
 from msgspec.structs import replace
+from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 
 from relay import errors
@@ -24,9 +24,11 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Compare, Delete, Pair, Put, Step, Txn
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.parsers import decode_text
+from relay.config.loader.yaml_versions import ambiguity_notes
 from relay.node.cluster.app_config import TEXT_LETTERS_MAX, encode_entry, entry_key
-from relay.node.config_sources.documents import Document, DocumentError, Format, Source, path_for
-from relay.node.config_sources.records import Record, decode_record, record_key
+from relay.node.config_sources.capacity import Capacity
+from relay.node.config_sources.documents import Document, DocumentError, Source, SourceError, SourceTooLarge, path_for
+from relay.node.config_sources.records import Content, Record, decode_content, decode_record, record_key
 from relay.wire.names import check_name
 
 log = Logger(namespace="relay.config_sources")
@@ -35,17 +37,6 @@ SENT_MAX: Final = 16
 _PAGE_KEYS: Final = 1000
 _PAGE_BYTES: Final = 1 << 30
 """The pages only refer to the store's values, so their size does not matter."""
-
-
-class _Content(msgspec.Struct, frozen=True):
-    """The part of a document or a stored entry that is compared."""
-
-    format: Format
-    text: str
-
-    @property
-    def digest(self) -> str:
-        return hashlib.sha256(f"{self.format}\0{self.text}".encode()).hexdigest()[:32]
 
 
 @attrs.frozen
@@ -71,19 +62,31 @@ class Mirror:
 
     Attributes:
         faults: The entries that keep their last good value, by name.
+        excess: The limit that keeps a writable source from being read, or "".
     """
 
     def __init__(
-        self, section: ConfigSource, source: Source, keys: KeyValueClient, in_thread: Callable[..., Awaitable[bytes]]
+        self,
+        section: ConfigSource,
+        source: Source,
+        capacity: Capacity,
+        keys: KeyValueClient,
+        in_thread: Callable[..., Awaitable[Any]],
     ) -> None:
         self._section = section
         self._source = source
+        self._capacity = capacity
         self._keys = keys
         self._in_thread = in_thread
         self._previous_documents: dict[str, tuple[Document, ...]] | None = None
         self._finished: dict[str, _Item] = {}
         """The items for which nothing can be done until they change."""
+        self._sizes: dict[str, int] = {}
+        """The size of each document, including this round's writes."""
+        self._checked_digests: dict[str, str] = {}
+        """The version of each YAML document that was last checked for ambiguous values."""
         self.faults: dict[str, Fault] = {}
+        self.excess = ""
 
     async def run_round(self) -> bool:
         """Copy the changes, and return whether some documents were still changing.
@@ -95,8 +98,21 @@ class Mirror:
         entries = dict(self._pairs_under(entry_key(realm, self._full_name(""))))
         records = dict(self._pairs_under(record_key(realm, self._full_name(""))))
 
+        try:
+            all_documents = await self._source.read()
+        except SourceTooLarge as error:
+            if not self._section.writable:
+                raise
+            self.excess = str(error)
+            self._previous_documents = None
+            await self._write_deletions(entries, records)
+            return False
+        if self.excess:
+            self.excess = ""
+            self._finished.clear()  # Some were finished without regard to their documents.
+
         documents: dict[str, tuple[Document, ...]] = {}
-        for document in sorted(await self._source.read(), key=lambda document: document.path):
+        for document in sorted(all_documents, key=lambda document: document.path):
             documents[document.name] = (*documents.get(document.name, ()), document)
         previous_documents, self._previous_documents = self._previous_documents, documents
         if previous_documents is None:
@@ -105,12 +121,32 @@ class Mirror:
         names = {*documents, *entries, *records}
         self._finished = {name: item for name, item in self._finished.items() if name in names}
         self.faults = {name: fault for name, fault in self.faults.items() if name in names}
+        self._checked_digests = {name: digest for name, digest in self._checked_digests.items() if name in names}
+        self._sizes = {name: sum(len(document.data) for document in group) for name, group in documents.items()}
         for name in sorted(names):
             item = _Item(name, documents.get(name, ()), entries.get(name), records.get(name))
             # An editor may truncate or remove a file before it writes it, so a version counts once it is read twice.
             if item.documents == previous_documents.get(name, ()) and item != self._finished.get(name):
-                await self._mirror_or_report(item)
+                await self._run_or_report(self._mirror, item)
         return documents != previous_documents
+
+    async def _write_deletions(self, entries: dict[str, Pair], records: dict[str, Pair]) -> None:
+        """Delete the documents whose entries have been deleted, which can bring the source back within its limits."""
+        for name in sorted(records.keys() - entries.keys()):
+            item = _Item(name, (), None, records[name])
+            if item != self._finished.get(name):
+                await self._run_or_report(self._write_deletion, item)
+
+    async def _write_deletion(self, item: _Item) -> None:
+        record = decode_record(item.record)
+        document = await self._source.read_one(record.path) if record.path else None
+        if document is None:
+            return
+        item = attrs.evolve(item, documents=(document,))
+        content = self._content_of_document(item)
+        # If the document has changed too, it wins, as in any other round.
+        if content is not None and content.digest in (record.digest, *record.sent):
+            await self._write_back(item, record, None)
 
     def _pairs_under(self, prefix: str) -> Iterator[tuple[str, Pair]]:
         start = ""
@@ -120,15 +156,22 @@ class Mirror:
             if not start:
                 return
 
-    async def _mirror_or_report(self, item: _Item) -> None:
+    async def _run_or_report(self, step: Callable[[_Item], Awaitable[None]], item: _Item) -> None:
+        """Run ``step``, and keep a failure that concerns only this item from stopping the others."""
         self._finished.pop(item.name, None)
         try:
-            await self._mirror(item)
+            await step(item)
         except errors.BadBody as error:
             self._finished[item.name] = item
             self._report(item, str(error))
         except (DocumentError, errors.Full, errors.LimitExceeded) as error:
             self._report(item, str(error))
+        except (SourceError, errors.RelayError, CancelledError):
+            raise
+        except Exception:  # noqa: BLE001 - it is logged, and a bug in one item must not stop the others
+            log.failure("mirroring {name!r} failed", name=self._full_name(item.name))
+            self._finished[item.name] = item
+            self._report(item, "mirroring it has failed unexpectedly; change or delete it to try again")
         else:
             self.faults.pop(item.name, None)
 
@@ -143,10 +186,12 @@ class Mirror:
         """Take the one step that brings a document and its entry closer. The next round takes any further step."""
         record = replace(decode_record(item.record), prefix=self._section.prefix, is_writable=self._section.writable)
         document = self._content_of_document(item)
-        entry = None if item.entry is None else msgspec.json.decode(item.entry.value, type=_Content)
+        entry = None if item.entry is None else decode_content(item.entry)
         document_digest = "" if document is None else document.digest
         entry_digest = "" if entry is None else entry.digest
 
+        if document is not None and document.format == "yaml":
+            await self._warn_about_ambiguities(item, document)
         if document_digest == entry_digest:
             await self._finish(item, _agreed(record, item, entry_digest))
             return
@@ -161,11 +206,12 @@ class Mirror:
             else:
                 await self._finish(item, record)
         elif document is not None:
+            self._reject_emptied_file(document, entry)
             await self._import(item, record, document, has_entry_changed)
         else:
             await self._follow_deletion(item, record, has_entry_changed)
 
-    def _content_of_document(self, item: _Item) -> _Content | None:
+    def _content_of_document(self, item: _Item) -> Content | None:
         """Return the content of the item's document, or None if it has none. Raises ``BadBody``."""
         if not item.documents:
             return None
@@ -181,9 +227,27 @@ class Mirror:
             raise errors.BadBody(str(error)) from None
         if len(text) > TEXT_LETTERS_MAX:
             raise errors.BadBody(f"it has more than {TEXT_LETTERS_MAX} characters; split it")
-        return _Content(document.format, text)
+        return Content(document.format, text)
 
-    async def _import(self, item: _Item, record: Record, document: _Content, has_entry_changed: bool) -> None:
+    async def _warn_about_ambiguities(self, item: _Item, document: Content) -> None:
+        if self._checked_digests.get(item.name) == document.digest:
+            return
+        self._checked_digests[item.name] = document.digest
+        for note in await self._in_thread(ambiguity_notes, document.text):
+            log.warn(
+                "{path!r} of {prefix}: {note}", path=item.documents[0].path, prefix=self._section.prefix, note=note
+            )
+
+    def _reject_emptied_file(self, document: Content, entry: Content | None) -> None:
+        """Raise ``BadBody`` for a file that has become empty, as ``generate > prices.yaml`` leaves it for a while.
+
+        An empty JSON or XML document is malformed anyway, and an empty text is an ordinary value.
+        """
+        is_emptied = not document.text.strip() and entry is not None and bool(entry.text.strip())
+        if is_emptied and self._section.directory and document.format in ("yaml", "toml"):
+            raise errors.BadBody("it has become empty; if that is intended, write a comment in it, or delete it")
+
+    async def _import(self, item: _Item, record: Record, document: Content, has_entry_changed: bool) -> None:
         value = await self._in_thread(encode_entry, document.text, document.format, quotes_text=False)
         record = replace(record, is_created=record.is_created or item.entry is None)
         is_stored = await self._store(item, _agreed(record, item, document.digest), Put(self._entry_key(item), value))
@@ -202,7 +266,7 @@ class Mirror:
         else:
             await self._finish(item, None)
 
-    async def _write_back(self, item: _Item, record: Record, entry: _Content | None) -> None:
+    async def _write_back(self, item: _Item, record: Record, entry: Content | None) -> None:
         previous = item.documents[0] if item.documents else None
         path = ""
         if entry is not None:
@@ -210,6 +274,10 @@ class Mirror:
         # A new format needs a new suffix. The old document goes first, because two would conflict.
         must_delete = previous is not None and previous.path != path
         digest = "" if entry is None or must_delete else entry.digest
+        if entry is not None:
+            size = len(entry.text.encode())
+            self._capacity.check_write(self._sizes, item.name, size)
+            self._sizes[item.name] = max(size, self._sizes.get(item.name, 0))  # The write may fail.
         if digest not in record.sent:
             record = replace(record, sent=(*record.sent[1 - SENT_MAX :], digest))
         if not await self._store(item, record):

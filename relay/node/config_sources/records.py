@@ -7,6 +7,7 @@ and exported together with the entries. They hold digests instead of revisions, 
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote
@@ -18,7 +19,7 @@ from relay.cluster.kv.elections import leader_of
 from relay.cluster.kv.state import KeyValueState
 from relay.config.config_sources import ConfigSource
 from relay.errors import BadName, Denied
-from relay.node.config_sources.documents import PORTABLE_NAMES, is_portable
+from relay.node.config_sources.documents import PORTABLE_NAMES, Format, is_portable
 
 _RECORDS: Final = "relay.config.!mirrored/"
 _DIRECTORIES: Final = "relay.config.!directory/"
@@ -47,6 +48,28 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
 def decode_record(pair: Pair | None) -> Record:
     """Return the record in ``pair``, or an empty one."""
     return Record() if pair is None else msgspec.json.decode(pair.value, type=Record)
+
+
+class Content(msgspec.Struct, frozen=True):
+    """The part of a document or a stored entry that is compared."""
+
+    format: Format
+    text: str
+
+    @property
+    def digest(self) -> str:
+        """The short hash by which a record identifies this version."""
+        return hashlib.sha256(f"{self.format}\0{self.text}".encode()).hexdigest()[:32]
+
+
+def decode_content(entry: Pair) -> Content:
+    """Return the format and text of a stored entry.
+
+    The parsed value, which is the last field, is cut off, because one that an earlier version stored may be nested too
+    deeply to decode. Its name cannot occur in the text, where quotes are escaped.
+    """
+    head, _, _ = entry.value.partition(b',"value":')
+    return msgspec.json.decode(head + b"}", type=Content)
 
 
 def record_key(realm: str, name: str) -> str:
@@ -103,6 +126,11 @@ class MirroredEntries:
             return
         if not decode_record(state.keys.get(record_key(realm, name))).path:
             raise BadName(f"{name!r}: {PORTABLE_NAMES}")
+
+    def writable_source_of(self, realm: str, name: str) -> ConfigSource | None:
+        """Return the source of this node to which the entry is written, if there is one."""
+        source = self._source_of(realm, name)
+        return source if source is not None and source.writable else None
 
     def _source_of(self, realm: str, name: str) -> ConfigSource | None:
         return next((source for source in self._sources if source.covers(realm, name)), None)

@@ -6,8 +6,9 @@ import contextlib
 from collections.abc import Iterator
 
 from relay.bridges.registries.base import DocumentCatalog
+from relay.bridges.registries.http_client import AnswerTooLarge
 from relay.errors import Unavailable
-from relay.node.config_sources.documents import DOCUMENTS_MAX, Document, DocumentError, SourceError
+from relay.node.config_sources.documents import DOCUMENTS_MAX, Document, DocumentError, SourceError, SourceTooLarge
 from relay.util.redaction import redact
 
 
@@ -22,11 +23,19 @@ class RegistrySource:
         """Return all documents."""
         try:
             keys = await self._catalog.read_prefix(self._prefix)
+        except AnswerTooLarge:
+            raise SourceTooLarge("its documents exceed registry.answer_bytes_max; raise that, or split it") from None
         except Unavailable as error:
             raise SourceError(f"the registry cannot be read: {redact(str(error))}") from None
         if len(keys) > DOCUMENTS_MAX:
-            raise SourceError(f"it has more than {DOCUMENTS_MAX} documents; split it")
+            raise SourceTooLarge(f"it has more than {DOCUMENTS_MAX} documents; split it")
         return [Document(key.suffix, key.value, key.version) for key in keys if _is_document(key.suffix)]
+
+    async def read_one(self, path: str) -> Document | None:
+        """Return one document, or None if it does not exist."""
+        with _for_one_document("read"):
+            key = await self._catalog.read_versioned(self._prefix + path)
+        return None if key is None else Document(path, key.value, key.version)
 
     async def is_missing(self, path: str) -> bool:
         """Ask for the key itself. Consul leaves a key that the token may not read out of a list, but refuses this."""

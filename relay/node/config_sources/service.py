@@ -17,8 +17,9 @@ from relay.errors import ConfigError, RelayError
 from relay.hosting.host import CLEANUP_S_MAX
 from relay.interfaces.problems import Problem
 from relay.node.checks.config_sources import code_overlaps
+from relay.node.config_sources.capacity import Capacity
 from relay.node.config_sources.directory import MARKER, DirectorySource
-from relay.node.config_sources.documents import Source, SourceError
+from relay.node.config_sources.documents import Source, SourceError, SourceTooLarge
 from relay.node.config_sources.mirror import Mirror, log
 from relay.node.config_sources.records import directory_key, election_name
 from relay.node.core import CoreService
@@ -94,8 +95,9 @@ class _SourceTask:
     @property
     def problem(self) -> str:
         """What is wrong, or "". Anybody can read this, so it does not quote a document."""
-        if self._outage:
-            return f"{self._label}: {self._outage}; its entries keep their values"
+        outage = self._outage or ("" if self._mirror is None else self._mirror.excess)
+        if outage:
+            return f"{self._label}: {outage}; its entries keep their values"
         if self._mirror is None or not self._mirror.faults:
             return ""
         faults = self._mirror.faults.values()
@@ -132,7 +134,7 @@ class _SourceTask:
 
     async def _campaign_once(self) -> None:
         try:
-            await self._source.read()
+            await self._check_source()
             await self._check_directory(may_claim=False)
             self._outage = ""
             async with self._elections.lead(election_name(self._section.realm, self._section.prefix)):
@@ -152,11 +154,20 @@ class _SourceTask:
             if self._log_throttle.check("bug") is not None:
                 log.failure("mirroring {source} failed", source=self._label)
 
+    async def _check_source(self) -> None:
+        """Raise ``SourceError`` unless this process can use the source."""
+        try:
+            await self._source.read()
+        except SourceTooLarge:
+            if not self._section.writable:  # A writable one needs a mirror, which carries out the clients' deletions.
+                raise
+
     async def _mirror_while_leading(self) -> None:
         keys = self._node.key_store()
         assert keys is not None, "the election is held in this store"
         in_thread = partial(PARSING.run, self._reactor)
-        self._mirror = Mirror(self._section, self._source, keys, in_thread)
+        capacity = Capacity(self._section, self._node.config.registry)
+        self._mirror = Mirror(self._section, self._source, capacity, keys, in_thread)
         log.info("this node now mirrors {source}", source=self._label)
         try:
             while self._running is not None:

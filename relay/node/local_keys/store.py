@@ -39,7 +39,7 @@ class LocalKeyValueStore:
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
         in_thread = partial(PARSING.run, node.reactor)
-        core.provide(AppConfig(client, in_thread, node.config.config_sources))
+        core.provide(AppConfig(client, in_thread, node.config.config_sources, node.config.registry))
         self.client = client
 
     def close(self) -> Deferred[None]:

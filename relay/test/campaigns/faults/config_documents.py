@@ -7,7 +7,7 @@ import contextlib
 from functools import partial
 from typing import Any, Final
 
-from relay.errors import NotFound
+from relay.errors import BadBody, NotFound
 from relay.test.campaigns.faults.clients import patiently
 from relay.test.campaigns.faults.workload import SITES, Workload
 from relay.util.atomic_write import atomic_write
@@ -38,6 +38,7 @@ class ConfigDocuments(Workload):
         self._edit_file(f"removed-{site}", None)
         changes = {"new": f"during {self._tag}", "replaced": f"during {self._tag}", "deleted": None}
         await asyncio.gather(*(self._edit_entry(site, f"{kind}-{site}", text) for kind, text in changes.items()))
+        await self._put_deep_document(site)
 
     async def end(self) -> list[str]:
         return self._problems + await self.converge(self._compare)
@@ -59,6 +60,13 @@ class ConfigDocuments(Workload):
             await patiently(partial(config.put, f"{PREFIX}.{name}", text, format="text"))
         self._expected[name] = text
         self.counts["entries"] += 1
+
+    async def _put_deep_document(self, site: int) -> None:
+        """Try to store a document that is nested too deeply. No node may accept it."""
+        name = f"deep-{site}"
+        self._expected[name] = None
+        with contextlib.suppress(BadBody):
+            await patiently(partial(self._clients[site].config.put, f"{PREFIX}.{name}", "- " * 200, format="yaml"))
 
     async def _compare(self) -> list[str]:
         problems = []

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
-from relay.errors import Denied, NotFound
+from relay.errors import Denied, Full, NotFound
 from relay.node.config_sources.directory import MARKER
 from relay.test.support.polling import until, when_available
 from relay.test.support.servers.node_process import NodeProcess
@@ -52,13 +52,25 @@ class RegistryCase(SourceNodesCase):
             {"registry_prefix": "/shop", "prefix": "shop", "writable": True},
             {"registry_prefix": "/fixed/", "prefix": "fixed"},
         ]
-        registry = {"kind": server.kind, "servers": [server.address], "look_s": 0.1, "timeout_s": 1}
+        registry = {
+            "kind": server.kind,
+            "servers": [server.address],
+            "look_s": 0.1,
+            "timeout_s": 1,
+            "answer_bytes_max": 20_000,
+        }
         self.node = NodeProcess({"config_sources": sources, "registry": registry, **settings})
         self.start(server, self.node)
 
         async def story():
             async with await connect(self.node.tcp) as self.client:
-                for step in (self.keys_are_mirrored, self.changes_go_back, self.outage_loses_nothing, *steps):
+                for step in (
+                    self.keys_are_mirrored,
+                    self.changes_go_back,
+                    self.outage_loses_nothing,
+                    self.deletion_ends_an_excess,
+                    *steps,
+                ):
                     await step()
 
         asyncio.run(story())
@@ -104,6 +116,17 @@ class RegistryCase(SourceNodesCase):
         await until(lambda: self.keys() == {"eu/prices.toml": b"tea = 5"})
         await self.wait_for_problem(self.node, is_present=False)
 
+    async def deletion_ends_an_excess(self):
+        await self.client.config.put("shop.long", "x" * 10_000, format="text")
+        with self.assertRaises(Full):
+            await self.client.config.put("shop.more", "x" * 10_000, format="text")
+        await until(lambda: "long.txt" in self.keys())
+
+        self.put("shop/other.txt", b"x" * 10_000)
+        await self.wait_for_problem(self.node)
+        await self.client.config.delete("shop.long")
+        await self.wait_for(self.client, "shop.other", "x" * 10_000)
+
 
 def encoded(key):
     return base64.b64encode(key.encode()).decode()
@@ -137,7 +160,14 @@ class ConsulWithAcls(ConsulServer):
 
 class ConsulTests(RegistryCase):
     def test_prefixes_are_mirrored(self):
-        self.run_story(ConsulWithAcls(), self.hidden_key_is_not_deleted)
+        self.run_story(ConsulWithAcls(), self.flags_are_kept, self.hidden_key_is_not_deleted)
+
+    async def flags_are_kept(self):
+        self.server.ask("PUT", "/v1/kv/shop/flagged.json?flags=42", b"1")
+        await self.wait_for(self.client, "shop.flagged", 1)
+        await self.client.config.put("shop.flagged", 2)
+        await until(lambda: self.keys()["flagged.json"] == b"2")
+        self.assertEqual(self.server.ask("GET", "/v1/kv/shop/flagged.json")[0]["Flags"], 42)
 
     async def hidden_key_is_not_deleted(self):
         policy = {"Name": "hide", "Rules": 'key "fixed/motto" { policy = "deny" }'}

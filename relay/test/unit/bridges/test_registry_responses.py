@@ -1,4 +1,4 @@
-"""Tests for how relay addresses Kubernetes and Consul, and how it interprets their responses."""
+"""Tests for how relay addresses Kubernetes, etcd and Consul, and how it interprets their responses."""
 
 from __future__ import annotations
 
@@ -12,10 +12,16 @@ from twisted.web.http_headers import Headers
 
 from relay.bridges.registries.base import Instance, servers_of
 from relay.bridges.registries.consul import Consul
+from relay.bridges.registries.etcd import Etcd
 from relay.bridges.registries.http_client import RegistryServers
 from relay.bridges.registries.kubernetes import Kubernetes
+from relay.config.config_sources import ConfigSource
 from relay.config.registry import Registry
-from relay.util.http_fetch import FetchResponse
+from relay.errors import Full, Unavailable
+from relay.node.config_sources.capacity import Capacity
+from relay.node.config_sources.documents import SourceTooLarge
+from relay.node.config_sources.registry import RegistrySource
+from relay.util.http_fetch import TOO_LARGE, FetchResponse
 
 TERMINATING = {"ready": False, "serving": True, "terminating": True}
 
@@ -74,3 +80,58 @@ class ConsulTests(SynchronousTestCase):
                 self.successResultOf(Deferred.fromCoroutine(catalog.instances("billing", "")))
                 self.assertEqual(len(events), warnings)
         self.assertRegex(formatEvent(events[0]), "billing.*service:read.*node:read")
+
+
+class ScriptedServers(RegistryServers):
+    """Two servers that give the ``answers`` in order. ``urls`` lists what they were asked."""
+
+    def __init__(self, *answers):
+        super().__init__(["first", "second"], self._answer)
+        self._answers = list(answers)
+        self.urls = []
+
+    async def _answer(self, method, url, headers, body):
+        self.urls.append(url)
+        status, content = self._answers.pop(0)
+        return FetchResponse(status, json.dumps(content).encode(), "", Headers())
+
+
+class EtcdTokenTests(SynchronousTestCase):
+    LOGIN = (200, {"token": "t"})
+    EXPIRED = (401, {"error": "etcdserver: invalid auth token", "code": 16})
+
+    def read(self, servers):
+        catalog = Etcd(Registry(kind="etcd", username="root", password="pw"), servers, None)
+        return Deferred.fromCoroutine(catalog.read("key"))
+
+    def test_expired_token_is_renewed_at_the_same_server(self):
+        servers = ScriptedServers(self.LOGIN, self.EXPIRED, self.LOGIN, (200, {"header": {}}))
+        self.assertIsNone(self.successResultOf(self.read(servers)))
+        self.assertEqual(servers.urls, ["first/v3/auth/authenticate", "first/v3/kv/range"] * 2)
+
+    def test_token_is_renewed_only_once(self):
+        self.failureResultOf(self.read(ScriptedServers(*[self.LOGIN, self.EXPIRED] * 2)), Unavailable)
+
+    def test_other_errors_are_not_repeated(self):
+        servers = ScriptedServers(self.LOGIN, (503, {"error": "etcdserver: request timed out"}))
+        self.failureResultOf(self.read(servers), Unavailable)
+
+
+class RegistrySourceTests(SynchronousTestCase):
+    def test_consul_key_keeps_its_flags(self):
+        servers = ScriptedServers((200, [{"Key": "a", "ModifyIndex": 7, "Flags": 42}]), (200, True))
+        catalog = Consul(Registry(kind="consul"), servers, None)
+        self.assertTrue(self.successResultOf(Deferred.fromCoroutine(catalog.replace("a", b"1", 7))))
+        self.assertEqual(servers.urls[-1], "first/v1/kv/a?cas=7&flags=42")
+
+    def test_long_answer_is_not_an_outage(self):
+        async def send(*request):
+            return FetchResponse(200, b"", f"{TOO_LARGE} 10 bytes", Headers())
+
+        source = RegistrySource(Consul(Registry(kind="consul"), RegistryServers(["first"], send), None), "/shop")
+        self.failureResultOf(Deferred.fromCoroutine(source.read()), SourceTooLarge)
+
+    def test_capacity_allows_for_base64(self):
+        capacity = Capacity(ConfigSource(prefix="shop", registry_prefix="/shop"), Registry(kind="etcd"))
+        capacity.check_write({"a": 2_800_000}, "b", 60_000)
+        self.assertRaises(Full, capacity.check_write, {"a": 3_100_000}, "b", 60_000)

@@ -9,9 +9,9 @@ from twisted.logger import capturedLogs, formatEvent
 from relay.cluster.kv.commands import Put, Txn
 from relay.config import Config, Log
 from relay.config.loader.own_paths import private_paths
-from relay.errors import BadName, Denied, NotFound
+from relay.errors import BadBody, BadName, Conflict, Denied, Full, NotFound
 from relay.node.cluster.app_config import encode_entry
-from relay.node.config_sources import directory
+from relay.node.config_sources import capacity, directory, mirror
 from relay.node.config_sources.documents import SourceError
 from relay.test.support.fixtures.in_process import InProcessCase
 
@@ -264,6 +264,153 @@ class FailureTests(SourceCase):
         self.assertEqual(self.value("shop.prices"), {"tea": 2})
 
 
+class EmptiedFileTests(SourceCase):
+    def test_yaml_keeps_its_value(self):
+        self.write("prices.yaml", "\n")
+        self.assertIn("prices.yaml", self.wait_for_problem())
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_toml_keeps_its_value(self):
+        self.write("tax.toml", "rate = 19")
+        self.wait_for("shop.tax", {"rate": 19})
+        self.write("tax.toml", "")
+        self.assertIn("tax.toml", self.wait_for_problem())
+        self.assertEqual(self.value("shop.tax"), {"rate": 19})
+
+    def test_next_version_ends_the_problem(self):
+        self.write("prices.yaml", "")
+        self.wait_for_problem()
+        self.write("prices.yaml", "# sold out")
+        self.wait_for("shop.prices", None)
+        self.wait_until(lambda: not self.problems())
+
+    def test_text_may_become_empty(self):
+        for text in ("open", ""):
+            self.write("motto.txt", text)
+            self.wait_for("shop.motto", text)
+
+    def test_new_file_may_be_empty(self):
+        self.write("tax.toml", "")
+        self.wait_for("shop.tax", {})
+        self.assertEqual(self.problems(), [])
+
+
+class AmbiguityTests(SourceCase):
+    def test_document_keeps_its_value_and_is_logged_once(self):
+        with capturedLogs() as events:
+            self.write("hours.yaml", "day: Monday\ncloses: 17:30")
+            self.wait_for("shop.hours", {"day": "Monday", "closes": 1050})
+            self.pass_rounds()
+        (line,) = [line for line in map(formatEvent, events) if "hours.yaml" in line]
+        self.assertRegex(line, "line 2: .* put it in quotes")
+        self.assertEqual(self.problems(), [])
+
+    def test_repeated_put_is_logged_once(self):
+        with capturedLogs() as events:
+            for _ in range(2):
+                self.put("country", "code: NO", format="yaml")
+        (line,) = [line for line in map(formatEvent, events) if "'country'" in line]
+        self.assertRegex(line, "line 1: .* Boolean")
+
+
+class CapacityTests(SourceCase):
+    writable = True
+
+    def store_unchecked(self, name, entry):
+        """Store an entry as an earlier version, or a node without the source, would."""
+        self.wait(self.service.parts.key_store().execute(Txn((Put(f"relay.config.default/{name}", entry),))))
+
+    def store_nested(self, depth):
+        text = "[" * depth + "]" * depth
+        self.store_unchecked("shop.deep", f'{{"format":"json","text":"{text}","value":{text}}}'.encode())
+        return text
+
+    def test_document_too_many_is_refused(self):
+        self.patch(capacity, "WRITTEN_DOCUMENTS_MAX", 2)
+        self.put("shop.a", 1)
+        self.assertIn("only 2 documents", str(self.assertRaises(Full, self.put, "shop.b", 1)))
+
+    def test_byte_too_many_is_refused(self):
+        self.patch(capacity, "WRITTEN_BYTES_MAX", len("tea: 2") + 4)
+        self.put("shop.a", "éé", format="text")
+        self.assertRaises(Full, self.put, "shop.a", "éé!", format="text")
+
+    def test_document_of_a_full_source_can_shrink(self):
+        self.patch(capacity, "WRITTEN_BYTES_MAX", 1)
+        self.put("shop.prices", "a: 2", format="yaml")
+        self.wait_until(lambda: self.files() == {"prices.yaml": "a: 2"})
+
+    def test_full_source_does_not_limit_other_entries(self):
+        self.patch(capacity, "WRITTEN_DOCUMENTS_MAX", 1)
+        self.put("other", 1)
+        self.assertEqual(self.value("other"), 1)
+
+    def test_mirror_does_not_overfill_the_source(self):
+        self.patch(capacity, "WRITTEN_DOCUMENTS_MAX", 2)
+        for name in ("shop.a", "shop.b"):
+            self.store_unchecked(name, encode_entry("1", "json"))
+        self.assertIn("1 of its documents", self.wait_for_problem())
+        self.write("prices.yaml", "tea: 3")
+        self.wait_for("shop.prices", {"tea": 3})
+        self.assertEqual(sorted(self.files()), ["a.json", "prices.yaml"])
+
+    def exceed_the_limit(self):
+        self.put("shop.a", 1)
+        self.wait_until(lambda: "a.json" in self.files())
+        self.pass_rounds()
+        self.patch(directory, "DOCUMENTS_MAX", 1)
+        self.assertIn("split it", self.wait_for_problem())
+
+    def test_deleting_entries_brings_the_source_back(self):
+        self.exceed_the_limit()
+        self.write("prices.yaml", "tea: 3")
+        self.wait(self.client.config.delete("shop.a"))
+        self.wait_for("shop.prices", {"tea": 3})
+        self.assertEqual((sorted(self.files()), self.problems()), (["prices.yaml"], []))
+
+    def test_source_that_is_too_large_still_gets_a_mirror(self):
+        self.exceed_the_limit()
+        away = self.directory.rename(self.directory.with_name("away"))
+        self.wait_until(lambda: "No such file" in str(self.problems()))
+        away.rename(self.directory)
+        self.wait(self.client.config.delete("shop.a"))
+        self.wait_until(lambda: sorted(self.files()) == ["prices.yaml"])
+
+    def test_edited_file_of_a_source_that_is_too_large_is_not_deleted(self):
+        self.exceed_the_limit()
+        self.write("a.json", "2")
+        for name in ("shop.a", "shop.prices"):
+            self.wait(self.client.config.delete(name))
+        self.wait_for("shop.a", 2)
+        self.assertEqual(self.files(), {"a.json": "2"})
+
+    def test_deep_document_is_refused(self):
+        self.assertRaises(BadBody, self.put, "shop.deep", "[" * 980 + "]" * 980, format="json")
+
+    def test_stored_document_over_the_depth_limit_still_opens(self):
+        text = self.store_nested(300)
+        self.pass_rounds()
+        self.assertEqual(self.wait(self.client.config.get("shop.deep")).text, text)
+        self.assertEqual((self.files()["deep.json"], self.problems()), (text, []))
+
+    def test_stored_document_that_cannot_be_decoded_can_be_replaced(self):
+        self.store_nested(30_000)
+        self.assertIn("nested too deeply", str(self.assertRaises(Conflict, self.value, "shop.deep")))
+        self.wait_until(lambda: "deep.json" in self.files())
+        self.put("shop.deep", 1)
+        self.wait_until(lambda: self.files()["deep.json"] == "1")
+
+    def test_unexpected_failure_stays_with_its_document(self):
+        def encode_or_fail(text, *arguments, **options):
+            return encode_entry(text, *arguments, **options) if text != "0" else 1 / 0
+
+        self.patch(mirror, "encode_entry", encode_or_fail)
+        self.write("a.json", "0")
+        self.assertIn("'a.json'", self.wait_for_problem())
+        self.pass_rounds()
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+
 class ReadOnlyTests(SourceCase):
     def test_put_is_refused(self):
         self.assertIn("read-only source", str(self.assertRaises(Denied, self.put, "shop.prices", 1)))
@@ -327,6 +474,24 @@ class WritingTests(SourceCase):
         self.put("shop.prices", "tea: 3", format="yaml")
         self.wait_for_files({"prices.yaml": "tea: 3"})
         self.assertEqual((self.directory / "prices.yaml").stat().st_mode & 0o777, 0o600)
+
+    def test_umask_does_not_narrow_the_permissions(self):
+        self.addCleanup(os.umask, os.umask(0o077))
+        (self.directory / "prices.yaml").chmod(0o664)
+        self.put("shop.prices", "tea: 3", format="yaml")
+        self.wait_for_files({"prices.yaml": "tea: 3"})
+        self.assertEqual((self.directory / "prices.yaml").stat().st_mode & 0o777, 0o664)
+
+    def test_longest_name_gets_a_file(self):
+        name = "n" * (255 - len("config.shop."))
+        self.put(f"shop.{name}", 1)
+        self.wait_for_files({"prices.yaml": "tea: 2", f"{name}.json": "1"})
+
+    def test_client_may_empty_a_document(self):
+        self.put("shop.prices", "", format="yaml")
+        self.wait_for_files({"prices.yaml": ""})
+        self.pass_rounds()
+        self.assertEqual(self.problems(), [])
 
     def test_new_format_renames_the_file(self):
         self.put("shop.prices", {"tea": 3})

@@ -1,0 +1,102 @@
+"""Measures what it costs to refuse a document that is nested too deeply, and to accept a flat one.
+
+Each case runs in a process of its own, which calls the node's parsers directly. The exit status is 1 if a refusal takes
+100 ms of CPU or 20 MB, or if a flat document is refused.
+"""
+
+from __future__ import annotations
+
+import resource
+import sys
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from multiprocessing import get_context
+from typing import Final, NamedTuple
+
+from relay.dialects.wamp.serializers import CBOR
+from relay.errors import RelayError
+from relay.node.cluster.app_config import TEXT_LETTERS_MAX, Format, encode_entry
+from relay.wire import kinds
+from relay.wire.bodies import decode_body
+
+CPU_MS_MAX: Final = 100
+MEMORY_MB_MAX: Final = 20
+BODY_BYTES: Final = 1_048_576
+
+
+class Case(NamedTuple):
+    """A text, and the call that parses it."""
+
+    name: str
+    parse: Callable[[], object]
+    is_too_deep: bool
+
+
+def document_cases(text_format: Format, start: str, item: str, end: str, *levels: str) -> Iterator[Case]:
+    """Yield texts of the greatest length: a flat one, deep ones, and flat ones whose end is deep.
+
+    Args:
+        item: One flat item, in which ``#`` stands for its number.
+        levels: Each is the text that comes first, and after a ``|`` the text that opens one level.
+    """
+
+    def flat(length: int) -> str:
+        count = (length - len(start)) // len(item.replace("#", "00000"))
+        return start + "".join(item.replace("#", f"1{number:04}") for number in range(count))
+
+    def case(name: str, text: str, *, is_too_deep: bool) -> Case:
+        assert len(text) <= TEXT_LETTERS_MAX
+        return Case(f"{text_format}, {name}", partial(encode_entry, text, text_format), is_too_deep)
+
+    yield case("flat", flat(TEXT_LETTERS_MAX - len(end)) + end, is_too_deep=False)
+    for pattern in levels:
+        first, level = pattern.split("|")
+        deep = first + level * ((TEXT_LETTERS_MAX - len(first)) // len(level))
+        yield case(f"only {level!r}", deep, is_too_deep=True)
+        yield case(f"flat, then {level!r}", flat(TEXT_LETTERS_MAX - 1000) + deep[:1000], is_too_deep=True)
+
+
+def all_cases() -> Iterator[Case]:
+    """Yield the documents of ``$config``, and then the bodies of messages."""
+    yield from document_cases("json", "[", "[#],", "0]", "|[")
+    yield from document_cases("yaml", "", "- [#]\n", "", "- |[", "|- ")
+    yield from document_cases("toml", "", "k#=[1]\n", "", "|a.", "a=|[")
+    yield from document_cases("xml", "<a>", "<b>#</b>", "</a>", "|<a>")
+    yield Case("JSON body", partial(decode_body, b"[" * BODY_BYTES, kinds.JSON), is_too_deep=True)
+    yield Case("MessagePack body", partial(decode_body, b"\x91" * BODY_BYTES, kinds.MSGPACK), is_too_deep=True)
+    yield Case("CBOR message", partial(CBOR.read, b"\x81" * BODY_BYTES), is_too_deep=True)
+
+
+def measure(case: Case) -> tuple[float, float, str]:
+    """Return the CPU time in ms, the growth of the peak resident memory in MB, and the error or ""."""
+    before_kb = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    started_s = time.process_time()
+    error = ""
+    try:
+        case.parse()
+    except RelayError as refusal:
+        error = str(refusal)
+    cpu_ms = (time.process_time() - started_s) * 1000
+    return cpu_ms, (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kb) / 1024, error
+
+
+def main() -> int:
+    """Print a row for each case, and return the exit status."""
+    has_missed = False
+    for case in all_cases():
+        with ProcessPoolExecutor(1, get_context("fork")) as pool:
+            cpu_ms, memory_mb, error = pool.submit(measure, case).result()
+        if case.is_too_deep:
+            names_depth = "deep" in error or "depth" in error
+            is_met = names_depth and cpu_ms < CPU_MS_MAX and memory_mb < MEMORY_MB_MAX
+        else:
+            is_met = not error
+        has_missed |= not is_met
+        print(f"{case.name:26}{cpu_ms:7.1f} ms{memory_mb:6.1f} MB  {'ok' if is_met else 'MISSED'}  {error}")
+    return int(has_missed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

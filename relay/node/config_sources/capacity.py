@@ -1,0 +1,60 @@
+"""How much clients may write to a source.
+
+A source that exceeds the limits of its reader stops as a whole. Clients must therefore stay some way below them, which
+also leaves room for the operator's own edits. ``$config.put`` checks the entries, so that the client is told. The
+mirror checks the documents, because concurrent writes, and nodes that lack the source, can pass that first check.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import attrs
+
+from relay.config.config_sources import ConfigSource
+from relay.config.registry import Registry
+from relay.errors import Full
+
+WRITTEN_DOCUMENTS_MAX: Final = 1000
+WRITTEN_BYTES_MAX: Final = 4_194_304
+REGISTRY_SHARE: Final = 15 / 16
+"""The part of ``registry.answer_bytes_max`` that clients may fill."""
+KEY_OVERHEAD_BYTES: Final = 160
+"""An upper bound for the suffix, revisions and field names that etcd or Consul sends with each key."""
+
+
+@attrs.frozen
+class Capacity:
+    """The room that one source has for clients' documents."""
+
+    section: ConfigSource
+    registry: Registry | None
+
+    def check_write(self, sizes: Mapping[str, int], name: str, size: int) -> None:
+        """Raise ``Full`` if the document ``name`` cannot have ``size`` bytes. It may always shrink.
+
+        Args:
+            sizes: The present size of each document. The names do not include the source's prefix.
+        """
+        if name in sizes and size <= sizes[name]:
+            return
+        subject = f"the source of {self.section.prefix}"
+        if name not in sizes and len(sizes) >= WRITTEN_DOCUMENTS_MAX:
+            raise Full(f"{subject} can hold only {WRITTEN_DOCUMENTS_MAX} documents; delete some")
+
+        wanted = {**sizes, name: size}
+        if self.section.directory:
+            if sum(wanted.values()) > WRITTEN_BYTES_MAX:
+                raise Full(f"{subject} can hold only {WRITTEN_BYTES_MAX} bytes; delete or shorten some documents")
+            return
+
+        assert self.registry is not None, "the configuration has been checked"
+        if self._answer_bytes(wanted) > self.registry.answer_bytes_max * REGISTRY_SHARE:
+            raise Full(f"{subject} is full; delete or shorten some documents, or raise registry.answer_bytes_max")
+
+    def _answer_bytes(self, sizes: Mapping[str, int]) -> int:
+        """Estimate the size of the registry's answer, in which keys and values are encoded as base64."""
+        prefix = self.section.registry_prefix
+        content_bytes = sum(len(f"{prefix}/{name}".encode(errors="replace")) + size for name, size in sizes.items())
+        return content_bytes * 4 // 3 + KEY_OVERHEAD_BYTES * len(sizes)
