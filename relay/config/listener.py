@@ -266,6 +266,13 @@ class Listener(Section, frozen=True, kw_only=True):
     slow: Annotated[
         Slow | None, Meta(description="policy for slow receivers on this listener; replaces the node's `slow`")
     ] = None
+    early_ack: Annotated[
+        bool,
+        Meta(
+            description="acknowledge the publications of WAMP, Centrifuge and Teleport clients without waiting for "
+            "other nodes and workers; this is faster, but a later publication through another process can arrive first"
+        ),
+    ] = False
     nodelay: Annotated[bool, Meta(description="send small packets at once (TCP_NODELAY)")] = True
     socket: Annotated[
         SocketOptions | None, Meta(description="buffer sizes and keep-alive of TCP and Unix connections")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from types import SimpleNamespace
 
+from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -25,6 +26,7 @@ from relay.core.channels.distribution import Distributor
 from relay.core.internode.outbound import make_reply_callback, publish_remote
 from relay.http.site import Route
 from relay.http2.status import GrpcError
+from relay.protocols.listener_context import ListenerContext
 from relay.test.support.fixtures.api import LOCAL_CLIENT, ApiCase
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.core import Core
@@ -266,7 +268,7 @@ class AcknowledgementTests(SynchronousTestCase):
             for error in FAILURES:
                 self.assertEqual(self.outcome(send, error), failure, f"{name}: {error!r}, {error.outcome}")
 
-    def test_only_protocols_that_promise_nothing_about_receivers_waive_the_count(self):
+    def protocols_that_waive_the_count(self):
         counts = []
         peers = SimpleNamespace(send_event=lambda *args, count: counts.append(count))
 
@@ -279,7 +281,19 @@ class AcknowledgementTests(SynchronousTestCase):
             self.outcome(send, None)
             if not counts.pop():
                 waiving.append(name)
-        self.assertEqual(waiving, ["wamp", "centrifuge", "teleport"])
+        return waiving
+
+    def test_every_protocol_waits_for_the_other_nodes_by_default(self):
+        self.assertEqual(self.protocols_that_waive_the_count(), [])
+
+    def test_early_ack_applies_only_to_protocols_that_promise_nothing_about_receivers(self):
+        create = ListenerContext.__init__
+
+        def create_with_early_ack(context, listener, *args, **options):
+            create(context, replace(listener, early_ack=True), *args, **options)
+
+        self.patch(ListenerContext, "__init__", create_with_early_ack)
+        self.assertEqual(self.protocols_that_waive_the_count(), ["wamp", "centrifuge", "teleport"])
 
     def test_message_that_hooks_see_lacks_the_flag_unless_its_client_has_set_it(self):
         flags = []
