@@ -51,10 +51,6 @@ class ListenerSettings(Protocol):
     protocol_settings: dict[str, Any]
     """The current settings of each protocol plugin, as its ``Integration.settings_type``, keyed by protocol name."""
 
-    @property
-    def has_hooks(self) -> bool:
-        """Whether a plugin, an HTTP hook or an authorizer can delay a subscription."""
-
     def random_bytes(self, size: int) -> bytes:
         """Return ``size`` cryptographically random bytes."""
 
@@ -234,9 +230,10 @@ class DialectProtocol:
     A replay of earlier messages pauses until this backlog is small.
     """
     implies_no_count = False
-    """Whether the acknowledgement of a publication says nothing about its receivers, and so need not wait for them.
+    """Whether the acknowledgement of a publication says nothing about its receivers.
 
-    This has the effect of the flag ``no_count``, except that the client is not told of nodes that miss a message.
+    If so, the listener's ``early_ack`` has the effect of the flag ``no_count``, except that the client is not told of
+    nodes that miss a message.
     """
     password_optional = False
     """Whether to ignore the client's password on a node that has no credentials to check it against."""

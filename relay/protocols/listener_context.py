@@ -301,11 +301,6 @@ class ListenerContext:
             self.on_dropped(error.label, str(error), self.name, kind, name, identity, address)
 
     @property
-    def has_hooks(self) -> bool:
-        """Whether a plugin, an HTTP hook or an authorizer can delay a subscription."""
-        return getattr(self.gate, "has_hooks", False)  # IAdmission does not require it.
-
-    @property
     def name(self) -> str:
         """The listener's label."""
         return self.listener.label

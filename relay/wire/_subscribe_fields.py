@@ -8,3 +8,8 @@ HOOK_RESPONSE: Final = 141
 """The ``HookResponse`` with which the application has approved the subscription."""
 DROP_DENIED_OPTIONS: Final = 142
 """If presence or recovery is not allowed, subscribe without it instead of failing."""
+WHEN_ACKNOWLEDGED: Final = 145
+"""A function that calls its argument once the client has its acknowledgement, which can cover several requests.
+
+The subscription's last values wait for it.
+"""

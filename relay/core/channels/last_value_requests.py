@@ -42,6 +42,8 @@ NAME_CACHE_S: Final = 10.0
 """How long the sorted list of names from the first page is reused for later pages."""
 RETRY_S: Final = 1.0
 
+CallWhenReady = Callable[[Callable[[], object]], object]
+
 
 class LastValueReplay:
     """Sends last values to a new subscription, page by page.
@@ -62,10 +64,10 @@ class LastValueReplay:
         self._changes_at_start = table.changes
         self._values: list[LastValueEntry] = []
 
-    def start(self, send_reply: Callable[[], None]) -> None:
-        """Send the subscribe reply, and then the values."""
+    def start(self, send_reply: Callable[[], None], when_acknowledged: CallWhenReady) -> None:
+        """Send the subscribe reply, and then the values once the client's protocol has passed that reply on."""
         send_reply()
-        self._hub.scheduler.run(self._find_values())
+        when_acknowledged(lambda: self._hub.scheduler.run(self._find_values()))
 
     def _find_values(self) -> Job:
         parts = self._table.find_in_steps(self._session.realm.name, self._subscription.channel.name)
@@ -131,13 +133,16 @@ class FetchingReplay(LastValueReplay):
         table.change_observers.add(subscription.channel.name, self._value_changed)
         hub.wheel.call_later(RETRY_S, self._stop_observing_when_done)
 
-    def start(self, send_reply: Callable[[], None]) -> None:
+    def start(self, send_reply: Callable[[], None], when_acknowledged: CallWhenReady) -> None:
         """Send the reply together with the first page, so that later live events follow those values."""
-        Deferred.fromCoroutine(self._replay(send_reply))
+        Deferred.fromCoroutine(self._replay(send_reply, when_acknowledged))
 
-    async def _replay(self, send_reply: Callable[[], None]) -> None:
+    async def _replay(self, send_reply: Callable[[], None], when_acknowledged: CallWhenReady) -> None:
         is_store_available = await self._fetch_page()
         send_reply()
+        acknowledged: Deferred[None] = Deferred()
+        when_acknowledged(lambda: acknowledged.callback(None))
+        await acknowledged
         while self._is_unfinished:
             if self._values:
                 await self._send_when_ready()

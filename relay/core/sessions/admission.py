@@ -87,12 +87,6 @@ class ConnectionAdmission:
         router.handlers[kinds.REFRESH] = self._refresh
         router.subscribe_with_token = self._authenticate_token
 
-    @property
-    def has_hooks(self) -> bool:
-        """Whether a plugin, an HTTP hook or an authorizer can delay a subscription."""
-        hooks = self.hub.hooks
-        return hooks.before_message is not None or hooks.before_subscribe is not None
-
     # --- IAdmission -----------------------------------------------------------------------------------------------
 
     def admit(self, address: str, listener: str) -> int:

@@ -352,6 +352,10 @@ class MqttProtocol(DialectProtocol):
         keys.prefix = keys.prefix or f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
         return self._session_state
 
+    def closed(self) -> None:
+        if hasattr(self, "_requests"):  # The connection can end before CONNECT.
+            self._requests.abandon_acks()
+
     def knows(self, memory: SessionState) -> bool:
         return isinstance(memory, MqttSessionState)
 
@@ -381,7 +385,7 @@ class MqttProtocol(DialectProtocol):
 _HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {
     Ack: MqttProtocol._handle_ack,
     Ping: MqttProtocol._handle_ping,
-    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity, has_hooks=mqtt.setting.has_hooks),
+    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity),
     Unsubscribe: lambda mqtt, packet: mqtt._requests.unsubscribe(packet),
     Disconnect: MqttProtocol._handle_disconnect,
     Connect: MqttProtocol._reject_second_connect,

@@ -1,14 +1,15 @@
 """Handles MQTT's SUBSCRIBE and UNSUBSCRIBE packets, and token refresh.
 
 A packet may turn into several requests to the core, and is acknowledged once they have all been answered. A
-subscription is active from the moment its packet arrives, so messages may precede SUBACK (MQTT 5 section 3.8.4).
+subscription is active from the moment its packet arrives, so live messages may precede SUBACK (MQTT 5 section 3.8.4).
+Retained messages always follow it.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -21,6 +22,7 @@ from relay.dialects.mqtt.subscriptions import MqttSubscription
 from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, TopicFilter, filter_of
 from relay.errors import BadName, Denied, LimitExceeded, RelayError, Unavailable
 from relay.wire import kinds
+from relay.wire._subscribe_fields import WHEN_ACKNOWLEDGED
 from relay.wire.handshake import RefreshOptions, write
 from relay.wire.message import Message
 
@@ -39,16 +41,30 @@ RETAINED_OPTIONS: Final = b'{"retained":true}'
 class PendingAck:
     """A SUBACK or UNSUBACK being assembled: its reason ``codes``, and the number of responses still ``missing``."""
 
-    __slots__ = ("awaits_every_part", "codes", "first", "id", "missing", "undecided")
+    __slots__ = ("_waiters", "codes", "first", "id", "missing", "undecided")
 
     def __init__(self, first: int, packet_id: int) -> None:
         self.first = first
         self.id = packet_id
         self.codes: list[int] = []
         self.missing = 0
-        self.awaits_every_part = False
+        self._waiters: list[Callable[[], object]] | None = []
         self.undecided: dict[int, int] = {}
         """For each filter that is not yet accepted or refused, by index, the number of its unanswered requests."""
+
+    def when_finished(self, function: Callable[[], object]) -> None:
+        """Call ``function`` once the acknowledgement has been sent or abandoned."""
+        if self._waiters is None:
+            function()
+        else:
+            self._waiters.append(function)
+
+    def finish(self) -> None:
+        """Call the functions that were passed to ``when_finished``."""
+        waiters = self._waiters
+        self._waiters = None
+        for function in waiters or ():
+            function()
 
 
 class PendingRequest(msgspec.Struct, frozen=True):
@@ -114,19 +130,18 @@ class SubscribeHandler:
         self._last_accepted: dict[str, MqttSubscription | None] = {}
         """For each filter that is being decided, the subscription to go back to if it is refused."""
 
-    def subscribe(self, packet: Subscribe, identity: Any, *, has_hooks: bool = False) -> Iterator[Message]:
+    def subscribe(self, packet: Subscribe, identity: Any) -> Iterator[Message]:
         """Yield the requests for a SUBSCRIBE packet. Raises ``MqttProtocolError`` for invalid options.
 
         Args:
             identity: The client's identity, or None if it has not been authenticated yet.
-            has_hooks: Whether a hook or authorizer can delay a request. SUBACK then waits for every part of a narrowed
-                filter, whose messages would otherwise be missed. That lets retained messages overtake it.
         """
         self.output.changed()
         ack = PendingAck(SUBACK, packet.id)
         requests = list(self._subscribe_requests(packet, ack, identity))
-        ack.awaits_every_part = has_hooks
-        ack.missing = sum(ack.undecided.values()) if has_hooks else len(ack.undecided)
+        # Every part of a narrowed filter must be active at SUBACK, even if a hook or another node delays one of them.
+        ack.missing = sum(ack.undecided.values())
+        has_several_parts = ack.missing > 1
         if not ack.missing:
             self._send_ack(ack)
 
@@ -135,9 +150,17 @@ class SubscribeHandler:
                 body = RETAINED_OPTIONS if request.wants_retained else b""
                 if packet.token:
                     body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
-                yield self._build_request(kinds.SUBSCRIBE, request, request.subscription is not None, body)
-            elif request.subscription is not None and has_hooks:
+                message = self._build_request(kinds.SUBSCRIBE, request, request.subscription is not None, body)
+                if has_several_parts and request.wants_retained:
+                    message.fields = {WHEN_ACKNOWLEDGED: ack.when_finished}
+                yield message
+            elif request.subscription is not None:
                 self._count_response(ack)  # Its filter has already failed, so the request is not made.
+
+    def abandon_acks(self) -> None:
+        """Release the retained messages that wait for a SUBACK, because the connection has been lost."""
+        for pending in list(self._pending.values()):
+            pending.ack.finish()
 
     def _subscribe_requests(self, packet: Subscribe, ack: PendingAck, identity: Any) -> Iterator[PendingRequest]:
         """Record the packet's subscriptions, and yield a request for each relay pattern that they map to.
@@ -207,11 +230,8 @@ class SubscribeHandler:
         if pending is None:
             return
 
-        if pending.subscription is not None:
-            if self._decide_filter(pending, reply):
-                self._settle_subscription(pending.subscription, is_accepted=reply.kind != kinds.ERROR)
-            elif not pending.ack.awaits_every_part:
-                return
+        if pending.subscription is not None and self._decide_filter(pending, reply):
+            self._settle_subscription(pending.subscription, is_accepted=reply.kind != kinds.ERROR)
         self._count_response(pending.ack)
 
     def _count_response(self, ack: PendingAck) -> None:
@@ -299,6 +319,7 @@ class SubscribeHandler:
         else:
             reason_codes = bytes(min(code, REFUSED) for code in reason_codes)
         self.output.write(codec.packet(ack.first, ack.id.to_bytes(2), reason_codes))
+        ack.finish()
 
 
 def _readable_part(topic_filter: TopicFilter, identity: Any) -> TopicFilter:

@@ -1,8 +1,9 @@
 """Tests MQTT subscriptions that wait for a hook, which refuses some of them."""
 
+from relay.dialects.mqtt.codec import SESSION_EXPIRY
 from relay.test.support.fixtures.channel_access import ChannelAccessCase
 from relay.test.support.fixtures.credentials import token
-from relay.test.support.fixtures.mqtt import SUBACK, UNSUBACK, V5, MqttNode, subscribe, unsubscribe
+from relay.test.support.fixtures.mqtt import CONNACK, SUBACK, UNSUBACK, V5, MqttNode, Published, subscribe, unsubscribe
 from relay.wire import kinds
 
 TOPIC = "private/1"
@@ -68,3 +69,41 @@ class NarrowedFilterTests(ChannelAccessCase):
     def test_refused_part_does_not_fail_the_filter(self):
         self.node.respond(403)
         self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+
+
+class RetainedOrderTests(ChannelAccessCase):
+    """The channel ``news`` has a retained message and is permitted at once, but ``private.1`` waits for the hook."""
+
+    def setUp(self):
+        super().setUp()
+        self.start(channels=[])
+        self.mqtt = MqttNode(core=self.core)
+        publisher = self.connect("bob", {"publish": ["news"]})
+        publisher.send(kinds.PUBLISH, "news", b"old", flags=kinds.RETAINED)
+        self.client = self.log_in()
+        self.assertEqual(self.received(self.client), [CONNACK])
+
+    def log_in(self):
+        password = token("ann", {"subscribe": ["news", "private.1"]}).encode()
+        return self.mqtt.client(level=V5, password=password, clean=False, properties={SESSION_EXPIRY: 60})
+
+    def received(self, client):
+        self.core.store()
+        return [packet.payload if isinstance(packet, Published) else packet[0] for packet in client.receive()]
+
+    def test_retained_message_of_a_narrowed_filter_follows_suback(self):
+        self.client.send_raw(subscribe(1, "#", options=1, level=V5))
+        self.assertEqual(self.received(self.client), [])
+        self.node.respond(200)
+        self.assertEqual(self.received(self.client), [SUBACK, b"old"])
+
+    def test_retained_message_follows_the_suback_of_several_filters(self):
+        self.client.send_raw(subscribe(1, "news", TOPIC, options=1, level=V5))
+        self.node.respond(403)
+        self.assertEqual(self.received(self.client), [SUBACK, b"old"])
+
+    def test_retained_message_is_kept_if_the_connection_is_lost_before_suback(self):
+        self.client.send_raw(subscribe(1, "#", options=1, level=V5))
+        self.client.lose()
+        self.node.respond(200)
+        self.assertEqual(self.received(self.log_in()), [CONNACK, b"old"])
