@@ -13,6 +13,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.core.channels.histories import event_of
 from relay.core.channels.history_requests import next_cursor
+from relay.core.internode.outbound import CANNOT_RECEIVE, able_to_receive
 from relay.core.rpc.pending_calls import NodeCall
 from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
@@ -94,6 +95,8 @@ class NodeApi:
         limits = self._hub.config.limits
         if session.ended:
             raise errors.NoReceiver("the session has ended")
+        if not session.can_receive(Message(kinds.PULL, message.name)):
+            raise errors.NoReceiver(CANNOT_RECEIVE)
         if len(session.incoming_calls) >= limits.pending_pulls_max:
             raise errors.LimitExceeded(
                 f"the session has {len(session.incoming_calls)} unanswered calls, its limit (limits.pending_pulls_max)",
@@ -145,7 +148,7 @@ class NodeApi:
         count = not message.flags & kinds.NO_COUNT
         flags = message.flags & ~kinds.NO_COUNT
         push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, flags=flags, seq=0)
-        addressed = self._sessions_of(realm, user, device)
+        addressed = able_to_receive(self._sessions_of(realm, user, device), push)
         peers = self._hub.remote_nodes
         target = Target(internode.USER, user, device or None)
         is_forwarded = peers is not None and peers.send_message(realm, target, push, None, done, count=count)

@@ -173,9 +173,11 @@ class SharedEncoding:
         name: The event's channel, if many clients can receive exactly the same bytes for this event, and otherwise "".
             The core looks this name up in each client's ``DialectProtocol.ready``.
         frames: A cache of the results of ``frame``.
+        discard_count: The number of calls to ``discard``.
     """
 
     name = ""
+    discard_count = 0
     _is_droppable = True
     """Whether a slow client may miss the shared frame. If not, ``DialectProtocol.send`` serves such a client."""
 
@@ -191,6 +193,10 @@ class SharedEncoding:
         needs.
         """
         raise NotImplementedError
+
+    def discard(self) -> None:
+        """Report that ``DialectProtocol.send`` drops the message for one client, so that its sender is told so."""
+        self.discard_count += 1
 
     def __len__(self) -> int:
         """Return the approximate size on the wire, for metrics."""
@@ -241,6 +247,8 @@ class DialectProtocol:
     """The close reason and text that were passed to ``DialectOutput.disconnect``."""
     declines = False
     """Whether the client may decline a call so that another provider gets it (``kinds.BEYOND``)."""
+    yields_procedures = False
+    """Whether the client's registrations are revoked if another client registers the name with another policy."""
     wills_change = False
     """Whether the client's will messages (``will_messages``) can change during a connection.
 
@@ -305,8 +313,18 @@ class DialectProtocol:
 
         Every session frame (``kind`` of at least ``SESSION_KIND_MIN``) is passed here once and in order, and is
         replayed after a resume. The other kinds concern the connection: welcome, ping, pong and goodbye.
+
+        Call ``shared.discard`` if the client does not get an event or a direct message.
         """
         raise NotImplementedError
+
+    def can_receive(self, message: Message) -> bool:
+        """Return whether the protocol has a way to pass a direct message or a call to this client.
+
+        If not, the core leaves the session out, as if it were not connected. While the client is disconnected, the core
+        asks the session's ``SessionState`` instead, if that has this method.
+        """
+        return True
 
     def recall(self, memory: SessionState | None) -> SessionState | None:
         """Start or resume a session. Called before the welcome.

@@ -35,6 +35,9 @@ class LineProtocol(DialectProtocol):
         if len(self._buffer) > self.frame_bytes_max:
             self.failed = FrameTooLarge(f"a line is longer than {self.frame_bytes_max} bytes")
 
+    def can_receive(self, message: Message) -> bool:
+        return False  # the protocol has no direct messages, and no calls to a client
+
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         text = b" ".join(message.body.splitlines())  # a body must not be able to start a line of its own

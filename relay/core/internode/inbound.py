@@ -17,6 +17,7 @@ from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.internode.outbound import (
     POSSIBLE_COPY,
     POSSIBLE_COPY_REPLY,
+    able_to_receive,
     age_of,
     claim_of,
     is_replicated,
@@ -125,16 +126,21 @@ class LocalNode:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        sessions = resolve_remote_target(self._hub, local_realm, target, "push", message.name)
+        sessions = able_to_receive(resolve_remote_target(self._hub, local_realm, target, "push", message.name), message)
         return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        return len(local_realm.sessions), self._hub.deliver(
-            message, self._fences.filter_receivers(list(local_realm.sessions))
-        )
+        sessions = able_to_receive(local_realm.sessions, message)
+        return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
+
+    def _count_receivers(self, realm: str, target: Target, message: Message) -> Outcome:
+        local_realm = self._hub.realms.get(realm)
+        if local_realm is None:
+            return 0, 0
+        return len(able_to_receive(local_realm.users.get(target.name, ()), message)), 0
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
         if target.text:
@@ -380,6 +386,7 @@ def _is_in_use(session: Session) -> bool:
 
 _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]] = {
     internode.ALL: LocalNode._push_all,
+    internode.RECEIVERS: LocalNode._count_receivers,
     internode.PROCEDURE: LocalNode._push_procedure,
     internode.CHOSEN: LocalNode._publish_to_audience,
     internode.GROUP: LocalNode._publish_to_group,

@@ -46,6 +46,8 @@ AT_MOST_ONCE: Final = 0
 AT_LEAST_ONCE: Final = 1
 EXACTLY_ONCE: Final = 2
 
+OVERRIDING_FIELDS: Final = frozenset((kinds.LEVEL, kinds.QUEUE, kinds.SESSION, kinds.DEVICE))
+"""The rules in ``pushes`` do not apply to a push that has one of these fields."""
 TIME_MS_MAX: Final = 2**53 - 1
 PUSHES_KNOWN_MAX: Final = 10_000
 """Maximum number of push names whose inbox policy is cached."""
@@ -106,7 +108,7 @@ class EnqueueHandler:
 
         if level is None and not self._hub.config.pushes:
             return None
-        if level == AT_MOST_ONCE or (level is None and not self._rule_requires_inbox(session, message.name, user)):
+        if level == AT_MOST_ONCE or (level is None and not self._rule_requires_inbox(session, message, user)):
             return None
         authorize(session, "push", "user", user)
         check_user(user)
@@ -122,9 +124,7 @@ class EnqueueHandler:
         fields = message.fields or {}
         if peers is None or peers.knows_all_names or not peers.has_peers:
             return None
-        if kinds.LEVEL in fields or kinds.QUEUE in fields:
-            return None
-        if self._inbox_policy(message.name) != "away" or self.queue_for(session, message) is None:
+        if not self.has_away_rule(message) or self.queue_for(session, message) is None:
             return None
 
         def add_level(hosts: Hosts) -> Message:
@@ -133,11 +133,17 @@ class EnqueueHandler:
 
         return peers.locate(session.realm.name, Target(USER, fields[kinds.USER])).addCallback(add_level)
 
-    def _rule_requires_inbox(self, session: Session, name: str, user: str) -> bool:
-        """Return whether the ``pushes`` rule for ``name`` sends this push to the user's inbox."""
-        policy = self._inbox_policy(name)
+    def has_away_rule(self, message: Message) -> bool:
+        """Return whether the rule ``inbox: away`` applies to a push."""
+        fields = message.fields or {}
+        is_for_user = kinds.USER in fields and OVERRIDING_FIELDS.isdisjoint(fields)
+        return is_for_user and self._inbox_policy(message.name) == "away"
+
+    def _rule_requires_inbox(self, session: Session, message: Message, user: str) -> bool:
+        """Return whether a rule in ``pushes`` sends this push to the user's inbox."""
+        policy = self._inbox_policy(message.name)
         if policy == "away":
-            return not is_user_reachable(self._hub, session.realm.name, user)
+            return not is_user_reachable(self._hub, session.realm.name, user, message)
         return policy == "always"
 
     def _inbox_policy(self, name: str) -> str:

@@ -16,7 +16,7 @@ from msgspec import structs
 
 from relay import errors
 from relay.core.authorization import authorize
-from relay.core.internode.outbound import NOT_CONNECTED, resolve_receivers
+from relay.core.internode.outbound import CANNOT_RECEIVE, NOT_CONNECTED, able_to_receive, resolve_receivers
 from relay.core.realm import Procedure, Registration, procedure_key
 from relay.core.rpc.load_balancing import (
     BOUND,
@@ -273,9 +273,10 @@ class ProcedureRouter:
         """Call the user or session that ``message`` names. Raises ``RelayError``."""
         if self._hub.remote_nodes is not None and self.remote.try_remote_session_call(session, message, deadline_s):
             return
-        sessions = resolve_receivers(session, message.fields or {}, "call", message.name)
+        addressed = resolve_receivers(session, message.fields or {}, "call", message.name)
+        sessions = able_to_receive(addressed, message)
         if not sessions:
-            raise errors.NoReceiver(NOT_CONNECTED)
+            raise errors.NoReceiver(CANNOT_RECEIVE if addressed else NOT_CONNECTED)
         # Prefer the newest connected session, and use a disconnected one only if there is no other.
         target = next((candidate for candidate in sessions if candidate.peer is not None), sessions[0])
         self.check_not_withdrawn(target)
@@ -375,15 +376,16 @@ class ProcedureRouter:
         options = self.check_registration(session, message)
         name = message.name
         prefix = message.get(kinds.BEYOND, "")
-        if message.get(kinds.TAKE_OVER):
-            self.revoke_providers(session.realm, procedure_key(name, prefix))
+        key = procedure_key(name, prefix)
+        if message.get(kinds.TAKE_OVER) or _is_yielded(session.realm.procedures.get(key), options.policy):
+            self.revoke_providers(session.realm, key)
 
         self.add_provider(session, name, prefix, options)
         if self._hub.remote_nodes is None:
             self._hub.send_reply(session, message.seq)
         else:
             self.pending_registrations[session] += 1
-            confirm = partial(_confirm_registration, self, session, message, procedure_key(name, prefix))
+            confirm = partial(_confirm_registration, self, session, message, key)
             self._hub.remote_nodes.when_announced(confirm)
 
     def check_registration(self, session: Session, message: Message) -> RegisterOptions:
@@ -552,6 +554,14 @@ class ProcedureRouter:
         calls: list[PendingCall] = list(caller.outgoing_calls.values())
         for pending in calls:
             pending.abandon()
+
+
+def _is_yielded(procedure: Procedure | None, policy: str) -> bool:
+    """Return whether all providers give ``procedure`` up to a new one whose ``policy`` would conflict with theirs."""
+    if procedure is None or procedure.policy == policy:
+        return False
+    peers = (provider.session.peer for provider in procedure.providers)
+    return all(peer is not None and peer.machine is not None and peer.machine.yields_procedures for peer in peers)
 
 
 def _confirm_registration(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:

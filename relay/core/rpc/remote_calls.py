@@ -23,6 +23,7 @@ from relay import errors
 from relay.core.hub import FORWARDED_FIELDS
 from relay.core.internode.outbound import (
     NOT_CONNECTED,
+    able_to_receive,
     resolve_receivers,
     resolve_remote_target,
     sessions_of,
@@ -263,8 +264,10 @@ class RemoteCallRouter:
         if fields.get(kinds.SESSION, "") in self._hub.sessions:
             return False
         target = target_of(session, message, "call")
-        if target.what == internode.USER and resolve_receivers(session, fields, "call", message.name):
-            return False
+        if target.what == internode.USER:
+            local_sessions = resolve_receivers(session, fields, "call", message.name)
+            if able_to_receive(local_sessions, message):
+                return False
 
         host_mask = remote_nodes.choose_host(session.realm.name, target)
         if host_mask is None:
@@ -305,7 +308,7 @@ class RemoteCallRouter:
         session = call.caller
         target = call.plan.target
         assert remote_nodes is not None
-        if self._is_local(session, target):
+        if self._is_local(session, target, call.message):
             call.finish()
             try:
                 self._procedures.call_session(session, call.message, call.plan.deadline_s)
@@ -319,10 +322,10 @@ class RemoteCallRouter:
             call.send_to(first_host_mask)
         return bool(hosts_mask)
 
-    def _is_local(self, caller: Session, target: Target) -> bool:
+    def _is_local(self, caller: Session, target: Target, message: Message) -> bool:
         if target.what == internode.SESSION:
             return target.name in self._hub.sessions
-        return bool(sessions_of(self._hub, caller.realm, target))
+        return bool(able_to_receive(sessions_of(self._hub, caller.realm, target), message))
 
     def _call_locally(
         self, session: Session, message: Message, name: str, deadline_s: float, tried_mask: NodeMask
@@ -368,7 +371,7 @@ class RemoteCallRouter:
                 raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
             provider = registration.session
         else:
-            sessions = resolve_remote_target(hub, realm, target, "call", message.name)
+            sessions = able_to_receive(resolve_remote_target(hub, realm, target, "call", message.name), message)
             if not sessions:
                 raise errors.NoReceiver(NOT_CONNECTED)
             provider = next((session for session in sessions if session.peer is not None), sessions[0])

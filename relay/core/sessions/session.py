@@ -287,6 +287,14 @@ class Session:
 
     # --- to the client --------------------------------------------------------------------------------------------
 
+    def can_receive(self, message: Message) -> bool:
+        """Return whether the client's protocol can carry a push or a call. See ``DialectProtocol.can_receive``."""
+        peer = self.peer
+        if peer is not None:
+            return peer.machine is None or peer.machine.can_receive(message)
+        can_receive = getattr(self.protocol_state, "can_receive", None)  # The method is optional.
+        return can_receive is None or bool(can_receive(message))
+
     def send(self, message: Message, ahead: bool = False) -> None:
         """Send one session frame to this session, and buffer it if the session is resumable.
 

@@ -50,7 +50,7 @@ class OutboundPublishes:
     Attributes:
         is_resumable: Whether the session is resumable. If so, the adapter tracks which messages the client has
             received, so that it can resend the others after a reconnect.
-        bytes_max: The client's maximum packet size. Larger packets are dropped and count as delivered.
+        bytes_max: The client's maximum packet size. Larger packets are dropped, and not sent again.
         welcome: The welcome from the core.
     """
 
@@ -101,6 +101,7 @@ class OutboundPublishes:
             qos = 1  # It was in flight when the client unsubscribed or switched to QoS 0.
         elif options is None:
             session_state.window.record_unnumbered()
+            encoded.discard()
             return
 
         if qos:
@@ -151,6 +152,7 @@ class OutboundPublishes:
         if retain or subscription_ids or encoded.expires_at_ms:
             remaining_s = self._remaining_s(encoded)
             if remaining_s == 0:
+                encoded.discard()
                 return
             frame = codec.packet(
                 PUBLISH | retain, encoded.topic, encoded.tail(self.level, subscription_ids, remaining_s)
@@ -162,6 +164,7 @@ class OutboundPublishes:
             self.output.write(frame, b"", key, flags)
         else:
             self._report_too_large(encoded)
+            encoded.discard()
 
     def _report_too_large(self, encoded: EncodedPublish) -> None:
         error = LimitExceeded(f"a message was dropped, because the client accepts at most {self.bytes_max} bytes")
@@ -187,6 +190,7 @@ class OutboundPublishes:
         if too_large or (remaining_s == 0 and not dup):
             if too_large:
                 self._report_too_large(encoded)
+            encoded.discard()
             self._release_packet_id(packet_id)
             return
 

@@ -269,6 +269,9 @@ class MqttProtocol(DialectProtocol):
         elif kind == kinds.GOODBYE:
             self._send_close(read_body(message, Goodbye))
 
+    def can_receive(self, message: Message) -> bool:
+        return self._session_state.can_receive(message)
+
     def challenge(self, question: AuthChallenge) -> None:
         self._negotiated.challenge = question
         properties = {codec.METHOD: question.method, codec.DATA: question.extra["data"].encode()}

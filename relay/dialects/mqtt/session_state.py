@@ -89,6 +89,10 @@ class MqttSessionState:
         """The number of session frames that were passed to this state."""
         return self.window.seen
 
+    def can_receive(self, message: Message) -> bool:
+        """Return False, because MQTT has neither direct messages nor calls to a client."""
+        return False
+
     def join(self, other: MqttSessionState) -> None:
         """Merge ``other``, the state of a reconnecting client's new connection, into this resumed session.
 

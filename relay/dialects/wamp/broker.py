@@ -184,6 +184,7 @@ class Broker:
         """Send an EVENT for each subscription that matches."""
         wamp = self.wamp
         if encoded.passthru_options and not wamp.supports_passthru(encoded.passthru_options):
+            encoded.discard()
             return
         if encoded.message.flags & kinds.RETAINED:
             self._send_retained_event(encoded, key, flags)
@@ -198,11 +199,15 @@ class Broker:
             if not self._unanswered:
                 self._share_all()
 
+        is_written = False
         for subscription in self.topics.all_for(encoded.message.name):
             details = encoded.details("publisher")
             if subscription.match != EXACT:
                 details["topic"] = encoded.uri
-            wamp.write_with_payload((codes.EVENT, subscription.id, encoded.publication, details), encoded, key, flags)
+            event = (codes.EVENT, subscription.id, encoded.publication, details)
+            is_written |= wamp.write_with_payload(event, encoded, key, flags)
+        if not is_written:
+            encoded.discard()
 
     def _share(self, name: str) -> None:
         """Switch the topic ``name`` to shared, pre-encoded events if possible."""

@@ -285,12 +285,17 @@ class Dealer:
                 (codes.RESULT, request, {"progress": True, **encoded.passthru_options}), encoded
             )
 
+    def provides(self, name: str) -> bool:
+        """Return whether the client has a registration for ``name``. WAMP has no other way to address one client."""
+        return name in self.procedures.exact or self.procedures.best_for(name) is not None
+
     def send_invocation(self, encoded: EncodedMessage) -> None:
         """Send an INVOCATION for a call to one of this client's procedures."""
         message = encoded.message
         registration = self.procedures.exact.get(message.name) or self.procedures.best_for(message.name)
         if registration is None:
-            return  # A direct push to the client, which WAMP cannot express.
+            encoded.discard()
+            return
 
         details: dict[str, Any] = {}
         if message.fields is not None and kinds.METADATA in message.fields:
@@ -301,7 +306,8 @@ class Dealer:
             details["procedure"] = encoded.uri
         if message.flags & kinds.MORE:
             details["progress"] = True
-        self.wamp.write_with_payload((codes.INVOCATION, message.seq, registration.id, details), encoded)
+        if not self.wamp.write_with_payload((codes.INVOCATION, message.seq, registration.id, details), encoded):
+            encoded.discard()
 
     def interrupt(self, seq: int) -> None:
         """Send INTERRUPT for a cancelled invocation, if the client supports it."""

@@ -219,6 +219,9 @@ class WampProtocol(DialectProtocol):
         if session_state is not None:
             self.ping()
 
+    def can_receive(self, message: Message) -> bool:
+        return self.dealer.provides(message.name)
+
     def _send_welcome(self, welcome: Welcome) -> None:
         """Send WELCOME for a new or resumed session."""
         self.state = OPEN

@@ -67,6 +67,10 @@ class WampSessionState:
         """The number of session frames that a pong has confirmed."""
         return self._received
 
+    def can_receive(self, message: Message) -> bool:
+        """Return whether the client can be sent a direct message or a call when it resumes."""
+        return self.dealer.provides(message.name)
+
     def resumed(self) -> None:
         """Prepare for the core to replay the session frames, starting with the oldest that no pong has confirmed."""
         self.position = self._received

@@ -326,6 +326,9 @@ class EventStreamProtocol(HttpStreamProtocol):
         elif kind == kinds.GOODBYE:
             self._send_end_notice(read(message, Goodbye))
 
+    def can_receive(self, message: Message) -> bool:
+        return message.kind != kinds.PULL
+
     def closing_bytes(self, reason: int, text: str) -> bytes:
         """Return an HTTP error response if the stream never started."""
         if self._buffered is None or not self._response_head:

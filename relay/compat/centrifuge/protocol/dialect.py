@@ -179,17 +179,19 @@ class CentrifugeProtocol(DialectProtocol):
         # Fast path: a publication. One that has a history offset is never dropped for a slow client.
         if kind == kinds.EVENT:
             subscription = self._requests.subscriptions.get(message.name)
-            if subscription is not None and subscription.is_confirmed:
-                if subscription.tag_filter is not None and not subscription.tag_filter(message.get(kinds.TAGS) or {}):
-                    return
-                if subscription.uses_delta:
-                    data = shared.encode_against(subscription.delta_base)
-                    subscription.delta_base = shared.payload
-                    self._write(data)  # Must not be dropped: the next delta depends on it.
-                elif message.get(kinds.OFFSET):
-                    self._write(shared.data)
-                else:
-                    self._write(shared.data, key, flags)
+            if subscription is None or not subscription.is_confirmed:
+                shared.discard()
+                return
+            if subscription.tag_filter is not None and not subscription.tag_filter(message.get(kinds.TAGS) or {}):
+                shared.discard()
+            elif subscription.uses_delta:
+                data = shared.encode_against(subscription.delta_base)
+                subscription.delta_base = shared.payload
+                self._write(data)  # Must not be dropped: the next delta depends on it.
+            elif message.get(kinds.OFFSET):
+                self._write(shared.data)
+            else:
+                self._write(shared.data, key, flags)
         elif kind in (kinds.REPLY, kinds.ERROR):
             if message.seq in self._requests.pending:
                 self._handle_response(message)
@@ -203,6 +205,9 @@ class CentrifugeProtocol(DialectProtocol):
             if kind == kinds.UNSUBSCRIBE and not self._requests.remove_subscription(message.name):
                 return
             self._write(shared.data)
+
+    def can_receive(self, message: Message) -> bool:
+        return message.kind != kinds.PULL
 
     def _handle_welcome(self, welcome: Welcome) -> None:
         self._welcome = welcome

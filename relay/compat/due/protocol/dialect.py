@@ -122,6 +122,7 @@ class DueProtocol(LengthPrefixedProtocol[tuple[int, int]]):
             if route_and_seq is None:
                 text = f"due: {message.name!r} has no route; name it in due.routes, or give the metadata due.route"
                 self.setting.warn("due route", text)
+                shared.discard()
             else:
                 body = message.body if self.encryptor is None else self._encrypt_body(self.encryptor, message)
                 self.line.write(self._encode_header(*route_and_seq, len(body)), body, key, flags)

@@ -65,7 +65,8 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
         if message.kind in ONE_WAY_KINDS:
-            self.write(self.encode_pack(message, None), key, flags)
+            if not self.write(self.encode_pack(message, None), key, flags):
+                shared.discard()
         elif message.kind == kinds.REPLY:
             request = self.take_pending(message)
             if request is not None:
@@ -100,16 +101,18 @@ class PackProtocol(LengthPrefixedProtocol[Packet]):
         codec = kinds.CODEC_NUMBERS[self.options.codec]
         return Message(kinds.PULL, name, body, codec, seq=self.add_pending(packet), fields=fields)
 
-    def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> None:
-        """Send a pack to the client.
+    def write(self, pack: bytes, key: str | None = None, flags: int = 0) -> bool:
+        """Send a pack to the client, and return whether it was sent.
 
         It is dropped if it is empty, or if it is so large that the client would close the connection.
         """
         if len(pack) > self.options.pack_bytes_max:
             reason = f"a pack of {len(pack)} bytes was dropped; clients accept at most {self.options.pack_bytes_max}"
             self.setting.warn(f"{self.name} large", f"{self.name}: {reason} ({self.name}.pack_bytes_max)")
-        elif pack:
+            return False
+        if pack:
             self.line.write(len(pack).to_bytes(LENGTH_BYTES), pack, key, flags)
+        return bool(pack)
 
 
 class FabricaProtocol(PackProtocol):
@@ -153,6 +156,7 @@ class FabricaProtocol(PackProtocol):
         elif message.kind in (kinds.EVENT, kinds.PUSH):
             error = Unauthenticated("a message was dropped, because the client's login has not been answered")
             self.line.rejected(error, message.kind, message.name)
+            shared.discard()
 
     def encode_pack(self, message: Message, request: Packet | None) -> bytes:
         if self._is_raw:

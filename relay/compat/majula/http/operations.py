@@ -134,7 +134,11 @@ class MajulaOperations:
 
         message = packages.build_call(config, node, provider, function, args, SEQ)
         request = messages.Call(
-            name=message.name, user=message.get(kinds.USER, ""), deadline_ms=message.get(kinds.DEADLINE_MS), body=args
+            name=message.name,
+            user=message.get(kinds.USER, ""),
+            deadline_ms=message.get(kinds.DEADLINE_MS),
+            metadata=message.get(kinds.METADATA, {}),
+            body=args,
         )
         try:
             reply = await self._dispatcher.execute(messages.CALL, request, caller)

@@ -161,6 +161,10 @@ class MajulaLinkProtocol(LengthPrefixedProtocol[None]):
         elif shared.message.kind == kinds.GOODBYE:
             self.closed()
 
+    def can_receive(self, message: Message) -> bool:
+        """Return False, because each node receives through a session of its own, and not through its link's."""
+        return False
+
     def closed(self) -> None:
         if self._is_admitted and self._network is not None:
             self._is_admitted = False

@@ -26,6 +26,8 @@ INIT: Final = "init"
 NODE_PREFIX: Final = "majula:"
 PRIVATE: Final = "majula.private"
 """The name of the push that delivers a P2P message to a user."""
+TARGET_NODE: Final = "majula.node"
+"""The metadata key of a call that names relay's own node. The sessions of other nodes decline such a call."""
 
 
 def channel_of(topic: str) -> str:

@@ -130,7 +130,9 @@ def build_call(options: Majula, node: str, provider: str, function: str, args: A
     else:
         timeout_s = options.call_timeout_s
     fields: Fields = {kinds.DEADLINE_MS: int(timeout_s * 1000)}
-    if not is_local:
+    if is_local:
+        fields[kinds.METADATA] = {names.TARGET_NODE: node}
+    else:
         fields[kinds.USER] = names.user_of(node)
 
     name = names.procedure_of(provider, function)

@@ -106,6 +106,8 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
     """
 
     name = MAJULA
+    declines = True
+    yields_procedures = True
 
     def __init__(self, node: str, network: Network) -> None:
         super().__init__(network.host.setting)
@@ -119,6 +121,8 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         self._to_core: Callable[[Message], None]
         self._channels: set[str] = set()
         self._procedures: set[str] = set()
+        self._unregistered: set[str] = set()
+        """Those of ``_procedures`` that the core has refused or revoked in favour of another provider."""
         self._seq_by_invoke_id: dict[int, int] = {}
         """The core's sequence number for each call that the node has not answered."""
         self._invoke_id_by_seq: dict[int, int] = {}
@@ -175,7 +179,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                     for function, provider in functions
                     if provider not in PER_NODE_PROVIDERS
                 }
-                self._sync_names(self._procedures, offered, kinds.REGISTER, kinds.UNREGISTER)
+                self._sync_procedures(offered)
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
         message = shared.message
@@ -183,16 +187,20 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
             if message.kind in RESPONSE_KINDS:
                 self._send_response(message)
             elif message.kind == kinds.EVENT:
-                self._send_event(message)
+                if not self._send_event(message):
+                    shared.discard()
+            elif message.kind == kinds.PULL and names.TARGET_NODE in message.get(kinds.METADATA, ()):
+                self._decline(message)
             elif message.kind == kinds.PULL or (message.kind == kinds.PUSH and message.name in self._procedures):
                 self._send_call(message)
             elif message.kind == kinds.PUSH:
                 private = P2PMessage(names.client_of(message.name), msgspec.Raw(json_of(message)))
-                self._send(frames.json_frame(frames.P2P, private))
+                if not self._send(frames.json_frame(frames.P2P, private)):
+                    shared.discard()
             elif message.kind == kinds.CANCEL:
                 self._seq_by_invoke_id.pop(self._invoke_id_by_seq.pop(message.seq, 0), None)
             elif message.kind == kinds.UNREGISTER:
-                self._procedures.discard(message.name)
+                self._unregistered.add(message.name)
             elif message.kind == kinds.GOODBYE:
                 self.ended = True
         except errors.RelayError as error:
@@ -200,6 +208,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
                 self.reject_call(message, error)
             else:
                 self.setting.warn("majula unsent", f"majula: {message.name!r} is not sent to {self.node!r}: {error}")
+                shared.discard()
 
     def respond(self, pending: PendingRpc, result: bytes = b"null", error: str = "") -> None:
         """Answer a call that the remote node made."""
@@ -214,6 +223,15 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
 
     def _sync_subscriptions(self, channels: set[str]) -> None:
         self._sync_names(self._channels, channels, kinds.SUBSCRIBE, kinds.UNSUBSCRIBE)
+
+    def _sync_procedures(self, offered: set[str]) -> None:
+        if self._unregistered:
+            # Try each name again once relay no longer provides it.
+            provided = {names.procedure_of(*service) for service in self._network.host.services()}
+            still_taken = self._unregistered & provided & offered
+            self._procedures -= self._unregistered - still_taken
+            self._unregistered = still_taken
+        self._sync_names(self._procedures, offered, kinds.REGISTER, kinds.UNREGISTER)
 
     def _sync_names(self, current: set[str], desired: Collection[str], add_kind: int, remove_kind: int) -> None:
         for name in current.difference(desired):
@@ -253,7 +271,10 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         elif is_builtin and request.fun.startswith(STREAM_FUNCTION_PREFIX):
             network.host.open(self.node, request.fun, params, partial(self.respond, pending))
         else:
-            fields: Fields = {kinds.DEADLINE_MS: round(network.options.call_timeout_s * 1000)}
+            fields: Fields = {
+                kinds.DEADLINE_MS: round(network.options.call_timeout_s * 1000),
+                kinds.METADATA: {names.TARGET_NODE: network.options.node},
+            }
             name = names.procedure_of(frame.entity, request.fun)
             self._to_core(Message(kinds.PULL, name, params, kinds.JSON, 0, self.add_pending(pending), fields))
 
@@ -282,7 +303,9 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         """Respond to the node's call. Only the last part of a streamed reply is sent."""
         pending = self.take_pending(message)
         if pending is None:
-            if message.kind == kinds.ERROR:
+            if message.get(kinds.ERROR_CODE) == errors.Conflict.code and message.name in self._procedures:
+                self._unregistered.add(message.name)
+            elif message.kind == kinds.ERROR:
                 self.log_error(message, f"a message of {self.node!r} is refused")
             return
 
@@ -302,17 +325,23 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
         except errors.BadBody as error:
             self.respond(pending, error=str(error))
 
-    def _send_event(self, message: Message) -> None:
+    def _send_event(self, message: Message) -> bool:
+        """Publish an event to the node, and return whether it was sent."""
         topic = names.topic_of(message.name)
         is_from_majula = message.sender is not None and names.node_of(message.sender.user) is not None
         if topic is None or is_from_majula:
-            return
+            return False
         try:
             body = json_of(message) if message.codec == kinds.MSGPACK else message.body
             payload = body.decode()
         except UnicodeDecodeError:
             raise errors.BadBody("the payload of a topic must be UTF-8") from None
-        self._send(Frame(frames.PUBLISH, f"{topic}|{payload}"))
+        return self._send(Frame(frames.PUBLISH, f"{topic}|{payload}"))
+
+    def _decline(self, call: Message) -> None:
+        """Make the core pass a call to another provider, because its caller has named relay and not this node."""
+        fields: Fields = {kinds.ERROR_CODE: NO_PROVIDER, kinds.OUTCOME: "not_done", kinds.BEYOND: True}
+        self.scheduler.tell(Message(kinds.ERROR, "", NOT_FOUND.encode(), kinds.TEXT, 0, call.seq, fields))
 
     def _send_call(self, message: Message) -> None:
         service = names.service_of(message.name)

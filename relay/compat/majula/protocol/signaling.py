@@ -163,6 +163,9 @@ class Signaling(DialectProtocol):
         elif message.kind == kinds.GOODBYE and self.refused is not None:
             self._write("register_response", SERVER, {"status": "error", "error": str(self.refused)})
 
+    def can_receive(self, message: Message) -> bool:
+        return message.kind == kinds.PULL or message.name.startswith("$direct.")
+
     def ponged(self) -> None:
         if self._welcomed and self._registration is not None:
             self._on_activity(self.identity.realm, self._registration.node_id, self._registration.name)

@@ -83,6 +83,9 @@ class MajulaSseProtocol(HttpStreamProtocol):
             self._error = error_class(error_text(message))
             self.line.leave()
 
+    def can_receive(self, message: Message) -> bool:
+        return message.kind == kinds.PUSH and bool(self._client)
+
     def closing_bytes(self, reason: int, text: str) -> bytes:
         """Return an HTTP error response if the stream never started."""
         if self._unsent_head:

@@ -114,7 +114,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         if message.kind in RESPONSE_KINDS:
             self._send_response(message)
         elif message.kind in ONE_WAY_KINDS or message.kind == kinds.PULL:
-            self._send_request(message, key, flags)
+            self._send_request(shared, key, flags)
         elif message.kind == kinds.CANCEL:
             self._seq_by_wire_seq.pop(self._wire_seq(message.seq), None)
         elif message.kind in (kinds.WELCOME, kinds.GOODBYE) and self._pending_login is not None:
@@ -239,7 +239,8 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
         reply = Frame(type_, request.seq, route, codec, body, meta, status, request.filters)
         self.line.write(frames.write(version, reply))
 
-    def _send_request(self, message: Message, key: str | None, flags: int) -> None:
+    def _send_request(self, shared: SharedEncoding, key: str | None, flags: int) -> None:
+        message = shared.message
         is_call = message.kind == kinds.PULL
         self._requests_sent += 1
         seq = self._wire_seq(message.seq if is_call else self._requests_sent)
@@ -254,6 +255,7 @@ class TeleportProtocol(LengthPrefixedProtocol[Frame]):
                 self.reject_call(message, error)
             else:
                 self.setting.warn("teleport unwritten", f"teleport: {message.name!r} cannot be sent: {error}")
+                shared.discard()
             return
 
         if is_call:

@@ -100,6 +100,9 @@ class SiteNodes(Nodes):
 
     def configure(self, site):
         site = json.loads(json.dumps(site).replace(APPLICATION_URL, self.application.url))
+        if not self.has_plugin:
+            for listener in site["listeners"].values():
+                listener.pop("early_ack", None)  # Version 0.5 lacks it too.
         for node in self._nodes:
             self._set(node, settings_with_addresses(site, node.ports))
         self._apply()

@@ -245,7 +245,7 @@ cookies = section(
     same_site=mostly(None, "Strict"),
 )
 listeners = section(
-    early_ack=st.booleans(),
+    early_ack=mostly(None, True),
     protocols=mostly(["http", "websocket", "wamp", "mqtt"], ["http", "websocket", "wamp"]),
     realm=realms,
     anonymous=sometimes(section(access=choice("public", "public", "local", "off"), **_GUESTS)),

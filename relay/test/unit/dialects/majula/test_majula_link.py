@@ -392,3 +392,67 @@ class FunctionTests(MajulaCase):
 
         self.eve.send(kinds.PUSH, "bob", b"hi", codec=kinds.TEXT, user="majula:n1")
         self.assertEqual(self.n1.data(frames.P2P), [{"target_client": "bob", "payload": "hi"}])
+
+
+class SharedNameTests(MajulaCase):
+    """The nodes ``n1`` and ``n2`` both have the function ``reboot`` of the provider ``agent``."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.n2 = ScriptedPeer(self.relay, "n2")
+        self.announce()
+
+    def announce(self) -> None:
+        for peer in (self.n1, self.n2):
+            peer.send(frames.SERVICES, {"functions": {"reboot": "agent"}})
+
+    def register(self, **options: str) -> None:
+        reply = self.eve.reply_to(self.eve.send(kinds.REGISTER, "agent.reboot", options))
+        self.assertEqual(reply.kind, kinds.REPLY)
+
+    def count_calls(self) -> list[int]:
+        """Return the number of calls that have reached relay's client, ``n1`` and ``n2``."""
+        for _ in range(3):
+            self.relay.second()
+        return [len(self.eve.receive(kinds.PULL)), *(len(peer.take(frames.REQUEST)) for peer in (self.n1, self.n2))]
+
+    def test_call_to_relay_fails_if_only_other_nodes_have_the_function(self) -> None:
+        self.n1.call("agent", "reboot")
+        self.assertEqual(self.count_calls(), [0, 0, 0])
+        self.assertEqual([response["Error"] for response in self.n1.data(frames.RESPONSE)], [NOT_FOUND])
+
+    def test_client_can_register_a_function_that_other_nodes_have(self) -> None:
+        self.register()
+        self.announce()
+        self.n1.call("agent", "reboot")
+        self.assertEqual(self.count_calls(), [1, 0, 0])
+
+    def test_calls_to_relay_skip_the_nodes_that_take_turns_with_its_client(self) -> None:
+        self.register(policy="round_robin")
+        for _ in range(6):
+            self.n1.call("agent", "reboot")
+        self.assertEqual(self.count_calls(), [6, 0, 0])
+
+    def test_calls_that_name_no_node_take_turns_on_all(self) -> None:
+        self.register(policy="round_robin")
+        for _ in range(6):
+            self.eve.send(kinds.PULL, "agent.reboot")
+        self.assertEqual(self.count_calls(), [2, 2, 2])
+
+    def test_node_can_be_called_while_a_client_has_the_name(self) -> None:
+        self.register()
+        self.eve.send(kinds.PULL, "agent.reboot", user="majula:n2")
+        self.assertEqual(self.count_calls(), [0, 0, 1])
+
+    def test_nodes_get_the_name_back_when_the_client_unregisters(self) -> None:
+        self.register()
+        self.eve.send(kinds.UNREGISTER, "agent.reboot")
+        self.announce()
+        for _ in range(2):
+            self.eve.send(kinds.PULL, "agent.reboot")
+        self.assertEqual(self.count_calls(), [0, 1, 1])
+
+    def test_client_cannot_displace_another_client(self) -> None:
+        self.register(policy="round_robin")
+        other = self.relay.core.connect("bob")
+        self.assertEqual(other.reply_to(other.send(kinds.REGISTER, "agent.reboot")).get(kinds.ERROR_NAME), "conflict")
