@@ -106,15 +106,15 @@ class Node:
         }
         await self.pipe.send(pack(message | more))
 
-    async def next(self, kind: int, matches: Callable[[Message], bool] = lambda message: True) -> Message:
-        """Return the oldest unclaimed message that matches, answering cost requests meanwhile."""
+    async def next(self, kind: int | None, matches: Callable[[Message], bool] = lambda message: True) -> Message:
+        """Return the oldest unclaimed message that matches, answering cost requests meanwhile. None is any kind."""
         for at in itertools.count():
             if at == len(self._unclaimed):
                 self._unclaimed.append(message := await self._read())
                 assert message["LastSender"] == self.neighbour, message
                 if message["Type"] == COST_REQUEST:
                     await self.send(COST_ACK, message["Data"])
-            if self._unclaimed[at]["Type"] == kind and matches(self._unclaimed[at]):
+            if kind in (None, self._unclaimed[at]["Type"]) and matches(self._unclaimed[at]):
                 break
         return self._unclaimed.pop(at)
 

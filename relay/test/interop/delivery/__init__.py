@@ -1,0 +1,1 @@
+"""Crosses every way of sending with every protocol that can receive."""
