@@ -47,8 +47,11 @@ def run_forward(user: str, name: str, options: Options) -> int:
 
 
 def _read_tunnels_file(path: str) -> TunnelsFile:
+    from relay.config.loader.file_notes import yaml_file_notes
     from relay.config.loader.parsers import read_file
 
+    for note in yaml_file_notes(path):
+        echo(f"relay: {path}: {note}", err=True)
     try:
         return msgspec.convert(read_file(path, settings=TunnelsFile)[0], TunnelsFile)
     except msgspec.ValidationError as error:
