@@ -1,5 +1,6 @@
 """Tests for mirroring a directory into ``$config``, on one node."""
 
+import json
 import os
 from pathlib import Path
 
@@ -304,6 +305,16 @@ class AmbiguityTests(SourceCase):
         (line,) = [line for line in map(formatEvent, events) if "hours.yaml" in line]
         self.assertRegex(line, "line 2: .* put it in quotes")
         self.assertEqual(self.problems(), [])
+
+    def test_configuration_is_checked_at_a_reload(self):
+        file = self.directory.with_name("relay.yaml")
+        settings = {**self._settings, "timing": {**self._settings.get("timing", {}), "drain_s": "TIME"}}
+        file.write_text(json.dumps(settings).replace('"TIME"', "1:30"))
+        self.service.path = str(file)
+        with capturedLogs() as events:
+            self.service.reload()
+        (line,) = [line for line in map(formatEvent, events) if "base 60" in line]
+        self.assertIn("relay.yaml: line 1", line)
 
     def test_repeated_put_is_logged_once(self):
         with capturedLogs() as events:
