@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 RUNNING_MAX: Final = "handlers.running_max"
+RUNNING_PER_CLIENT_MAX: Final = "handlers.running_per_client_max"
 RESERVED_CALLS: Final = 16
 """How many calls to a built-in procedure each session may have running, however many the others have."""
 
@@ -78,7 +79,9 @@ class Application:
         self._running_max = config.running_max
         self._stream_limit = (config.running_max, RUNNING_MAX)
         self._stream_limits: list[RunningLimit] = []
-        self._handlers = RunningLimit(self.host, "handlers", config.running_max, RUNNING_MAX)
+        self._handlers = RunningLimit(
+            self.host, "handlers", config.running_max, RUNNING_MAX, caller_limit=config.running_per_client_max
+        )
         self._limits = [self._handlers]
         self._timer = CallTimer(clock, config.slow_operation_ms)
         self._timer.seconds = metrics.handler_seconds
@@ -322,7 +325,7 @@ class Application:
             answer.fail(error)
             return
         held = gate.wait()
-        method.limit.add(held, method.label)
+        method.limit.add(held, method.label, self._caller_of(method, session))
         answer.on_cancel = held.cancel
         held.addCallbacks(
             lambda _: self._pull(method, session, message, answer, context), lambda _: answer.fail(gate.error())
@@ -334,7 +337,7 @@ class Application:
         """Handle a push once the plugin has started. It counts as accepted, so it does not time out."""
         self._admit(method, session)
         held = gate.wait(may_time_out=False)
-        method.limit.add(held, method.label)
+        method.limit.add(held, method.label, self._caller_of(method, session))
         held.addCallback(lambda _: self._push(method, session, message, context))
         held.addErrback(self._handle_push_failure, method, context)
 
@@ -391,7 +394,7 @@ class Application:
         finally:
             timer.record_duration(method.label, timer.now() - started_at)
 
-        method.limit.add(result, method.label, _caller_of(session))
+        method.limit.add(result, method.label, self._caller_of(method, session))
         answer.on_cancel = result.cancel
         result.addBoth(self._reply_with_outcome, method, result, codec, answer)
         if answer.done:
@@ -433,7 +436,7 @@ class Application:
                 method.entry.report_if_unexpected(error, context)
                 self._handle_push_failure(Failure(error), method, context)
         if type(result) is Invocation:
-            method.limit.add(result, method.label, _caller_of(session))
+            method.limit.add(result, method.label, self._caller_of(method, session))
             result.addErrback(lambda failure: self._handle_push_failure(failure, method, result.context))
 
     def _handle_push_failure(self, failure: Failure, method: Method, context: contextvars.Context) -> None:
@@ -456,14 +459,26 @@ class Application:
 
     def _admit(self, method: Method, session: Session) -> None:
         """Raise ``Unavailable`` if the node is stopping, or if too many such calls are running."""
+        caller = self._caller_of(method, session)
         if self._stopping and not (self._keeps_built_in and method.label.startswith("$")):
             error = Unavailable("the node is stopping")
-        elif method.limit.admits(_caller_of(session)):
+        elif method.limit.admits(caller):
             return
+        elif method.limit.is_caller_full(caller):
+            error = Unavailable(f"too many handlers are running for this client ({RUNNING_PER_CLIENT_MAX})")
         else:
             error = Unavailable(method.limit.description)
         keep_outcome(error)
         raise error
+
+    def _caller_of(self, method: Method, session: Session) -> Hashable:
+        """Return the key under which a session's running calls to ``method`` are counted."""
+        identity = session.identity
+        # Each call from another worker has a stand-in of its own, so those are counted by user. So are the plugins'
+        # handlers, because a push's handler outlives its session, and the user could otherwise reconnect to start more.
+        if session.id == FORWARDED_CALLER_ID or (identity.user and method.limit is self._handlers):
+            return identity.realm, identity.user
+        return session.id
 
     # --- errors -------------------------------------------------------------------------------------------------------
 
@@ -491,12 +506,6 @@ class Application:
 
 def _name_of(plugin: object) -> str:
     return getattr(plugin, "name", type(plugin).__name__)
-
-
-def _caller_of(session: Session) -> Hashable:
-    """Return the key under which a session's running calls are counted."""
-    # Each call from another worker has a stand-in of its own, so those are counted by user.
-    return (session.identity.realm, session.identity.user) if session.id == FORWARDED_CALLER_ID else session.id
 
 
 def _must_wait(gate: StartGate, session: Session) -> bool:

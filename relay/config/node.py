@@ -46,7 +46,7 @@ from relay.config.teleport import TeleportServer
 from relay.config.timing import Timing
 from relay.config.tracing import Tracing
 from relay.config.tunnels import Tunnels
-from relay.config.types import Name, Positive, Seconds, Section, Text
+from relay.config.types import Count, Name, Positive, Seconds, Section, Text
 from relay.config.webhooks import Webhook
 
 Level = Literal["debug", "info", "warn", "error", "critical"]
@@ -132,6 +132,9 @@ class Handlers(Section, frozen=True, kw_only=True):
         Positive, Meta(description="a hook or handler that runs longer than this is logged")
     ] = 100
     running_max: Annotated[Positive, Meta(description="handlers that may run concurrently")] = 10_000
+    running_per_client_max: Annotated[
+        Count, Meta(description="handlers that may run for one user, or for one session without a user; 0: no limit")
+    ] = 0
     hook_timeout_s: Annotated[
         Seconds,
         Meta(description="a plugin's hook is cancelled after this time, and refuses what it guards; 0: never"),

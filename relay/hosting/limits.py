@@ -30,13 +30,16 @@ class RunningLimit:
         setting: The setting that changes the limit, or "" if there is none.
         reserved: How much work each caller may have even when the limit has been reached. If this is not 0, no client
             can lock out the others, and the total is still bounded by the number of callers.
+        caller_limit: How much work one caller may have, or 0 for no limit.
 
     Attributes:
-        is_full: Whether the limit has been reached.
+        is_full: Whether the limit has been reached, in total or by any caller. If not, ``admits`` need not be called.
         running: The label of each piece of work, the oldest first.
     """
 
-    def __init__(self, host: Host, subject: str, limit: int, setting: str = "", reserved: int = 0) -> None:
+    def __init__(
+        self, host: Host, subject: str, limit: int, setting: str = "", reserved: int = 0, caller_limit: int = 0
+    ) -> None:
         self.subject = subject
         self.is_full = False
         self.running: dict[Deferred[Any], str] = {}
@@ -44,6 +47,8 @@ class RunningLimit:
         self._limit = limit
         self._setting = setting
         self._reserved = reserved
+        self._caller_limit = caller_limit
+        self._full_callers: set[Hashable] = set()
         self._count_by_caller: Counter[Hashable] = Counter()
         self._refused_at = -math.inf
         self._cause = ""
@@ -59,11 +64,16 @@ class RunningLimit:
         """Change the limit, and the setting that it comes from. Running work continues."""
         self._limit = limit
         self._setting = setting
-        self.is_full = len(self.running) >= limit
+        self._update_is_full()
 
     def admits(self, caller: Hashable = None) -> bool:
-        """Return whether ``caller`` may start more work. A refusal is logged, and becomes a problem."""
-        if not self.is_full or self._count_by_caller[caller] < self._reserved:
+        """Return whether ``caller`` may start more work.
+
+        A refusal because of the total is logged, and becomes a problem.
+        """
+        if self.is_caller_full(caller):
+            return False
+        if len(self.running) < self._limit or self._count_by_caller[caller] < self._reserved:
             return True
         now = self._clock.seconds()
         if now - self._refused_at >= REPORT_S / 2:
@@ -72,12 +82,16 @@ class RunningLimit:
             log.warn("{cause}", cause=self._cause)
         return False
 
+    def is_caller_full(self, caller: Hashable) -> bool:
+        """Return whether ``caller`` has as much work as one caller may have."""
+        return caller in self._full_callers
+
     def add(self, work: Deferred[Any], label: str, caller: Hashable = None) -> None:
         """Count ``work`` until it fires."""
         self.running[work] = label
-        self.is_full = len(self.running) >= self._limit
-        if self._reserved:
-            self._count_by_caller[caller] += 1
+        if self._reserved or self._caller_limit:
+            self._count_for_caller(caller, 1)
+        self._update_is_full()
         work.addBoth(self._remove, work, caller)
 
     def cancel_all(self, *, spare_s: float = 0) -> None:
@@ -92,7 +106,7 @@ class RunningLimit:
         """Yield a problem while the limit is reached, and for a while after it has caused a refusal."""
         if self._clock.seconds() - self._refused_at < REPORT_S:
             yield Problem("application", self._cause)
-        elif self.is_full:
+        elif len(self.running) >= self._limit:
             yield Problem("application", self._describe_cause())
 
     def _describe_cause(self) -> str:
@@ -102,9 +116,19 @@ class RunningLimit:
 
     def _remove(self, outcome: object, work: Deferred[Any], caller: Hashable) -> object:
         del self.running[work]
-        self.is_full = len(self.running) >= self._limit
-        if self._reserved:
-            self._count_by_caller[caller] -= 1
-            if not self._count_by_caller[caller]:
-                del self._count_by_caller[caller]
+        if self._reserved or self._caller_limit:
+            self._count_for_caller(caller, -1)
+        self._update_is_full()
         return outcome
+
+    def _count_for_caller(self, caller: Hashable, added: int) -> None:
+        count = self._count_by_caller[caller] = self._count_by_caller[caller] + added
+        if not count:
+            del self._count_by_caller[caller]
+        if 0 < self._caller_limit <= count:
+            self._full_callers.add(caller)
+        else:
+            self._full_callers.discard(caller)
+
+    def _update_is_full(self) -> None:
+        self.is_full = len(self.running) >= self._limit or bool(self._full_callers)

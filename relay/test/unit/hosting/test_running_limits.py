@@ -150,3 +150,39 @@ class LostLockTests(LimitCase):
         should_end.append(True)
         self.assertRaises(LeaseLost, self.wait, holding)
         self.assertEqual((self.problems(), len(self.flushLoggedErrors(LeaseLost))), ([], 1))
+
+
+class ClientLimitTests(LimitCase):
+    def setUp(self):
+        self.orders = Orders()
+        self.start(
+            Plugin("shop", routes=lambda: [self.orders]), handlers={"discover": False, "running_per_client_max": 2}
+        )
+
+    def fill(self, client):
+        for _ in range(2):
+            ensureDeferred(client.call("slow")).addErrback(lambda failure: failure.trap(errors.RelayError))
+        self.wait_until(lambda: len(self.orders.gates) == 2)
+
+    def test_user_is_refused_in_all_sessions(self):
+        self.fill(self.connect(user="ann"))
+        error = self.assertRaises(errors.Unavailable, self.wait, self.connect(user="ann").call("quick"))
+        self.assertIn("handlers.running_per_client_max", str(error))
+
+    def test_other_clients_are_served(self):
+        self.fill(self.connect(user="ann"))
+        for other in ({"user": "bob"}, {"user": "ann", "realm": "other"}):
+            self.assertEqual(self.wait(self.connect(**other).call("quick")).value, "done")
+        self.assertEqual(self.problems(), [])
+
+    def test_sessions_without_a_user_are_counted_separately(self):
+        first, second = self.connect_outside(), self.connect_outside()
+        self.fill(first)
+        self.assertRaises(errors.Unavailable, self.wait, first.call("quick"))
+        self.assertEqual(self.wait(second.call("quick")).value, "done")
+
+    def test_user_is_served_again_when_a_handler_ends(self):
+        client = self.connect(user="ann")
+        self.fill(client)
+        self.orders.gates[0].callback(None)
+        self.assertEqual(self.wait(client.call("quick")).value, "done")
