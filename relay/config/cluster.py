@@ -73,7 +73,12 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
     history_bytes_max: Annotated[Positive, Meta(description="total size of the past changes kept for watches")] = (
         _LIMITS.history_bytes_max
     )
-    writes_max: Annotated[Positive, Meta(description="concurrent writes on this node")] = 512
+    writes_max: Annotated[
+        Positive,
+        Meta(
+            description="concurrent writes on this node; renewals of leases, and documents, are each counted separately"
+        ),
+    ] = 512
     write_timeout_s: Annotated[
         PositiveSeconds,
         Meta(

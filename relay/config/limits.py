@@ -133,6 +133,14 @@ class Limits(Section, frozen=True, kw_only=True):
             "node or worker; further ones are rejected; 0: no limit"
         ),
     ] = 0
+    realm_documents_percent: Annotated[
+        int,
+        Meta(
+            ge=1,
+            le=100,
+            description="share of the keys, by number and by size, that one realm's `$config` documents may take",
+        ),
+    ] = 100
     detached_sessions_max: Annotated[
         Positive, Meta(description="sessions without a connection that can be resumed, on the node")
     ] = 100_000

@@ -11,6 +11,7 @@ public interfaces of its submodules:
     cluster         between the core and other nodes
     links           the state of the links between nodes, which the C fast path shares
     raft            Raft groups, their state machines and transport, and elections
+    capacity        the limits that all realms share, and when they become a problem
     problems        the conditions of a node that an operator should know about
     plugin          plugins, and the node API available to them
 """

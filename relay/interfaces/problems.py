@@ -8,6 +8,7 @@ import msgspec
 
 ProblemKind = Literal[
     "application",
+    "capacity",
     "catching-up",
     "clock",
     "config-source",
@@ -37,11 +38,17 @@ class Problem(msgspec.Struct, frozen=True):
         message: The cause and the remedy, in one line. ``/readyz`` shows it without authentication, so it must not
             contain secrets or clients' data.
         unready: Whether load balancers should stop sending clients to the node.
+        public_message: Replaces ``message`` in ``/readyz``, if that has to name a realm.
     """
 
     kind: ProblemKind
     message: str
     unready: bool = False
+    public_message: str = ""
+
+    def describe_publicly(self) -> dict[str, object]:
+        """Return what anybody may see of the problem."""
+        return {"kind": self.kind, "message": self.public_message or self.message, "unready": self.unready}
 
 
 CONNECTING_TO_REDIS: Final = Problem("redis", "connecting to Redis", unready=True)

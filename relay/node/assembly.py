@@ -11,6 +11,7 @@ from relay.node.admission import AdmissionService
 from relay.node.application_start import ApplicationStartService
 from relay.node.bridges.tracing import TracingService
 from relay.node.bridges.webhooks import WebhookService
+from relay.node.capacity import CapacityService
 from relay.node.charts import ChartService
 from relay.node.deployment import Deployment, choose_deployment
 from relay.node.handlers import HandlerService
@@ -55,6 +56,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
 
         yield BridgeService
     yield from deployment.key_services
+    yield CapacityService
     if config.http_hooks:
         from relay.node.http_hooks import HttpHookService
 

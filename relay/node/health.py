@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Collection, Iterator
 from typing import Final
 
-from msgspec.structs import asdict
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.logger import Logger, LogLevel, LogPublisher
@@ -133,7 +132,10 @@ class HealthService(NodeService):
         free, total = disk_space(self._node.config.data)
         return NodeHealth(
             state=self.reported_state(),
-            problems=tuple(NodeProblem(**asdict(problem)) for problem in self.current_problems()),
+            problems=tuple(
+                NodeProblem(kind=problem.kind, message=problem.message, unready=problem.unready)
+                for problem in self.current_problems()
+            ),
             version=installed_version(),
             uptime_s=int(self._hub.clock.seconds() - self._started_s),
             sessions=len(self._hub.sessions) + sum(report.sessions for report in worker_reports),

@@ -366,7 +366,7 @@ class ListenersService(NodeService, MultiService):
             body["sessions"] = len(self._core.hub.sessions)
         node_problems = self._health.current_problems()
         if node_problems:
-            body["problems"] = node_problems
+            body["problems"] = [problem.describe_publicly() for problem in node_problems]
         status = 200 if state == READY else 503
         return status, body
 

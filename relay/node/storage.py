@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 from twisted.internet.defer import Deferred
 
+from relay.interfaces.capacity import capacity_problems
 from relay.interfaces.problems import Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.data_layout import check_data_directory
@@ -90,6 +91,7 @@ class StorageService(NodeService):
                 "the in-memory store is full, so old publications are evicted early; raise store.memory_bytes_max, "
                 "or lower the channels' history limits",
             )
+        yield from capacity_problems(self.stores.capacities())
 
     def history_catalogs(self) -> list[IHistoryCatalog]:
         """Return the node's own history stores."""

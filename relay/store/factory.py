@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import os.path
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred, succeed
@@ -23,6 +23,7 @@ from twisted.logger import Logger
 
 from relay.config.store import Store
 from relay.interfaces import IHistory, ILastValues, IPresence, IQueueStore, ISessionStore
+from relay.interfaces.capacity import Capacity
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.memory.store import MemoryStore
@@ -169,6 +170,12 @@ class StoreFactory:
         if self._sqlite is not None:
             stats |= self._sqlite.statistics()
         return stats
+
+    def capacities(self) -> Iterator[Capacity]:
+        """Yield the limits that all realms share in the stores in use."""
+        for store in (self._memory, self._sqlite):
+            if store is not None:
+                yield from store.capacities()
 
     # --- lifecycle ------------------------------------------------------------------------------------------------
 

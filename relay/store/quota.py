@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from relay.interfaces.capacity import Capacity
+
 OVERHEAD_BYTES: Final = 128
 """The approximate size that a stored message needs in addition to its frame.
 
@@ -19,6 +21,12 @@ QUEUE_CLEANUP_FRACTION: Final = 0.9
 
 So that no message number is reused, a new queue starts above the highest number that any deleted queue had reached.
 """
+
+
+def history_channels_capacity(count: int, channels_max: int) -> Capacity:
+    """Describe a store's use of ``store.channels_max``."""
+    remedy = "raise store.channels_max, or give fewer channels a history"
+    return Capacity("limit on channels with a history", count, channels_max, remedy)
 
 
 class StorageQuota:

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from enum import Enum, auto
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -23,10 +24,22 @@ from twisted.logger import Logger
 from zope.interface import classImplements
 
 from relay import errors
-from relay.cluster.coordination.key_quota import SHARED_SPACE, KeyQuota
+from relay.cluster.coordination.key_quota import KeyQuota, application_limits
 from relay.cluster.coordination.majority_check import MajorityCheck
-from relay.cluster.kv.commands import Command, Event, OpenSession, Operation, Pair, Result, encode
-from relay.cluster.kv.internal_keys import is_internal
+from relay.cluster.kv.commands import (
+    Command,
+    Delete,
+    Event,
+    KeepAlive,
+    OpenSession,
+    Operation,
+    Pair,
+    Put,
+    Result,
+    Txn,
+    encode,
+)
+from relay.cluster.kv.internal_keys import CONFIG_PREFIX, is_internal
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.kv.state import KeyValueState
 from relay.cluster.kv.watch_history import UNLIMITED_BYTES
@@ -64,6 +77,28 @@ It receives None if a snapshot has replaced the whole state.
 """
 
 
+class _WriteKind(Enum):
+    """The kinds of write that are limited separately.
+
+    No number of other writes can then make a lease expire, and clients who may only write documents cannot block locks
+    or revocations.
+    """
+
+    RENEWAL = auto()
+    DOCUMENT = auto()
+    OTHER = auto()
+
+
+def _kind_of(operation: Operation) -> _WriteKind:
+    if isinstance(operation, KeepAlive):
+        return _WriteKind.RENEWAL
+    if isinstance(operation, Txn) and any(
+        isinstance(step, Put | Delete) and step.key.startswith(CONFIG_PREFIX) for step in operation.then
+    ):
+        return _WriteKind.DOCUMENT
+    return _WriteKind.OTHER
+
+
 def raise_for_error(result: Result, repeated: bool = False) -> Result:
     """Return ``result``, or raise the ``RelayError`` that corresponds to its error.
 
@@ -86,8 +121,11 @@ class KeyValueClient:
     """Reads, writes and watches the key-value store of one Raft group.
 
     Args:
-        writes_max: The maximum number of writes in flight.
-        watches_max: The maximum number of listeners and watches.
+        writes_max: The maximum number of writes in flight, of each ``_WriteKind``.
+        watches_max: The maximum number of watches.
+
+    Attributes:
+        watch_count: The number of open watches.
     """
 
     def __init__(
@@ -100,18 +138,19 @@ class KeyValueClient:
         writes_max: int = 512,
         watches_max: int = 1000,
     ) -> None:
-        self._quota = KeyQuota()
+        self.quota = KeyQuota()
         self.group = group
         self.clock = clock
         self.majority_check = MajorityCheck(group, clock)
         self._machine = machine
         self._write_timeout_s = write_timeout_s
         self._writes_max = writes_max
-        self._watches_max = watches_max
+        self.watches_max = watches_max
+        self.watch_count = 0
         self._session: _Session | None = None
         self._is_opening_session = False
         self._session_waiters: dict[Deferred[None], None] = {}  # writes waiting for the session to open
-        self._writes_in_flight = 0
+        self._writes_in_flight = dict.fromkeys(_WriteKind, 0)
         self._listeners: dict[Listener, str] = {}
         machine.on_change = self._notify_listeners
 
@@ -135,10 +174,8 @@ class KeyValueClient:
     def usage(self) -> tuple[int, int, int, int]:
         """Return the number of keys that count against the quota and its limit, and then the same for their size."""
         keys = self.state.keys
-        limits = self.state.limits
-        added_space = SHARED_SPACE if limits.keys_max > SHARED_SPACE else 0
-        key_count = len(keys) - keys.shared_count
-        return key_count, limits.keys_max - added_space, keys.bytes - keys.shared_bytes, limits.bytes_max - added_space
+        keys_max, bytes_max = application_limits(self.state)
+        return len(keys) - keys.shared_count, keys_max, keys.bytes - keys.shared_bytes, bytes_max
 
     def range(
         self, prefix: str, start: str, end: str | None, pairs_max: int, bytes_max: int, *, internal: bool = True
@@ -194,12 +231,12 @@ class KeyValueClient:
 
     async def _reserve_space(self, operation: Operation, client: int = 0, seq: int = 0) -> AbstractContextManager[None]:
         """Return the context in which to propose ``operation``, or raise ``Full``."""
-        if self._quota.refusal(self.state, operation):
+        if self.quota.refusal(self.state, operation):
             await self.read_barrier()  # This node may not have seen a deletion yet, or the command's first attempt.
-            refusal = self._quota.refusal(self.state, operation)
+            refusal = self.quota.refusal(self.state, operation)
             if refusal and not self.state.sessions.has_applied(client, seq):
                 raise errors.Full(refusal, outcome="not_done")
-        return self._quota.reserve(self.state, operation)
+        return self.quota.reserve(self.state, operation)
 
     async def _propose_with_retries(
         self, operation: Operation, client: int, seq: int, ack: Callable[[], int], deadline_s: float
@@ -209,12 +246,13 @@ class KeyValueClient:
         If ``client`` is 0, the command is not deduplicated. It is then unsafe to repeat, so it is not retried after an
         attempt whose outcome is unknown.
         """
-        if self._writes_in_flight >= self._writes_max:
+        kind = _kind_of(operation)
+        if self._writes_in_flight[kind] >= self._writes_max:
             raise errors.Full(
                 f"this node has {self._writes_max} unfinished writes, the limit (cluster.keys.writes_max)"
             )
 
-        self._writes_in_flight += 1
+        self._writes_in_flight[kind] += 1
         is_outcome_unknown = False
         backoff = Backoff(RETRY_S, RETRY_S_MAX)
         try:
@@ -235,7 +273,7 @@ class KeyValueClient:
                         raise
                 await deferLater(self.clock, backoff.next_s())
         finally:
-            self._writes_in_flight -= 1
+            self._writes_in_flight[kind] -= 1
 
     async def _open_session(self, deadline_s: float) -> _Session:
         while self._session is None:
@@ -316,13 +354,9 @@ class KeyValueClient:
     def listen(self, prefix: str, listener: Listener) -> Callable[[], None]:
         """Call ``listener`` when keys under ``prefix`` change, and return a function that unregisters it.
 
-        The listener runs while entries are being applied, so it may read the state but must not wait. Raises
-        ``LimitExceeded`` if there are too many listeners.
+        The listener runs while entries are being applied, so it may read the state but must not wait. The node's own
+        services have a few listeners, which are not limited, so that clients' watches cannot displace them.
         """
-        if len(self._listeners) >= self._watches_max:
-            raise errors.LimitExceeded(
-                f"at most {self._watches_max} watches per node (cluster.keys.watches_max)", temporary=True
-            )
         self._listeners[listener] = prefix
 
         def unregister() -> None:
@@ -335,6 +369,10 @@ class KeyValueClient:
 
         With ``require_leader``, the watch ends once this node has lost its majority or its Redis.
         """
+        if self.watch_count >= self.watches_max:
+            raise errors.LimitExceeded(
+                f"at most {self.watches_max} watches per node (cluster.keys.watches_max)", temporary=True
+            )
         return Watch(self, prefix, revision or self.state.keys.revision + 1, require_leader=require_leader)
 
     def _notify_listeners(self, events: list[Event] | None) -> None:
@@ -396,6 +434,8 @@ class Watch:
         self._waiting: Deferred[None] | None = None
         self._error: errors.Unavailable | None = None
         self._stop_listening = keys.listen(prefix, self._wake)
+        self._is_open = True
+        keys.watch_count += 1
         if require_leader:
             keys.majority_check.add(self._majority_lost)
         self._skip_other_keys()
@@ -433,6 +473,10 @@ class Watch:
 
     def close(self) -> None:
         """Stop watching."""
+        if not self._is_open:
+            return
+        self._is_open = False
+        self._keys.watch_count -= 1
         self._stop_listening()
         self._keys.majority_check.remove(self._majority_lost)
 

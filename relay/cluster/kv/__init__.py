@@ -9,5 +9,6 @@
 This package never reads a clock. The current time reaches it as a command in the Raft log. Given the same commands,
 every node therefore produces exactly the same state.
 
-``internal_keys`` names the keys in which relay keeps its own state.
+``internal_keys`` names the keys in which relay keeps its own state, and ``document_usage`` counts the space that
+each realm's documents take.
 """

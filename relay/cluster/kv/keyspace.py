@@ -10,6 +10,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 
 from relay.cluster.kv.commands import Event, Limits, Pair, utf8_bytes
+from relay.cluster.kv.document_usage import DocumentUsage, realm_of_document
 from relay.cluster.kv.internal_keys import SHARED_PREFIX
 from relay.cluster.kv.watch_history import WatchHistory
 
@@ -21,6 +22,7 @@ class KeySpace:
         revision: The revision of the latest change, or 0 before the first.
         bytes: The total size of keys and values.
         shared_count, shared_bytes: The number and size of the keys that belong to the shared tables.
+        documents: The number and size of the keys that hold each realm's documents.
     """
 
     def __init__(self) -> None:
@@ -28,6 +30,7 @@ class KeySpace:
         self.bytes = 0
         self.shared_count = 0
         self.shared_bytes = 0
+        self.documents = DocumentUsage()
         self.history = WatchHistory()
         self._pairs: dict[str, Pair] = {}
         self._order: list[str] = []  # the same keys, sorted
@@ -110,6 +113,9 @@ class KeySpace:
         if key.startswith(SHARED_PREFIX):
             self.shared_count += added_keys
             self.shared_bytes += added_bytes
+        realm = realm_of_document(key)
+        if realm is not None:
+            self.documents.add(realm, added_keys, added_bytes)
 
     def changed_keys(self) -> list[str]:
         """Return the keys changed since the last ``commit``, once for each change."""
@@ -131,6 +137,7 @@ class KeySpace:
         self._pairs = {pair.key: pair for pair in pairs}
         self._order = [pair.key for pair in pairs]
         self.bytes = self.shared_count = self.shared_bytes = 0
+        self.documents = DocumentUsage()
         for pair in pairs:
             self._account(pair.key, 1, utf8_bytes(pair.key) + len(pair.value))
         self._changes = []

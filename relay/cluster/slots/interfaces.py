@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from relay.errors import RelayError
 from relay.interfaces import IHistory, IQueueStore
+from relay.interfaces.capacity import Capacity
 from relay.interfaces.records import LastValue, OwnedSession, StoredSession
 from relay.interfaces.slot_commands import Command
 
@@ -131,6 +132,9 @@ class ReplicaStore(Protocol):
     @property
     def size_bytes(self) -> int:
         """The approximate size of the store."""
+
+    def capacities(self) -> Iterable[Capacity]:
+        """Return the limits that all realms share."""
 
     @property
     def is_congested(self) -> bool:

@@ -36,6 +36,7 @@ class LocalKeyValueStore:
         machine.leader_changed(self._log.node, TERM, True)
 
         core = node[CoreService]
+        client.quota.documents_percent = lambda: core.hub.config.limits.realm_documents_percent
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
         in_thread = partial(PARSING.run, node.reactor)

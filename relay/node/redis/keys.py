@@ -53,6 +53,7 @@ class RedisKeyValueStore:
             writes_max=config.keys.writes_max,
             watches_max=config.keys.watches_max,
         )
+        self.client.quota.documents_percent = lambda: core.hub.config.limits.realm_documents_percent
         self._lease_clock = LeaseClock(machine, self.client, reactor, with_shared_space(config.keys.limits()))
         self.tables = ReplicatedTables(
             reactor, SharedTableSync(core.sessions, node[AuthService].revocation_sync).tables

@@ -82,7 +82,7 @@ class TransferableHistory(MemoryHistory):
         return self
 
     def __len__(self) -> int:
-        return self._channel_count
+        return self.channel_count
 
     def export_chunks(self) -> Iterator[bytes]:
         """Yield the whole history in serialized chunks. Do not append or sweep during iteration."""
@@ -147,7 +147,7 @@ class TransferableHistory(MemoryHistory):
         channel.used_ms = record.used_ms
         channel.set_retention(record.retention)
         self._realms.setdefault(record.realm, {})[record.name] = channel
-        self._channel_count += 1
+        self.channel_count += 1
         return channel
 
     def _import_publication(self, channel: ChannelLog, record: PublicationRecord) -> None:

@@ -12,17 +12,19 @@ Count and size limits are enforced when data is added. Age and expiry are enforc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from zope.interface import implementer
 
 from relay.config.store import Store
 from relay.errors import RelayError
 from relay.interfaces import IPresence
+from relay.interfaces.capacity import Capacity
 from relay.store.age_clock import AgeClock
 from relay.store.memory.eviction import EvictingQuota
 from relay.store.memory.history import MemoryHistory
 from relay.store.memory.queues import MemoryQueues
+from relay.store.quota import history_channels_capacity
 
 
 @implementer(IPresence)
@@ -63,10 +65,21 @@ class MemoryStore:
         age_clock: AgeClock | None = None,
     ) -> None:
         age_clock = age_clock or AgeClock(now_ms, now_ms)
+        self._options = options
         self.quota = EvictingQuota(options.memory_bytes_max, options.realm_bytes_max)
         self.history = MemoryHistory(options, self.quota, now_ms, random_bytes, age_clock)
         self.queues = MemoryQueues(options, self.quota, now_ms, age_clock)
         self.presence = MemoryPresence(options.users_max)
+
+    def capacities(self) -> Iterator[Capacity]:
+        """Yield the limits that all realms share."""
+        yield history_channels_capacity(self.history.channel_count, self._options.channels_max)
+        yield Capacity(
+            "in-memory store",
+            self.quota.bytes,
+            self.quota.bytes_max,
+            "raise store.memory_bytes_max, or set store.realm_bytes_max",
+        )
 
     def sweep(self) -> None:
         """Run one step of trimming by age and expiry."""

@@ -12,6 +12,8 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
+from relay.interfaces.capacity import Capacity
+
 RESERVE_BYTES: Final = 4_194_304
 RESERVE_DIVISOR: Final = 20
 """The divisor in the size of the reserve, which is ``RESERVE_BYTES + file_bytes_max // RESERVE_SHARE``.
@@ -53,6 +55,11 @@ class FreeSpace:
         pages: int = execute("PRAGMA page_count").fetchone()[0]
         free_pages: int = execute("PRAGMA freelist_count").fetchone()[0]
         return (pages - free_pages) * self._page_bytes
+
+    def capacity(self) -> Capacity:
+        """Describe the use of the file. This reads only the estimate, so any thread may call it."""
+        remedy = "raise store.file_bytes_max, or set store.realm_bytes_max"
+        return Capacity("store's file", self._file_bytes_max - self.bytes, self._file_bytes_max, remedy)
 
     def measure(self) -> None:
         """Measure the free space again."""

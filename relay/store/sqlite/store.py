@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -24,6 +24,7 @@ from zope.interface import implementer
 from relay.config.store import Store
 from relay.errors import Full, RelayError, Unavailable
 from relay.interfaces import IPresence, IQueueStore, IRunHistory
+from relay.interfaces.capacity import Capacity
 from relay.interfaces.records import (
     HistoryAppend,
     HistoryQuery,
@@ -35,6 +36,7 @@ from relay.interfaces.records import (
 )
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
+from relay.store.quota import history_channels_capacity
 from relay.store.sqlite.checkpoint import has_wal_reset_bug, wal_size
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
@@ -215,6 +217,13 @@ class SqliteStore:
             "room_bytes": max(0, writer.free_space.bytes),
             "log_bytes": wal_size(self.path),
         }
+
+    def capacities(self) -> Iterator[Capacity]:
+        """Yield the limits that all realms share, unless the store is closed."""
+        writer = self._writer
+        if writer is not None:
+            yield writer.free_space.capacity()
+            yield history_channels_capacity(writer.row_cache.channel_count, self.options.channels_max)
 
     def tick(self) -> None:
         """Schedule trimming and write last-seen times. Called every ``store.trim_interval_s``."""

@@ -128,7 +128,7 @@ PLANTS = (
         "barrier-is-left-out-while-writes-are-under-way",
         "coordination.kv_client",
         "        self.group.read_index(done)\n",
-        "        done(None, None) if self._writes_in_flight else self.group.read_index(done)\n",
+        "        done(None, None) if any(self._writes_in_flight.values()) else self.group.read_index(done)\n",
     ),
     (
         "barrier-is-left-out-on-the-leader",

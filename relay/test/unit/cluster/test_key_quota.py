@@ -8,8 +8,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.shared_tables import row_key
-from relay.cluster.kv.commands import Campaign, Compare, Delete, Grant, Limits, OpenSession, Put, Txn
+from relay.cluster.kv.commands import Campaign, Compare, Delete, Grant, KeepAlive, Limits, OpenSession, Put, Txn
 from relay.errors import Full
+from relay.node.capacity import key_problems
+from relay.node.cluster.app_config import entry_key
+from relay.node.config_sources.records import record_key
 from relay.test.support.fakes_raft import FakeCluster
 
 
@@ -20,9 +23,12 @@ def put(*keys, value=b""):
 ROWS = put(*(row_key("revoked", name) for name in "abcde"), value=b"x" * 100)
 
 
-class KeyQuotaTests(SynchronousTestCase):
+class QuotaCase(SynchronousTestCase):
+    limits = Limits()
+    options = {}
+
     def setUp(self):
-        self.cluster = FakeCluster(Clock(), limits=with_shared_space(Limits(keys_max=2, bytes_max=100)))
+        self.cluster = FakeCluster(Clock(), limits=self.limits, **self.options)
         self.cluster.run(1)
         self.keys = self.cluster.keys[2]
 
@@ -36,6 +42,10 @@ class KeyQuotaTests(SynchronousTestCase):
 
     def refuse(self, operation):
         return self.failureResultOf(self.finish(self.keys.execute(operation)), Full).getErrorMessage()
+
+
+class KeyQuotaTests(QuotaCase):
+    limits = with_shared_space(Limits(keys_max=2, bytes_max=100))
 
     def test_rows_take_no_space_from_the_application(self):
         self.accept(ROWS)
@@ -80,3 +90,129 @@ class KeyQuotaTests(SynchronousTestCase):
         again = self.successResultOf(self.finish(self.keys.execute_in_session(put("a"), session, 1, 0)))
         self.assertEqual(again, first)
         self.failureResultOf(self.finish(self.keys.execute_in_session(put("a"), session, 2, 0)), Full)
+
+
+def document(realm, name, size=1):
+    return put(entry_key(realm, name), value=b"x" * size)
+
+
+class RealmShareTests(QuotaCase):
+    """Each realm's documents may take 2 keys and 200 bytes."""
+
+    limits = with_shared_space(Limits(keys_max=10, bytes_max=1000))
+
+    def setUp(self):
+        super().setUp()
+        self.keys.quota.documents_percent = lambda: 20
+
+    def test_documents_are_limited_by_number(self):
+        self.accept(document("eve", "a"))
+        self.accept(document("eve", "b"))
+        self.assertIn("2 documents (limits.realm_documents_percent)", self.refuse(document("eve", "c")))
+
+    def test_documents_are_limited_by_size(self):
+        self.accept(document("eve", "a", 100))
+        self.assertIn("200 bytes", self.refuse(document("eve", "b", 100)))
+
+    def test_other_realms_and_other_keys_are_not_affected(self):
+        self.accept(document("eve", "a", 180))
+        self.accept(document("eve/2", "a", 170))
+        self.accept(put("a", "b", "c", value=b"x" * 100))
+
+    def test_deleting_makes_room(self):
+        self.accept(document("eve", "a", 180))
+        self.accept(Txn((Delete(entry_key("eve", "a")),)))
+        self.accept(document("eve", "b", 180))
+
+    def test_realm_above_its_share_can_shrink_a_document(self):
+        self.accept(document("eve", "a", 180))
+        self.keys.quota.documents_percent = lambda: 1
+        self.accept(document("eve", "a", 170))
+
+    def test_writes_in_flight_count(self):
+        first = Deferred.fromCoroutine(self.keys.execute(document("eve", "a", 100)))
+        self.refuse(document("eve", "b", 100))
+        self.successResultOf(first)
+
+    def test_documents_are_counted_after_a_snapshot(self):
+        self.accept(document("eve", "a", 100))
+        machine = self.cluster.members[2].machine
+        machine.restore(list(machine.snapshot()))
+        self.refuse(document("eve", "b", 100))
+
+    def test_records_of_a_source_are_not_charged(self):
+        self.accept(put(*(record_key("eve", name) for name in "abc")))
+
+
+class SingleNodeShareTests(RealmShareTests):
+    """A single node's limits have no added space."""
+
+    limits = Limits(keys_max=10, bytes_max=1000)
+
+
+class WritesInFlightTests(QuotaCase):
+    options = {"writes_max": 2}
+
+    def setUp(self):
+        super().setUp()
+        (self.lease,) = self.accept(Grant(60_000)).ids
+
+    def fill_with(self, operation):
+        for _ in range(2):
+            Deferred.fromCoroutine(self.keys.execute(operation))
+        self.failureResultOf(Deferred.fromCoroutine(self.keys.execute(operation)), Full)
+
+    def test_writes_do_not_block_a_renewal(self):
+        self.fill_with(put("a"))
+        self.assertEqual(self.accept(KeepAlive((self.lease,))).ids, ())
+
+    def test_documents_do_not_block_other_writes(self):
+        self.fill_with(document("eve", "a"))
+        self.assertTrue(self.accept(put("a")).succeeded)
+
+
+class KeyProblemTests(QuotaCase):
+    limits = with_shared_space(Limits(keys_max=10, bytes_max=1000, leases_max=2))
+    options = {"watches_max": 2}
+
+    def problem(self):
+        (problem,) = key_problems(self.keys)
+        self.assertEqual((problem.kind, problem.unready), ("capacity", False))
+        return problem
+
+    def test_keys_with_room_are_no_problem(self):
+        self.accept(document("eve", "a", 870))
+        self.assertEqual(list(key_problems(self.keys)), [])
+
+    def test_realm_with_the_largest_documents_is_named(self):
+        self.accept(document("ann", "a", 100))
+        self.accept(document("eve's", "a", 780))
+        self.assertIn('the documents of realm "eve\'s" take the most', self.problem().message)
+
+    def test_realm_with_the_most_documents_is_named(self):
+        for name in "abcdefghi":
+            self.accept(document("eve", name))
+        self.assertIn("limit on keys is used; the documents of realm 'eve'", self.problem().message)
+
+    def test_public_description_names_no_realm(self):
+        self.accept(document("eve", "a", 900))
+        self.assertNotIn("eve", str(self.problem().describe_publicly()))
+
+    def test_realm_with_few_documents_is_not_blamed(self):
+        self.accept(document("eve", "a"))
+        self.accept(put("a", value=b"x" * 900))
+        self.assertNotIn("realm", self.problem().message)
+
+    def test_watches_are_a_problem_until_they_are_closed(self):
+        watches = [self.keys.watch("", 0) for _ in range(2)]
+        self.assertIn("keys.watches_max", self.problem().message)
+        watches[0].close()
+        self.assertEqual(list(key_problems(self.keys)), [])
+
+    def test_watches_do_not_displace_the_nodes_own_listeners(self):
+        for _ in range(2):
+            self.keys.watch("", 0)
+        changes = []
+        self.keys.listen("", changes.append)
+        self.accept(put("a"))
+        self.assertEqual(len(changes), 1)
