@@ -50,6 +50,7 @@ EXTENDED_MODULES = frozenset(
         "test_migration_nodes",
         "test_mqtt_garbage",
         "test_mutation_tool",
+        "test_neighbours",
         "test_packaging",
         "test_platforms",
         "test_power_cut",

@@ -1,0 +1,53 @@
+"""Runs the test of neighbours in any topology: ``python -m relay.test.campaigns.neighbours [TOPOLOGY ...]``."""
+
+import argparse
+import contextlib
+import sys
+import time
+
+from relay.test.support.access.nodes import TOPOLOGIES
+from relay.test.support.neighbours.holdings import HOLDINGS
+from relay.test.support.neighbours.site import Site, checklist_settings
+
+
+def count_failures(site, check, holdings):
+    """Start ``site``, check each of ``holdings``, and print the results."""
+    failures = 0
+    with contextlib.closing(site):
+        site.start()
+        for holding in holdings:
+            started_s = time.monotonic()
+            verdict = "ok"
+            try:
+                check(site, holding)
+            except AssertionError as error:
+                failures += 1
+                verdict = f"FAILED: {error}"
+            print(f"  {holding.name:22} {time.monotonic() - started_s:5.1f} s  {verdict}", flush=True)
+    return failures
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("topologies", nargs="*", metavar="TOPOLOGY", help=f"{', '.join(TOPOLOGIES)}; default: all")
+    parser.add_argument("--only", action="append", metavar="HOLDING", help="take only this holding")
+    options = parser.parse_args()
+    if unknown := set(options.topologies).difference(TOPOLOGIES):
+        parser.error(f"{', '.join(unknown)}: choose from {', '.join(TOPOLOGIES)}")
+
+    failures = 0
+    for topology in options.topologies or TOPOLOGIES:
+        holdings = [each for each in HOLDINGS if topology not in each.not_in]
+        if options.only:
+            holdings = [each for each in holdings if each.name in options.only]
+        print(f"{topology}, with the defaults:")
+        failures += count_failures(Site(topology, {}), Site.check_with_defaults, holdings)
+        with_share = [each for each in holdings if each.has_share]
+        if with_share:
+            print(f"{topology}, with the checklist's settings:")
+            failures += count_failures(Site(topology, checklist_settings()), Site.check, with_share)
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,32 @@
+"""One client takes all that its limits allow, and another realm's requests must still succeed.
+
+``python -m relay.test.campaigns.neighbours`` does the same with workers, in a cluster and on Redis.
+"""
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.support.neighbours.holdings import HOLDINGS
+from relay.test.support.neighbours.site import Site, checklist_settings
+
+
+class NeighbourTests(SynchronousTestCase):
+    """Each test uses one node for many holdings, because starting a node takes longer than most of them."""
+
+    timeout = 600
+
+    def start(self, settings):
+        site = Site("one", settings)
+        self.addCleanup(site.close)
+        site.start()
+        return site
+
+    def test_defaults_serve_the_neighbour_or_report_a_problem(self):
+        site = self.start({})
+        for holding in HOLDINGS:
+            site.check_with_defaults(holding)
+
+    def test_checklist_leaves_a_share_for_the_neighbour(self):
+        site = self.start(checklist_settings())
+        for holding in HOLDINGS:
+            if holding.has_share:
+                site.check(holding)
