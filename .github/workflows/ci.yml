@@ -4,18 +4,21 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 5 * * 0"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 75
     strategy:
       fail-fast: false
       matrix:
@@ -43,3 +46,7 @@ jobs:
       - run: .ci/run
         env:
           PYTHON: /usr/local/bin/python${{ matrix.python }}  # Otherwise .ci/run prefers Debian's, which is 3.11.
+      - if: ${{ !cancelled() && contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) }}
+        run: .ci/run --weekly
+        env:
+          PYTHON: /usr/local/bin/python${{ matrix.python }}

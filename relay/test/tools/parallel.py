@@ -24,8 +24,8 @@ from relay.test.tools.report import Results
 from relay.test.tools.suites import suite_modules
 
 DESCRIPTION = """\
-Runs ruff, mypy and the self-contained tests. bin/test-extended runs the others.
-With names, either command runs only those tests.
+Runs ruff, mypy and the self-contained tests. bin/test-extended and bin/test-weekly
+run the others. With names, each command runs only those tests.
 
   bin/test unit                             a directory of relay/test
   bin/test unit/core relay/test/interop     several directories
@@ -160,8 +160,8 @@ def plan(options, scratch):
     names, jobs = options.names, []
     if not names and os.environ.get("RELAY_SANITIZE"):
         names = EXTENSION_TESTS
-    elif not names and options.extended:
-        names = suite_modules("extended")
+    elif not names and options.suite != "quick":
+        names = suite_modules(options.suite)
     elif not names:
         names = suite_modules("quick")
         jobs = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
@@ -208,7 +208,9 @@ def parse_arguments(argv):
     parser.add_argument("names", nargs="*", metavar="name")
     parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time (default: %(default)s)")
     parser.add_argument("--record", action="store_true", help="save each module's time in tools/durations.tsv")
-    parser.add_argument("--extended", action="store_true", help=argparse.SUPPRESS)
+    parser.set_defaults(suite="quick")
+    for suite in ("extended", "weekly"):
+        parser.add_argument(f"--{suite}", action="store_const", dest="suite", const=suite, help=argparse.SUPPRESS)
     parser.add_argument("--cwd", default=".", help=argparse.SUPPRESS)
     options, options.trial = parser.parse_known_intermixed_args(argv)
     try:
@@ -259,7 +261,7 @@ def main():
     else:
         shutil.rmtree(scratch, ignore_errors=True)
     *details, totals = summary(results, skips_fail)
-    if not options.names and not options.extended:
+    if not options.names and options.suite == "quick":
         details += ["To test with other servers, browsers and real clusters too, run bin/test-extended.", ""]
     print(*details, totals, sep="\n")
     return 128 + stopped_by if stopped_by else int(bool(results.failed or (skips_fail and results.skipped)))

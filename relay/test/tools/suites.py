@@ -1,6 +1,6 @@
-"""Divides the test modules between ``bin/test`` and ``bin/test-extended``.
+"""Divides the test modules between ``bin/test``, ``bin/test-extended`` and ``bin/test-weekly``.
 
-The extended suite is defined as everything else, so no module can be missed by both.
+The extended suite is defined as everything else, so no module can be missed by all.
 """
 
 from relay.test.support.paths import TESTS
@@ -14,7 +14,6 @@ EXTENDED_MODULES = frozenset(
         "test_application_endpoints",
         "test_authentication_samples",
         "test_backend_application",
-        "test_bench",
         "test_bench_compare",
         "test_bench_raft",
         "test_cli_client",
@@ -34,7 +33,6 @@ EXTENDED_MODULES = frozenset(
         "test_crossbar_node",
         "test_crossbar_topologies",
         "test_data_formats",
-        "test_deploy",
         "test_direct_client",
         "test_doc_samples",
         "test_dynamic_members",
@@ -84,10 +82,27 @@ EXTENDED_MODULES = frozenset(
 """The modules in those directories that need other programs, start many nodes, or try many crashes or random inputs."""
 QUICK_REDIS_MODULES = frozenset(("test_redis_expiry", "test_redis_history", "test_redis_queues", "test_redis_state"))
 """The other modules of the quick suite. They need only ``redis-server``, and are skipped without it."""
+WEEKLY_MODULES = frozenset(
+    (
+        "test_bench",
+        "test_brokers",
+        "test_deploy",
+        "test_dialed_settings",
+        "test_log_soak",
+        "test_nat_matrix",
+        "test_nextjs",
+        "test_released_manuals",
+        "test_turn_clients",
+        "test_windows",
+    )
+)
+"""The slow modules whose subjects few changes affect. Leaving them out keeps ``.ci/run`` under 40 minutes."""
 
 
 def suite_of(path):
     """Return the name of the suite that a test file belongs to."""
+    if path.stem in WEEKLY_MODULES:
+        return "weekly"
     directory = path.relative_to(TESTS).parts[0]
     is_quick = directory in QUICK_DIRECTORIES and path.stem not in EXTENDED_MODULES
     return "quick" if is_quick or path.stem in QUICK_REDIS_MODULES else "extended"
