@@ -81,6 +81,13 @@ class Wamp(Section, frozen=True, kw_only=True):
             "meta API, authenticators, authorizers and HTTP bridges also have Crossbar's messages"
         ),
     ] = "standard"
+    uris: Annotated[
+        Literal["escaped", "verbatim"],
+        Meta(
+            description="how URIs map to names. `escaped`: `%`, `*` and a leading `$` become `%25`, `%2A` and `%24`, "
+            "so clients cannot use a name with `%2E`. `verbatim`: the URI is the name, as in permissions"
+        ),
+    ] = "escaped"
     cookie: Annotated[LoginCookie | None, Meta(description="remember logins by cookie; null: no")] = None
     http_bridges: Annotated[tuple[HttpBridge, ...], Meta(description="paths for publishing and calling over HTTP")] = ()
 

@@ -353,6 +353,8 @@ class ListenerService(Service):
             return False  # the routes must be rebuilt
         if listener.http.directories != old.http.directories or listener.wamp.http_bridges != old.wamp.http_bridges:
             return False
+        if listener.wamp.http_bridges and listener.wamp.uris != old.wamp.uris:
+            return False
         if listener_context.http is not None and listener.websocket.path != old.websocket.path:
             return False  # the path is embedded in relay.js
 

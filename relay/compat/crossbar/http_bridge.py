@@ -29,7 +29,7 @@ from relay.dialects.wamp import errors as wamp_errors
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.broker import audience_of, history_id_of
 from relay.dialects.wamp.messages import ID_MAX, PublishOptions
-from relay.dialects.wamp.uris import RESERVED_PREFIX, name_of
+from relay.dialects.wamp.uris import RESERVED_PREFIX, SPELLINGS
 from relay.http import origin
 from relay.http.message import JSON, NO_STORE, Headers, HttpError, Request, Response, RouteLimits
 from relay.http.site import Route
@@ -98,6 +98,7 @@ class HttpBridgeEndpoint:
     def __init__(self, settings: HttpBridge, listener: Listener, hub: Hub, router: Router) -> None:
         self._settings = settings
         self._is_exact = listener.wamp.is_crossbar_exact
+        self._spelling = SPELLINGS[listener.wamp.uris]
         self._hub = hub
         self._router = router
         self._secret = "" if settings.secret is None else secret_text(settings.secret, "wamp.http_bridges")
@@ -206,7 +207,7 @@ class HttpBridgeEndpoint:
             raise HttpError(HTTPStatus.UNAUTHORIZED, "wrong key or signature")
 
     async def _publish(self, publication: _Publication) -> dict[str, Any]:
-        name = name_of(publication.topic)
+        name = self._spelling.name_of(publication.topic)
         body, codec = _pack(publication, self._is_exact)
         options = publication.options or PublishOptions()
         publication_id = int.from_bytes(os.urandom(ID_BYTES)) % ID_MAX or 1
@@ -226,7 +227,7 @@ class HttpBridgeEndpoint:
 
     async def _call(self, call: _Call) -> dict[str, Any]:
         is_meta_procedure = self._is_exact and call.procedure.startswith(RESERVED_PREFIX)
-        name = f"${call.procedure}" if is_meta_procedure else name_of(call.procedure)
+        name = f"${call.procedure}" if is_meta_procedure else self._spelling.name_of(call.procedure)
         body, codec = _pack(call, self._is_exact)
         session = InternalSession(self._hub, self._identity)
         fields: dict[int, Any] = {FROM_WAMP: True}

@@ -18,7 +18,7 @@ from relay.core.auth.uri_rules import WILDCARD, find_rule
 from relay.core.permissions import OWN_NAME, OWN_ROOM
 from relay.dialects.wamp.match_table import build_entry
 from relay.dialects.wamp.session_procedures import GET_EVENTS
-from relay.dialects.wamp.uris import RESERVED_PREFIX
+from relay.dialects.wamp.uris import ESCAPED, RESERVED_PREFIX
 from relay.errors import RelayError
 from relay.wire import names
 
@@ -152,7 +152,7 @@ class Realms:
             if match != "exact":
                 entry.note("relay keeps a history for each topic; pass topic= to get_events")
             try:
-                pattern = build_entry(uri, match).name
+                pattern = build_entry(uri, match, ESCAPED).name
             except RelayError as error:
                 entry.refuse(str(error))
                 continue

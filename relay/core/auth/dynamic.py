@@ -34,12 +34,12 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.core.sessions.internal_session import SEQ, InternalSession, helper_identity
 from relay.core.wamp.crossbar_details import authenticator_details, authorizer_details, expects_crossbar_messages
-from relay.core.wamp.meta_objects import session_details, uri_and_match
+from relay.core.wamp.meta_objects import session_details
 from relay.core.wamp.request_options import options_of
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.crossbar import format_peer
 from relay.dialects.wamp.errors import AUTHENTICATION_FAILED, NO_SUCH_ROLE, LoginRefused
-from relay.dialects.wamp.uris import EXACT, is_uri, name_of
+from relay.dialects.wamp.uris import ESCAPED, EXACT, RESERVED_PREFIX, SPELLINGS, Spelling, is_uri, uris_of_node
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.header_filter import ForwardedHeaders, HeaderFilter, forwarded_headers_of, without_cookies
 from relay.util.redaction import mask_values
@@ -85,7 +85,7 @@ class ProcedureCaller:
         """
         body = b'{"args":%b,"kwargs":{}}' % msgspec.json.encode(args)
         fields = {kinds.DEADLINE_MS: int(settings.timeout_s * 1000)}
-        request = Message(kinds.PULL, name_of(procedure), body, kinds.WAMP, seq=SEQ, fields=fields)
+        request = Message(kinds.PULL, ESCAPED.name_of(procedure), body, kinds.WAMP, seq=SEQ, fields=fields)
         identity = helper_identity(settings.realm, permissions_for(EVERYTHING, ""), NAME)
         caller = InternalSession(self._hub, identity)
 
@@ -411,7 +411,8 @@ class ProcedureAuthorizer:
         settings = self._authorizer_of(session, session.identity)
         if settings is None:
             return None
-        queries = [_build_query(request, message) for request in access_requests_of(session, message)]
+        spelling = self._spelling()
+        queries = [_build_query(request, spelling, message) for request in access_requests_of(session, message)]
         if not queries:
             return None
         if isinstance(settings, Role) and settings.rules:
@@ -444,10 +445,13 @@ class ProcedureAuthorizer:
         identity = identity or session.identity
         settings = self._authorizer_of(session, identity)
         if settings is not None:
-            query = _build_query(request, None, prefix)
+            query = _build_query(request, self._spelling(), None, prefix)
             if message is not None:
                 query = query._replace(wamp_options=self._wamp_options(message))
             _check_result(await self._call_authorizer(settings, session, identity, query), query)
+
+    def _spelling(self) -> Spelling:
+        return SPELLINGS[uris_of_node(self._hub.config)]
 
     def _wamp_options(self, message: Message) -> bytes:
         return msgspec.json.encode(options_of(message, self._hub.config.limits.deadline_s_max))
@@ -533,7 +537,9 @@ class ProcedureAuthorizer:
         return HeaderFilter(allowed).select(session.http_headers)
 
 
-def _build_query(request: AccessRequest, message: Message | None, prefix: str = "") -> AuthorizerQuery:
+def _build_query(
+    request: AccessRequest, spelling: Spelling, message: Message | None, prefix: str = ""
+) -> AuthorizerQuery:
     """Convert a request to the arguments that a WAMP authorizer expects.
 
     WAMP only has channels and procedures. Any other target is also passed as an option, such as ``queue: NAME``.
@@ -549,7 +555,9 @@ def _build_query(request: AccessRequest, message: Message | None, prefix: str = 
     pattern_info: object = prefix
     if message is not None and message.kind in (kinds.SUBSCRIBE, kinds.REGISTER):
         pattern_info = message.get(kinds.BEYOND)
-    match, uri = uri_and_match(name.removeprefix("$"), pattern_info if isinstance(pattern_info, str) else "")
+    if not name or name.startswith(("$", RESERVED_PREFIX)):
+        spelling = ESCAPED  # The router's own URIs are the same in both spellings, and must not be marked as others.
+    match, uri = spelling.match_and_uri(name.removeprefix("$"), pattern_info if isinstance(pattern_info, str) else "")
     if match != EXACT:
         return AuthorizerQuery(uri, wamp_action, (*options, ("match", match)))
     return AuthorizerQuery(uri, wamp_action, options)

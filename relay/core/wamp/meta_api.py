@@ -34,12 +34,12 @@ from relay.core.wamp.meta_calls import (
 from relay.core.wamp.meta_crossbar import crossbar_procedures
 from relay.core.wamp.meta_directory import Kill, MetaDirectory, Removal
 from relay.core.wamp.meta_events import MetaEventPublisher
-from relay.core.wamp.meta_objects import Answer, Kind, ObjectSummary, object_details, session_details
+from relay.core.wamp.meta_objects import Answer, Kind, ObjectSummary, object_details, session_details, spelling_of
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.match_table import build_entry
-from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
+from relay.dialects.wamp.uris import ESCAPED, EXACT, VERBATIM, Spelling, wamp_id_of
 from relay.interfaces import ILocalProvider, IResponder
-from relay.wire import kinds, names
+from relay.wire import kinds
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -85,7 +85,7 @@ class MetaProcedure:
         except errors.RelayError as error:
             answer.fail(error)
         except (TypeError, ValueError, AttributeError) as error:
-            answer.fail(errors.BadBody(f"{uri_of(message.name[1:])}: {error}"))
+            answer.fail(errors.BadBody(f"{message.name[1:]}: {error}"))
 
     async def _call_handler(self, call: MetaCall, values: list[Any], options: dict[str, Any]) -> Answer:
         if expects_crossbar_messages(call.session):
@@ -221,13 +221,25 @@ class _ObjectProcedures:
         return {policy: without_repeats(part.id for part in parts if part.match == policy) for policy in MATCH_POLICIES}
 
     async def _look_up(self, call: MetaCall, uri: str, options: dict[str, str] | None = None) -> int | None:
-        id_ = wamp_id_of(f"{(options or {}).get('match', EXACT)} {uri}")
-        return id_ if await self._visible_parts(call, id_) else None
+        match = (options or {}).get("match", EXACT)
+        spelling = spelling_of(call.session)
+        id_ = _id_of(str(uri), match, spelling)
+        if await self._visible_parts(call, id_):
+            return id_
+
+        # The escaped spelling also shows this URI for a name that its clients cannot use, such as one with %2E.
+        other_id = _id_of(str(uri), match, VERBATIM)
+        if spelling is ESCAPED and other_id != id_:
+            if any(part.uri == uri for part in await self._visible_parts(call, other_id)):
+                return other_id
+        return None
 
     async def _match(self, call: MetaCall, uri: str) -> Answer:
-        name = names.to_name(uri)
+        spelling = spelling_of(call.session)
+        name = spelling.to_name(uri)
         parts = await self._visible_parts(call)
-        matching = [part for part in parts if build_entry(part.uri, part.match).matches(name)]
+        shown = (EXACT, uri) if spelling is ESCAPED else None  # See ``_look_up``.
+        matching = [part for part in parts if part.matches(name) or (part.match, part.uri) == shown]
         # Exact matches come first, then prefixes (longest first), then wildcards.
         matching.sort(key=lambda part: (MATCH_POLICIES.index(part.match), -len(part.uri)))
         ids = without_repeats(part.id for part in matching)
@@ -239,7 +251,7 @@ class _ObjectProcedures:
         parts = await self._visible_parts(call, as_id(id_))
         if not parts:
             raise MetaError(f"no_such_{self._kind}")
-        return object_details(min(parts, key=attrgetter("created_ms")))
+        return object_details(min(parts, key=attrgetter("created_ms")), spelling_of(call.session))
 
     async def _list_members(self, call: MetaCall, id_: object) -> list[int]:
         members = await self._directory.list_members(call.realm, self._kind, as_id(id_))
@@ -258,3 +270,12 @@ class _ObjectProcedures:
             return was_removed
         exists = await self._directory.list_objects(call.realm, self._kind, request.id)
         raise MetaError("no_such_session" if exists else f"no_such_{self._kind}")
+
+
+def _id_of(uri: str, match: str, spelling: Spelling) -> int:
+    """Return the ID that a subscription or registration for ``uri`` has."""
+    try:
+        return build_entry(uri, match, spelling).id
+    except errors.RelayError:
+        # Clients of other protocols can have names that are shown as invalid URIs.
+        return wamp_id_of(f"{match} {uri}")

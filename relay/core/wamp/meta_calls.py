@@ -13,8 +13,7 @@ from relay.core.authorization import authorize, is_explicitly_allowed
 from relay.core.wamp.meta_objects import Answer
 from relay.core.wamp.meta_visibility import Viewer
 from relay.dialects.wamp.errors import ERROR
-from relay.dialects.wamp.match_table import PREFIX, WILDCARD
-from relay.dialects.wamp.uris import EXACT
+from relay.dialects.wamp.uris import EXACT, PREFIX, WILDCARD
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session

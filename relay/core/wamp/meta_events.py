@@ -28,11 +28,12 @@ from relay.core.wamp.meta_objects import (
     meta_object_of,
     object_details,
     session_details,
+    spelling_of,
     summarize_object,
 )
 from relay.core.wamp.meta_visibility import Viewer
 from relay.dialects.wamp import payload
-from relay.dialects.wamp.uris import wamp_id_of
+from relay.dialects.wamp.uris import ESCAPED, wamp_id_of
 from relay.errors import Denied
 from relay.wire import kinds
 from relay.wire.audience import authid_of
@@ -231,7 +232,7 @@ class MetaEventPublisher:
         ids = msgspec.json.encode([change.session, change.id])
 
         if is_only_member and change.summary is not None:
-            arguments = msgspec.json.encode([change.session, object_details(change.summary)])
+            arguments = msgspec.json.encode([change.session, object_details(change.summary, ESCAPED)])
             self._queue_event(realm, topic_prefix + object_event, arguments, change)
         self._queue_event(realm, topic_prefix + member_event, ids, change)
         if is_only_member and not change.has_started:
@@ -251,16 +252,20 @@ class MetaEventPublisher:
             receivers_by_arguments: dict[bytes, list[Session]] = {}
             for subscriber, is_confirmed in self._subscribers[topic].items():
                 if is_confirmed and _may_receive(subscriber, realm, topic, change):
-                    own_arguments = _crossbar_arguments(subscriber, topic, change) or arguments
+                    own_arguments = _own_arguments(subscriber, topic, change) or arguments
                     receivers_by_arguments.setdefault(own_arguments, []).append(subscriber)
             for own_arguments, receivers in receivers_by_arguments.items():
                 body, codec = payload.pack(own_arguments, b"")
                 self._hub.deliver(Message(kinds.EVENT, topic, body, codec), receivers)
 
 
-def _crossbar_arguments(subscriber: Session, topic: str, change: Change) -> bytes:
-    """Return an event's arguments in Crossbar's form, or nothing if the subscriber gets the standard ones."""
-    if not isinstance(change, SessionChange) or not expects_crossbar_messages(subscriber):
+def _own_arguments(subscriber: Session, topic: str, change: Change) -> bytes:
+    """Return an event's arguments as the subscriber's listener writes them, or nothing if it gets the standard ones."""
+    if isinstance(change, ObjectChange):
+        if change.summary is None or not topic.endswith(".on_create") or spelling_of(subscriber) is ESCAPED:
+            return b""
+        return msgspec.json.encode([change.session, object_details(change.summary, spelling_of(subscriber))])
+    if not expects_crossbar_messages(subscriber):
         return b""
     if not change.has_started:
         return msgspec.json.encode([change.session])

@@ -8,9 +8,10 @@ import msgspec
 
 from relay.core.realm import Channel, Procedure
 from relay.dialects.wamp.dealer import POLICIES
-from relay.dialects.wamp.match_table import PREFIX, WILDCARD
+from relay.dialects.wamp.protocol import WampProtocol
 from relay.dialects.wamp.session_procedures import format_iso_time
-from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
+from relay.dialects.wamp.session_state import WampSessionState
+from relay.dialects.wamp.uris import ESCAPED, PREFIX, SPELLINGS, Spelling, entry_id_of, wamp_id_of
 from relay.wire import names
 from relay.wire.audience import authid_of
 
@@ -31,8 +32,10 @@ class ObjectSummary(msgspec.Struct, frozen=True):
     """The part of a subscription or registration that is in one process.
 
     Attributes:
+        uri: Its URI in the escaped spelling.
         target_name: The channel or procedure, by which permissions are checked.
         invoke: The invocation policy of a registration, or "".
+        prefix: The name prefix for a WAMP prefix match. It is empty if the process runs 0.6 or earlier.
     """
 
     id: int
@@ -42,6 +45,21 @@ class ObjectSummary(msgspec.Struct, frozen=True):
     created_ms: int
     invoke: str
     member_count: int
+    prefix: str = ""
+
+    def uri_in(self, spelling: Spelling) -> str:
+        """Return the URI as a client with this spelling writes it."""
+        return spelling.match_and_uri(self.target_name, self._name_prefix)[1]
+
+    def matches(self, name: str) -> bool:
+        """Return whether it covers the channel or procedure ``name``."""
+        return names.matches(self.target_name, name) and name.startswith(self._name_prefix)
+
+    @property
+    def _name_prefix(self) -> str:
+        if self.match != PREFIX or self.prefix or self.uri == ESCAPED.match_and_uri(self.target_name)[1]:
+            return self.prefix
+        return ESCAPED.to_prefix(self.uri)  # An older process has not sent it.
 
 
 class SessionChange(msgspec.Struct, frozen=True, tag="session"):
@@ -109,8 +127,8 @@ class MetaObject(msgspec.Struct):
 
 def meta_object_of(target: Channel | Procedure, prefix: str = "") -> MetaObject:
     """Return the WAMP subscription or registration for a channel or procedure, with an optional name ``prefix``."""
-    match, uri = uri_and_match(target.name, prefix)
-    return MetaObject(wamp_id_of(f"{match} {uri}"), match, uri, target, prefix)
+    match, uri = ESCAPED.match_and_uri(target.name, prefix)
+    return MetaObject(entry_id_of(target.name, prefix), match, uri, target, prefix)
 
 
 def registrations(realm: Realm) -> dict[int, MetaObject]:
@@ -147,15 +165,16 @@ def summarize_object(meta_object: MetaObject) -> ObjectSummary:
         created_ms=min(times_ms, default=0),
         invoke=invoke,
         member_count=len(times_ms),
+        prefix=meta_object.prefix,
     )
 
 
-def object_details(summary: ObjectSummary) -> Answer:
+def object_details(summary: ObjectSummary, spelling: Spelling) -> Answer:
     """Return the details of a subscription or registration, as its ``get`` meta procedure reports them."""
     details = {
         "id": summary.id,
         "created": format_iso_time(summary.created_ms),
-        "uri": summary.uri,
+        "uri": summary.uri_in(spelling),
         "match": summary.match,
     }
     if summary.invoke:
@@ -183,12 +202,17 @@ def session_details(session: Session, *, is_own: bool = False, identity: Identit
     }
 
 
-def uri_and_match(name: str, prefix: str) -> tuple[str, str]:
-    """Convert a relay name or pattern to a WAMP (match policy, URI) pair."""
-    if prefix:
-        return PREFIX, uri_of(prefix)
-    if name == "**" or name.endswith(".**"):
-        return PREFIX, uri_of(name[:-2])
-    if names.is_pattern(name):
-        return WILDCARD, ".".join("" if segment == "*" else uri_of(segment) for segment in name.split("."))
-    return EXACT, uri_of(name)
+def spelling_of(session: Session) -> Spelling:
+    """Return how a session writes names as URIs."""
+    if isinstance(session.protocol_state, WampSessionState):
+        return session.protocol_state.spelling
+    machine = None if session.peer is None else session.peer.machine
+    if isinstance(machine, WampProtocol):
+        return machine.spelling
+
+    # The session of an HTTP bridge has no connection.
+    config = session.hub.config
+    for listener in (*config.listeners, *config.standby_listeners):
+        if listener.label == session.identity.wamp_listener:
+            return SPELLINGS[listener.wamp.uris]
+    return ESCAPED

@@ -10,7 +10,7 @@ import msgspec
 from relay.dialects.wamp import codes, errors
 from relay.dialects.wamp.match_table import MatchEntry, MatchTable, build_entry, prefix_of
 from relay.dialects.wamp.messages import ID_MAX, Publish, PublishOptions, Subscribe, Unsubscribe
-from relay.dialects.wamp.uris import EXACT, name_of, wamp_id_of
+from relay.dialects.wamp.uris import EXACT, wamp_id_of
 from relay.errors import BadName, RelayError
 from relay.wire import kinds
 from relay.wire.audience import KNOWN, ROLE, SESSION, Audience, AudienceList
@@ -71,7 +71,7 @@ class Broker:
         options = message.options or NO_OPTIONS
         acknowledge = options.acknowledge
         try:
-            name = name_of(message.topic)
+            name = wamp.spelling.name_of(message.topic)
         except BadName as error:
             wamp.line.rejected(error, kinds.PUBLISH, message.topic)
             if acknowledge:
@@ -115,9 +115,8 @@ class Broker:
         wamp = self.wamp
         options = message.options
         try:
-            subscription = build_entry(
-                message.topic, options.match if options is not None else None, allow_reserved=True
-            )
+            match = options.match if options is not None else None
+            subscription = build_entry(message.topic, match, wamp.spelling, allow_reserved=True)
             self.topics.check_pattern_limit(subscription, wamp.setting.limits.patterns_max)
         except RelayError as error:
             wamp.refuse(Subscribe, message.request, errors.uri_for(error.code), str(error))
@@ -203,7 +202,7 @@ class Broker:
         for subscription in self.topics.all_for(encoded.message.name):
             details = encoded.details("publisher")
             if subscription.match != EXACT:
-                details["topic"] = encoded.uri
+                details["topic"] = wamp.spelling.uri_of(encoded.message.name)
             event = (codes.EVENT, subscription.id, encoded.publication, details)
             is_written |= wamp.write_with_payload(event, encoded, key, flags)
         if not is_written:
@@ -243,7 +242,7 @@ class Broker:
 
         details = encoded.details("publisher") | {"retained": True}
         if retained_for.match != EXACT:
-            details["topic"] = encoded.uri
+            details["topic"] = self.wamp.spelling.uri_of(encoded.message.name)
         self.wamp.write_with_payload((codes.EVENT, retained_for.id, encoded.publication, details), encoded, key, flags)
 
 

@@ -13,7 +13,7 @@ from relay.dialects.wamp.broker import NOTHING, Requested
 from relay.dialects.wamp.match_table import MatchEntry, MatchTable, build_entry, prefix_of
 from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Register, Unregister, Yield, YieldOptions
 from relay.dialects.wamp.messages import RegisterOptions as WampRegisterOptions
-from relay.dialects.wamp.uris import EXACT, RESERVED_PREFIX, name_of
+from relay.dialects.wamp.uris import EXACT, RESERVED_PREFIX
 from relay.wire import kinds
 from relay.wire._call_fields import FROM_WAMP
 from relay.wire.contracts import DISCLOSE
@@ -95,7 +95,7 @@ class Dealer:
             if handled is not None:
                 return handled
         try:
-            name = f"${message.procedure}" if is_meta_procedure else name_of(message.procedure)
+            name = f"${message.procedure}" if is_meta_procedure else wamp.spelling.name_of(message.procedure)
         except errors.BadName as error:
             wamp.refuse(Call, request, wamp_errors.INVALID_URI, str(error))
             return NOTHING
@@ -181,7 +181,7 @@ class Dealer:
         options = message.options or WampRegisterOptions()
         invoke = options.invoke or SINGLE
         try:
-            registration = build_entry(message.procedure, options.match)
+            registration = build_entry(message.procedure, options.match, wamp.spelling)
             if invoke not in POLICIES:
                 raise errors.BadBody(f"invoke: one of {', '.join(POLICIES)}, not {invoke!r}")
         except errors.RelayError as error:
@@ -303,7 +303,7 @@ class Dealer:
             if PROGRESS in message.fields[kinds.METADATA]:
                 details["receive_progress"] = True
         if registration.match != EXACT:
-            details["procedure"] = encoded.uri
+            details["procedure"] = self.wamp.spelling.uri_of(message.name)
         if message.flags & kinds.MORE:
             details["progress"] = True
         if not self.wamp.write_with_payload((codes.INVOCATION, message.seq, registration.id, details), encoded):

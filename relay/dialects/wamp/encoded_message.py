@@ -10,9 +10,9 @@ from relay.dialects.wamp import codes, originals, serializers
 from relay.dialects.wamp import messages as m
 from relay.dialects.wamp.broker import history_id_of
 from relay.dialects.wamp.passthru import BARE, NO_PASSTHRU, passthru_options_of
-from relay.dialects.wamp.uris import EXACT, uri_of, wamp_id_of
+from relay.dialects.wamp.uris import entry_id_of, wamp_id_of
 from relay.wire import kinds
-from relay.wire.audience import authid_of, number_of
+from relay.wire.audience import authid_of
 from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
 
@@ -76,11 +76,6 @@ class EncodedMessage(SharedEncoding):
         )
 
     @property
-    def uri(self) -> str:
-        """The URI of the topic or procedure."""
-        return uri_of(self.message.name)
-
-    @property
     def publication(self) -> int:
         """The publication ID."""
         if not self._publication:
@@ -90,7 +85,7 @@ class EncodedMessage(SharedEncoding):
 
     def frame(self, number: int) -> bytes:
         """Encode the EVENT for exact-match subscribers, who all have the same subscription ID."""
-        event = (codes.EVENT, number_of(f"{EXACT} {self.uri}"), self.publication, self.details("publisher"))
+        event = (codes.EVENT, entry_id_of(self.message.name), self.publication, self.details("publisher"))
         data = self.serializer.write(event, self.tail)
         return data if number == MESSAGE else len(data).to_bytes(4) + data
 

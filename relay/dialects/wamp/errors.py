@@ -6,6 +6,7 @@ Inside relay, a callee's error has the ``{"message", "data"}`` format that clien
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 import msgspec
@@ -51,6 +52,11 @@ URIS: Final[dict[int, str]] = {
     errors.APPLICATION_CODE_MIN: f"{ERROR}runtime_error",
 }
 """The relay errors that have a standard WAMP URI."""
+
+ESCAPING_HINT: Final = (
+    "; this listener turns each % of a URI into %25, so to use a name with %2E, set its wamp.uris to verbatim"
+)
+_ESCAPE: Final = re.compile("%2[5AE]")
 
 
 class LoginRefused(errors.Unauthenticated):
@@ -112,8 +118,12 @@ def pack(uri: str, parts: Parts) -> tuple[bytes, int]:
     return msgspec.json.encode(ErrorBody(text, Raw(msgspec.json.encode(detail)))), kinds.JSON
 
 
-def unpack(message: Message) -> tuple[str, Parts]:
-    """Return the URI of an error message, and its args and kwargs as JSON."""
+def unpack(message: Message, escapes_uris: bool = False) -> tuple[str, Parts]:
+    """Return the URI of an error message, and its args and kwargs as JSON.
+
+    Args:
+        escapes_uris: Whether the client's listener escapes URIs, which may then be the cause of the error.
+    """
     code = message.get(kinds.ERROR_CODE, errors.InternalError.code)
     text = message.body.decode("utf-8", "replace")
     data = b""
@@ -141,6 +151,8 @@ def unpack(message: Message) -> tuple[str, Parts]:
         uri = ALL_BUSY
     elif code == errors.NoProvider.code and contracts.ALL_DECLINED in text:
         uri = NO_AVAILABLE_CALLEE
+    if escapes_uris and code in (errors.Denied.code, errors.NoProvider.code) and _ESCAPE.search(text):
+        text += ESCAPING_HINT
 
     args = msgspec.json.encode([to_json_value(text)])
     kwargs = b"" if data in (b"", b"null") else b'{"data":%b}' % data

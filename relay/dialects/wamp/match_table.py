@@ -16,16 +16,12 @@ from typing import Final
 
 import msgspec
 
-from relay.dialects.wamp.uris import EXACT, RESERVED_PREFIX, name_of, wamp_id_of
+from relay.dialects.wamp.uris import EXACT, PREFIX, RESERVED_PREFIX, WILDCARD, Spelling, entry_id_of, wamp_id_of
 from relay.errors import BadBody, BadName, LimitExceeded
 from relay.wire import kinds, names
 from relay.wire.message import Fields, Message
 
-PREFIX: Final = "prefix"
-WILDCARD: Final = "wildcard"
-
 _PARTS: Final = re.compile(r"[^\s#]*")
-_ANY: Final = {"": "*"}
 
 
 class MatchEntry(msgspec.Struct, frozen=True):
@@ -49,19 +45,25 @@ class MatchEntry(msgspec.Struct, frozen=True):
         return names.matches(self.name, name)
 
 
-def build_entry(uri: str, match: str | None, allow_reserved: bool = False) -> MatchEntry:
+def build_entry(uri: str, match: str | None, spelling: Spelling, allow_reserved: bool = False) -> MatchEntry:
     """Build an entry for a URI and match policy. Raises ``BadName`` or ``BadBody`` if either is invalid.
 
     Args:
         allow_reserved: Whether to allow the reserved ``wamp.`` URIs.
     """
     match = match or EXACT
-    entry_id = wamp_id_of(f"{match} {uri}")
-    if match == EXACT:
-        return MatchEntry(
-            entry_id, match, uri, f"${uri}" if allow_reserved and uri.startswith(RESERVED_PREFIX) else name_of(uri)
-        )
+    if match == EXACT and allow_reserved and uri.startswith(RESERVED_PREFIX):
+        return MatchEntry(wamp_id_of(f"{match} {uri}"), match, uri, f"${uri}")
+    name, prefix = _name_and_prefix(uri, match, spelling)
+    if match == WILDCARD and not names.is_pattern(name):
+        # Without a wildcard, it has the name of the exact entry, but the client can hold both.
+        return MatchEntry(wamp_id_of(f"{match} {uri}"), match, uri, name)
+    return MatchEntry(entry_id_of(name, prefix), match, uri, name, prefix)
 
+
+def _name_and_prefix(uri: str, match: str, spelling: Spelling) -> tuple[str, str]:
+    if match == EXACT:
+        return spelling.name_of(uri), ""
     if match not in (PREFIX, WILDCARD):
         raise BadBody(f"match: exact, prefix or wildcard, not {match!r}")
     if _PARTS.fullmatch(uri) is None or uri.startswith(RESERVED_PREFIX):
@@ -69,14 +71,14 @@ def build_entry(uri: str, match: str | None, allow_reserved: bool = False) -> Ma
     if match == WILDCARD:
         if not uri:
             raise BadName("an empty URI")
-        return MatchEntry(entry_id, match, uri, names.to_name(uri, ".", _ANY))
+        return spelling.to_pattern(uri), ""
 
     if not uri:
-        return MatchEntry(entry_id, match, uri, "**")
-    parent, dot, _ = uri.rpartition(".")
-    prefix = names.to_name(uri)
+        return "**", ""
+    prefix = spelling.to_prefix(uri)
     names.check_name(prefix)  # The core does not store the prefix, so it does not validate it.
-    return MatchEntry(entry_id, match, uri, names.to_name(parent) + ".**" if dot else "**", prefix)
+    parent, dot, _ = prefix.rpartition(".")
+    return f"{parent}{dot}**", prefix
 
 
 def prefix_of(match_entry: MatchEntry) -> Fields | None:

@@ -23,7 +23,7 @@ from relay.dialects.wamp.passthru import BARE, passthru_options_of
 from relay.dialects.wamp.requests import CODES, PendingRequests
 from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionProcedures
 from relay.dialects.wamp.session_state import WampSessionState
-from relay.dialects.wamp.uris import wamp_id_of
+from relay.dialects.wamp.uris import ESCAPED, SPELLINGS, wamp_id_of
 from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError, Unauthenticated
 from relay.wire import kinds
 from relay.wire.contracts import LOGOUT
@@ -56,6 +56,7 @@ class WampProtocol(DialectProtocol):
 
     Attributes:
         session_state: The session state, if the client can resume its session.
+        spelling: How the client writes names as URIs. Neither a reload nor resuming the session changes that.
         shared_event_form: The form in which this client can receive events that were encoded once for all clients
             (``MESSAGE`` or ``FRAME``), or 0 if it cannot.
     """
@@ -88,6 +89,7 @@ class WampProtocol(DialectProtocol):
         WAMP calls this payload passthru. The features determine which kinds of opaque payload the client accepts.
         """
         self.state = WAITING
+        self.spelling = SPELLINGS[setting.listener.wamp.uris]
         self.pings = True
         """Whether the client answers pings. If it does not, it has no idle timeout."""
         self.broker = Broker(self)
@@ -239,11 +241,14 @@ class WampProtocol(DialectProtocol):
             self.dealer = memory.dealer
             self.session_procedures = memory.session_procedures
             self.requests = memory.requests
+            self.spelling = memory.spelling
             for part in (self.broker, self.dealer, self.session_procedures):
                 part.wamp = self
             memory.resumed()
         elif self._resumable:
-            self.session_state = WampSessionState(self.broker, self.dealer, self.session_procedures, self.requests)
+            self.session_state = WampSessionState(
+                self.broker, self.dealer, self.session_procedures, self.requests, self.spelling
+            )
         return self.session_state
 
     def knows(self, memory: SessionState) -> bool:
@@ -316,7 +321,7 @@ class WampProtocol(DialectProtocol):
         elif request_type is m.Register:
             self.dealer.procedures.remove_pending(detail)
 
-        uri, (args, kwargs) = errors.unpack(encoded.message)
+        uri, (args, kwargs) = errors.unpack(encoded.message, self.spelling is ESCAPED)
         if request_type is EventHistoryResult:
             uri = errors.HISTORY_UNAVAILABLE
         try:

@@ -18,7 +18,7 @@ from relay.dialects.wamp import codes, errors, payload
 from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested, epoch_hash_of
 from relay.dialects.wamp.match_table import MatchEntry
 from relay.dialects.wamp.messages import ID_MAX, Call, PublishOptions
-from relay.dialects.wamp.uris import EXACT, name_of, uri_of
+from relay.dialects.wamp.uris import EXACT
 from relay.errors import BadBody, BadName
 from relay.wire import kinds
 from relay.wire.handshake import HistoryEnd, HistoryOptions, read, write
@@ -157,7 +157,8 @@ class SessionProcedures:
         except msgspec.DecodeError as error:
             raise BadBody(f"{ADD_TESTAMENT}: {error}") from None
         options = arguments.publish_options or NO_OPTIONS
-        publication = self.wamp.broker.build_publish(name_of(arguments.topic), options, body, codec)
+        name = self.wamp.spelling.name_of(arguments.topic)
+        publication = self.wamp.broker.build_publish(name, options, body, codec)
 
         self.testaments.append((arguments.scope, publication))
         self._sizes.append(size)
@@ -189,7 +190,7 @@ class SessionProcedures:
             return NOTHING
         if entry.match != EXACT and not arguments.topic:
             raise BadBody(f"{entry.uri!r} is a pattern, but history is kept per topic; select one with topic=")
-        name = name_of(arguments.topic) if arguments.topic else entry.name
+        name = self.wamp.spelling.name_of(arguments.topic) if arguments.topic else entry.name
         if not entry.matches(name):
             raise BadBody(f"topic: {arguments.topic!r} is not one of {entry.uri!r}")
 
@@ -213,7 +214,8 @@ class SessionProcedures:
         )
 
         start_ids = (arguments.after_publication, arguments.from_publication) if arguments.same_epoch else ()
-        events = EventHistoryResult(message.request, entry, uri_of(name), limit, until, start_ids)
+        topic = self.wamp.spelling.uri_of(name)
+        events = EventHistoryResult(message.request, entry, topic, limit, until, start_ids)
         seq = self.wamp.requests.add(EventHistoryResult, message.request, events)
         return (write(kinds.HISTORY, options, seq, name),)
 

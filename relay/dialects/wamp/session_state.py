@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from relay.dialects.wamp.dealer import Dealer
     from relay.dialects.wamp.requests import PendingRequests
     from relay.dialects.wamp.session_procedures import SessionProcedures
+    from relay.dialects.wamp.uris import Spelling
 
 
 class WampSessionState:
@@ -46,16 +47,23 @@ class WampSessionState:
         "position",
         "requests",
         "session_procedures",
+        "spelling",
         "token",
     )
 
     def __init__(
-        self, broker: Broker, dealer: Dealer, procedures: SessionProcedures, requests: PendingRequests
+        self,
+        broker: Broker,
+        dealer: Dealer,
+        procedures: SessionProcedures,
+        requests: PendingRequests,
+        spelling: Spelling,
     ) -> None:
         self.broker = broker
         self.dealer = dealer
         self.session_procedures = procedures
         self.requests = requests
+        self.spelling = spelling
         self.token = ""
         self.position = 0
         self._seen = 0

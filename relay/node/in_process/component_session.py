@@ -19,6 +19,7 @@ from relay.config import Listener
 from relay.config.wamp import Wamp
 from relay.core.sessions.in_process import IN_PROCESS
 from relay.dialects.wamp.transports import RawJson
+from relay.dialects.wamp.uris import uris_of_node
 from relay.errors import ConfigError, Full
 from relay.node.plugins import import_attribute
 from relay.protocols.in_process import connect_in_process
@@ -102,7 +103,8 @@ class ComponentConnection(WampRawSocketClientProtocol):  # type: ignore[misc]  #
             raise ConfigError(f"components, {component.classname!r}: {type(error).__name__}: {error}") from error
 
         self.factory = WampRawSocketClientFactory(lambda: self._instance, JsonSerializer())
-        conventions = Wamp(realms=(component.realm,), conventions=component.conventions, timeout_unit="s")
+        uris = uris_of_node(admission.hub.config)
+        conventions = Wamp(realms=(component.realm,), conventions=component.conventions, timeout_unit="s", uris=uris)
         listener = Listener(name=IN_PROCESS, address="external", realm=component.realm, wamp=conventions)
         self.node_side = connect_in_process(admission, identity, RawJson, self, listener)
 

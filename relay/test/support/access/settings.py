@@ -12,6 +12,7 @@ from hypothesis import Phase, given, seed, settings
 from msgspec import inspect
 
 from relay.config import Config
+from relay.test.support.access import spellings
 from relay.test.support.access import strategies as draw
 from relay.test.support.access.comparison import BATCH_SIZE
 from relay.test.support.access.model import Model
@@ -82,7 +83,15 @@ def drawn_settings():
         for_channels.append(settings_of(Model(configuration, hooks, policy), APPLICATION_URL))
         for_sites.append(settings_with_addresses(site, dict.fromkeys(LISTENERS, 8080)))
 
+    for_spellings = []
+
+    @settings(runs(BATCH_SIZE), database=None, phases=[Phase.generate])
+    @given(spellings.listener_spellings)
+    def collect_spellings(uris):
+        for_spellings.append({"listeners": spellings.listener_settings(uris)})
+
+    seed(0)(collect_spellings)()
     for number in range(BATCHES):
         seed(number)(collect)()
     # A setting does not vary merely because one part of the model fixes it, and the other leaves it out.
-    return varying_settings(for_channels) | varying_settings(for_sites)
+    return varying_settings(for_channels) | varying_settings(for_sites) | varying_settings(for_spellings)

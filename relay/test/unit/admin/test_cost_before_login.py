@@ -60,7 +60,8 @@ class LongNameTests(SynchronousTestCase):
         for use in (
             channels.name_of,
             channels.channel_of,
-            uris.name_of,
+            uris.ESCAPED.name_of,
+            uris.VERBATIM.name_of,
             topics.name_of,
             topics.topic_of,
             mapping.name_of,
