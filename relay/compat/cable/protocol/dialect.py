@@ -32,8 +32,9 @@ from relay.dialects.length_prefixed import (
     error_text,
     hello,
 )
+from relay.dialects.shown_channels import ShownChannels
 from relay.wire import kinds, names
-from relay.wire.handshake import Goodbye, Login, read, write
+from relay.wire.handshake import Goodbye, Login, Welcome, read, write
 from relay.wire.message import Fields, Message
 
 REQUEST_ID_COUNT: Final = 0x10000
@@ -59,6 +60,7 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
         self._destination_by_kind = _destinations_of(setting.listener.cable)
         self._copy_channel_by_kind = _copies_of(setting.listener.cable)
         self._client_id = ""
+        self._shown = ShownChannels(".")
         self._hello_sent = self._welcomed = False
         self._seq_by_request_id: dict[bytes, int] = {}
         """Maps the Cable ID of each call that the client has not answered to the core's sequence number."""
@@ -128,6 +130,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             self.line.write(encode_packet(packets.PING))
         elif message.kind == kinds.WELCOME:
             self._welcomed = True
+            for name in read(message, Welcome).subscriptions:
+                self._shown.add(name)
             self._write_code(packets.CONNACK, mapping.ACCEPTED)
         elif message.kind == kinds.GOODBYE:
             if self.refused is not None and not self._welcomed:
@@ -137,6 +141,12 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             else:
                 reason = read(message, Goodbye).reason
                 self._write_code(packets.CLOSE, mapping.CLOSE_CODES.get(reason, mapping.INTERNAL_ERROR))
+
+    def joined(self, name: str) -> None:
+        self._shown.add(name)
+
+    def parted(self, name: str) -> None:
+        self._shown.remove(name)
 
     # --- from the client --------------------------------------------------------------------------------------------
 
@@ -191,7 +201,8 @@ class CableProtocol(LengthPrefixedProtocol[bytes]):
             user = properties.pop(USER)
             return (_build_message(kinds.PUSH, NAMES[kind], properties, payload, fields={kinds.USER: user}),)
         if destination == "channel" and CHANNEL in properties:
-            channel = names.to_name(properties.pop(CHANNEL))
+            text = properties.pop(CHANNEL)
+            channel = self._shown.resolve(text, names.to_name(text))
             kind_metadata = {mapping.KIND: str(kind)} if kind else None
             return (_build_message(kinds.PUBLISH, channel, properties, payload, extra_metadata=kind_metadata),)
         if destination == "all":

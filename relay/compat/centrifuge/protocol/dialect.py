@@ -16,7 +16,7 @@ from typing import ClassVar, Final
 import msgspec
 
 from relay.compat.centrifuge.protocol import codes, commands, replies
-from relay.compat.centrifuge.protocol.channels import Subscription, channel_of, is_private
+from relay.compat.centrifuge.protocol.channels import channel_of, is_private
 from relay.compat.centrifuge.protocol.client_info import client_info_of
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
@@ -123,7 +123,7 @@ class CentrifugeProtocol(DialectProtocol):
     def closed(self) -> None:
         """Release the client's channel names at once, instead of at the next garbage collection."""
         self._requests.pending.clear()
-        self._requests.subscriptions.clear()
+        self._requests.clear_subscriptions()
         self._requests.claims = read_unverified_claims("")
 
     def claims_in_use(self, token: str) -> Claims | None:
@@ -289,7 +289,7 @@ class CentrifugeProtocol(DialectProtocol):
             if command.delta == FOSSIL and any(names.matches(pattern, pending.name) for pattern in self._options.delta):
                 subscription.uses_delta = result["delta"] = True
         elif is_current:
-            del self._requests.subscriptions[pending.name]
+            self._requests.remove_subscription(pending.name)
 
         if pending_subscription.server_side:
             self._finish_server_subscription(command.channel, result if error is None else None)
@@ -333,7 +333,7 @@ class CentrifugeProtocol(DialectProtocol):
         self._welcome = None
         for name in welcome.subscriptions:
             if not names.is_pattern(name) and name not in self._requests.subscriptions:
-                self._requests.subscriptions[name] = Subscription(live=True)
+                self._requests.add_confirmed_subscription(name)
                 self._server_subscriptions[channel_of(name)] = {}
 
         heartbeat_s = welcome.heartbeat_ms / 1000
@@ -390,7 +390,7 @@ class CentrifugeProtocol(DialectProtocol):
 
     def joined(self, name: str) -> None:
         if not names.is_pattern(name) and name not in self._requests.subscriptions:
-            self._requests.subscriptions[name] = Subscription(live=True)
+            self._requests.add_confirmed_subscription(name)
             self._write_reply(push(channel_of(name), "subscribe", {}))
 
     def parted(self, name: str) -> None:

@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from relay.compat.centrifuge.protocol import codes, commands
-from relay.compat.centrifuge.protocol.channels import Subscription, is_private, name_of
+from relay.compat.centrifuge.protocol.channels import SEPARATOR, Subscription, is_private, name_of
 from relay.compat.centrifuge.protocol.client_info import PUBLISHER_INFO, combine_info
 from relay.compat.centrifuge.protocol.codes import INVALID_TOKEN, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import Encoding, Json
@@ -23,6 +23,7 @@ from relay.compat.centrifuge.protocol.namespaces import find_namespace, rejectio
 from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
 from relay.compat.centrifuge.protocol.tokens import NO_CLAIMS, Claims, ServerSideSubscription, read_unverified_claims
 from relay.dialects.base import ListenerSettings
+from relay.dialects.shown_channels import ShownChannels
 from relay.errors import BadBody, LimitExceeded
 from relay.wire import kinds
 from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_DATA
@@ -65,6 +66,7 @@ class CommandHandler:
         self._seq = count(1)
         self.pending: dict[int, PendingCommand] = {}
         self.subscriptions: dict[str, Subscription] = {}
+        self._shown = ShownChannels(SEPARATOR)
         self.ready: dict[str, int] = {}
         self.claims: Claims = NO_CLAIMS
         self.user: object = ""
@@ -106,7 +108,7 @@ class CommandHandler:
         if self._setting.listener.centrifuge.namespaces:
             return False
         if isinstance(request, commands.Publish | commands.History | commands.Presence | commands.PresenceStats):
-            subscription = self.subscriptions.get(name_of(request.channel))
+            subscription = self.subscriptions.get(self._name_of(request.channel))
             return subscription is None or not subscription.is_confirmed
         return False
 
@@ -131,6 +133,7 @@ class CommandHandler:
         join_leave = command.join_leave or (namespace is not None and namespace.force_join_leave)
         subscription = self.subscriptions[name] = Subscription(join_leave, info=info)
         subscription.tag_filter = tag_filter
+        self._shown.add(name)
 
         pending_subscription = PendingSubscription(
             command,
@@ -142,10 +145,24 @@ class CommandHandler:
         seq = self._add_pending(id_, command, name, pending_subscription)
         return self._subscribe_request(seq, name, subscription, command.token, command)
 
+    def add_confirmed_subscription(self, name: str) -> None:
+        """Record a subscription that the core has made by itself."""
+        self.subscriptions[name] = Subscription(live=True)
+        self._shown.add(name)
+
+    def _name_of(self, channel: str) -> str:
+        return self._shown.resolve(channel, name_of(channel))
+
     def remove_subscription(self, name: str) -> bool:
         """Remove a subscription. Return False if there was none."""
         self.ready.pop(name, None)
+        self._shown.remove(name)
         return self.subscriptions.pop(name, None) is not None
+
+    def clear_subscriptions(self) -> None:
+        """Forget all subscriptions."""
+        self.subscriptions.clear()
+        self._shown = ShownChannels(SEPARATOR)
 
     def refuse(self, id_: int, code: int, text: str = "") -> tuple[Message, ...]:
         """Send an error reply."""
@@ -153,7 +170,7 @@ class CommandHandler:
         return NO_MESSAGES
 
     def _subscribe(self, id_: int, request: commands.Subscribe) -> Iterable[Message]:
-        if name_of(request.channel) in self.subscriptions:
+        if self._name_of(request.channel) in self.subscriptions:
             return self.refuse(id_, codes.ALREADY_SUBSCRIBED)
 
         claims = NO_CLAIMS
@@ -209,7 +226,7 @@ class CommandHandler:
         return message
 
     def _unsubscribe(self, id_: int, request: commands.Unsubscribe) -> Iterable[Message]:
-        name = name_of(request.channel)
+        name = self._name_of(request.channel)
         if not self.remove_subscription(name):
             self._write_reply({"id": id_, "unsubscribe": {}})
             return NO_MESSAGES
@@ -220,7 +237,7 @@ class CommandHandler:
         if not data:
             return self.refuse(id_, codes.BAD_REQUEST, "a publication needs data")
         codec = self._serializer.detect_codec(data)
-        name = name_of(request.channel)
+        name = self._name_of(request.channel)
         seq = self._add_pending(id_, request)
         return (Message(kinds.PUBLISH, name, data, codec, seq=seq, fields=self._publisher_fields(name)),)
 
@@ -240,7 +257,7 @@ class CommandHandler:
         return {kinds.METADATA: {PUBLISHER_INFO: encoded.decode()}}
 
     def _presence(self, id_: int, request: commands.Presence | commands.PresenceStats) -> Iterable[Message]:
-        return (Message(kinds.PRESENCE, name_of(request.channel), seq=self._add_pending(id_, request)),)
+        return (Message(kinds.PRESENCE, self._name_of(request.channel), seq=self._add_pending(id_, request)),)
 
     def _history(self, id_: int, request: commands.History) -> Iterable[Message]:
         limit = self._setting.listener.centrifuge.history_max
@@ -256,7 +273,7 @@ class CommandHandler:
             epoch=since.epoch,
             fresh=True,  # Centrifuge has no way to mark a page as stale.
         )
-        name = name_of(request.channel)
+        name = self._name_of(request.channel)
         return (write(kinds.HISTORY, options, self._add_pending(id_, request, name), name),)
 
     def _rpc(self, id_: int, request: commands.Rpc) -> Iterable[Message]:
