@@ -67,6 +67,7 @@ class GetEvents(msgspec.Struct):
     Attributes:
         same_epoch: Whether to refuse a lower bound from another epoch, instead of using its offset. This is optional
             because the offset is still right after a restart of Redis that lost nothing.
+        paged: Whether to return ``{events, next}`` instead of a list, so that the caller can tell if it got only a part.
     """
 
     subscription: int
@@ -82,6 +83,7 @@ class GetEvents(msgspec.Struct):
     before_publication: int = 0
     until_publication: int = 0
     same_epoch: bool = False
+    paged: bool = False
 
 
 class EventHistoryResult(msgspec.Struct):
@@ -89,6 +91,9 @@ class EventHistoryResult(msgspec.Struct):
 
     Attributes:
         start_ids: The publication IDs that must be from the history's current epoch.
+        last_offset: The offset of the last event that was collected.
+        is_over_limit: Whether an event was left out because of ``limit``.
+        is_past_end: Whether the scan has passed ``until_ms``, so that the following pages have no events either.
     """
 
     request: int
@@ -97,7 +102,12 @@ class EventHistoryResult(msgspec.Struct):
     limit: int
     until_ms: float
     start_ids: tuple[int, ...]
+    is_paged: bool
+    is_newest_first: bool
     collected: list[Any] = msgspec.field(default_factory=list)
+    last_offset: int = 0
+    is_over_limit: bool = False
+    is_past_end: bool = False
 
 
 class SessionProcedures:
@@ -215,7 +225,9 @@ class SessionProcedures:
 
         start_ids = (arguments.after_publication, arguments.from_publication) if arguments.same_epoch else ()
         topic = self.wamp.spelling.uri_of(name)
-        events = EventHistoryResult(message.request, entry, topic, limit, until, start_ids)
+        events = EventHistoryResult(
+            message.request, entry, topic, limit, until, start_ids, arguments.paged, is_newest_first
+        )
         seq = self.wamp.requests.add(EventHistoryResult, message.request, events)
         return (write(kinds.HISTORY, options, seq, name),)
 
@@ -223,12 +235,17 @@ class SessionProcedures:
         """Collect one publication from a history response, or send the result when the response ends."""
         message = encoded.message
         if not message.flags & kinds.MORE:
-            self._send_events(events, read(message, HistoryEnd).epoch)
+            self._send_events(events, read(message, HistoryEnd))
             return
 
         accepted_at = message.get(kinds.ACCEPTED_AT, 0)
-        if len(events.collected) >= events.limit or accepted_at > events.until_ms:
+        if accepted_at > events.until_ms:
+            events.is_past_end = not events.is_newest_first
             return
+        if len(events.collected) >= events.limit:
+            events.is_over_limit = True
+            return
+        events.last_offset = message.get(kinds.OFFSET, 0)
         try:
             args, kwargs = payload.unpack(message)
         except BadBody:
@@ -248,10 +265,10 @@ class SessionProcedures:
             }
         )
 
-    def _send_events(self, events: EventHistoryResult, epoch: str) -> None:
+    def _send_events(self, events: EventHistoryResult, end: HistoryEnd) -> None:
         for start_id in events.start_ids:
             # An offset from another epoch can skip any number of events. A bare offset, such as 0, names no epoch.
-            if start_id >= OFFSETS and start_id // OFFSETS != epoch_hash_of(epoch):
+            if start_id >= OFFSETS and start_id // OFFSETS != epoch_hash_of(end.epoch):
                 reason = (
                     f"publication {start_id} is not from the current history of {events.topic}, which may have lost "
                     "events or started again; repeat the call without that ID"
@@ -259,7 +276,8 @@ class SessionProcedures:
                 self.wamp.refuse(Call, events.request, errors.HISTORY_UNAVAILABLE, reason)
                 return
 
-        text = msgspec.json.encode([events.collected])
+        result = {"events": events.collected, "next": _next_id(events, end)} if events.is_paged else events.collected
+        text = msgspec.json.encode([result])
         try:
             tail = self.wamp.serializer.tail((text, b""))
             self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}), tail))
@@ -294,6 +312,17 @@ class SessionProcedures:
             return msgspec.json.decode(msgspec.json.encode(arguments), type=type_)
         except msgspec.DecodeError as error:
             raise BadBody(f"{message.procedure}: {error}") from None
+
+
+def _next_id(events: EventHistoryResult, end: HistoryEnd) -> int | None:
+    """Return the publication ID from which to continue reading, or None if the result is complete."""
+    if events.is_over_limit:
+        offset = events.last_offset
+    elif end.next and not events.is_past_end:
+        offset = end.next
+    else:
+        return None
+    return epoch_hash_of(end.epoch) * OFFSETS + offset % OFFSETS
 
 
 def format_iso_time(unix_ms: float) -> str:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import Wamp
+from relay.config import ChannelHistory, ChannelRule, Config, History, Wamp
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, EVENT, GOODBYE, PUBLISH, RESULT, SUBSCRIBE, SUBSCRIBED
 
@@ -180,3 +181,47 @@ class TestamentTests(SynchronousTestCase):
         self.assertEqual([add(scope) for scope in ("detached", "destroyed", "destroyed")], [RESULT, RESULT, ERROR])
         client.ask(CALL, {}, "wamp.session.flush_testaments", [], {"scope": "detached"})
         self.assertEqual([add("detached"), add("detached")], [RESULT, ERROR])
+
+
+class PagedHistoryTests(SynchronousTestCase):
+    """The history has five events, one per second, and the node reads three at a time."""
+
+    def setUp(self):
+        kept = ChannelRule(pattern="kept", history=ChannelHistory())
+        node = WampNode(Core(Config(channels=(kept,), history=History(page_messages_max=3))))
+        self.client = node.client()
+        self.subscription = self.client.subscribe("kept")
+        self.times = []
+        for number in range(5):
+            self.client.ask(PUBLISH, {"acknowledge": True}, "kept", [number])
+            self.times.append(self.get_events(reverse=True)[0]["timestamp"])
+            node.core.pass_time(1)
+
+    def get_events(self, **options):
+        return self.client.ask(CALL, {}, "wamp.subscription.get_events", [self.subscription], options)[3][0]
+
+    def pages(self, **options):
+        page = self.get_events(paged=True, **options)
+        numbers = [event["args"][0] for event in page["events"]]
+        if page["next"] is None:
+            return [numbers]
+        cursor = "before_publication" if options.get("reverse") else "after_publication"
+        return [numbers, *self.pages(**options | {cursor: page["next"], "same_epoch": True})]
+
+    def test_plain_result_is_a_list(self):
+        self.assertEqual([event["args"] for event in self.get_events(limit=100)], [[0], [1], [2]])
+
+    def test_result_that_the_node_has_cut_short_says_so(self):
+        self.assertEqual(self.pages(limit=100), [[0, 1, 2], [3, 4]])
+
+    def test_newest_first(self):
+        self.assertEqual(self.pages(limit=2, reverse=True), [[4, 3], [2, 1], [0]])
+
+    def test_last_page_may_be_full(self):
+        self.assertEqual(self.pages(limit=1), [[0], [1], [2], [3], [4]])
+
+    def test_pages_end_at_the_given_time(self):
+        self.assertEqual(self.pages(limit=1, until_time=self.times[1]), [[0], [1]])
+
+    def test_page_without_a_match_is_not_the_last(self):
+        self.assertEqual(self.pages(reverse=True, until_time=self.times[1]), [[], [1, 0]])
