@@ -54,6 +54,10 @@ def url_for(listener: Listener, protocol: str, address: str) -> str:
     is_direct = on_streams([protocol]) and not listener.websocket.required
     if is_direct or "websocket" not in listener.protocols:
         return f"{'tls' if has_tls else 'tcp'}://{address}"
+    return websocket_url_for(listener, protocol, address)
 
+
+def websocket_url_for(listener: Listener, protocol: str, address: str) -> str:
+    """Return the URL at which ``listener``, reached at ``address``, serves ``protocol`` over WebSocket."""
     own_paths = (spec.path for spec in on_websocket([protocol]) if spec.protocol == protocol and spec.path)
-    return f"{'wss' if has_tls else 'ws'}://{address}{next(own_paths, listener.websocket.path)}"
+    return f"{'ws' if listener.tls is None else 'wss'}://{address}{next(own_paths, listener.websocket.path)}"

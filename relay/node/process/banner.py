@@ -12,7 +12,7 @@ from relay.admin.site import CONSOLE_PAGES, DEMO, pages_of
 from relay.config import Config, Listener
 from relay.core.auth.chain import allows_anonymous
 from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
-from relay.node.bridges.client_addresses import url_for
+from relay.node.bridges.client_addresses import url_for, websocket_url_for
 from relay.node.endpoints import parse_endpoint
 from relay.util.platforms import IS_POSIX
 
@@ -20,6 +20,8 @@ ADDRESSES_MAX: Final = 12
 DEFAULT_URL: Final = "tcp://127.0.0.1:8000"
 """The default server address of the ``relay`` command."""
 ANYWHERE: Final = ("", "localhost", "0.0.0.0")
+BROWSER_PROTOCOLS: Final = ("wamp", "centrifuge")
+"""The protocols whose clients usually run in a browser, and so need a WebSocket URL."""
 
 
 def banner(config: Config, ticket: str = "", path: str = "") -> str:
@@ -38,7 +40,8 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
 def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
     """Return the banner's lines with the URLs of the listeners."""
     lines = []
-    other_protocols: dict[str, str] = {}
+    other_urls: dict[str, str] = {}
+    browser_urls: dict[str, str] = {}
     for listener in config.listeners:
         address = local_address(listener)
         secure = listener.tls is not None
@@ -60,11 +63,14 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
         for name in listener.protocols:
             if name in (*TRANSPORTS, ADMIN, RELAY):
                 continue
+            if name in BROWSER_PROTOCOLS and "websocket" in listener.protocols:
+                browser_urls.setdefault(name, websocket_url_for(listener, name, address))
             url = url_for(listener, name, address) if _needs_websocket(listener) else _scheme(listener, kind) + address
-            other_protocols.setdefault(name, f"{name} {url}")
+            other_urls.setdefault(name, url)
 
-    if other_protocols:
-        lines.append(f"  protocols    {', '.join(other_protocols.values())}")
+    if other_urls:
+        entries = [f"{name} {url}" for name, url in (other_urls | browser_urls).items()]
+        lines.append(f"  protocols    {', '.join(entries)}")
     return lines
 
 

@@ -136,6 +136,16 @@ class BannerTests(SynchronousTestCase):
         self.assertIn("wamp ws://127.0.0.1:81/ws\n", text)
         self.assertNotIn("tcp://", text)
 
+    def test_banner_gives_browsers_websocket_urls(self) -> None:
+        text = banner(Config())
+        self.assertIn("wamp ws://127.0.0.1:8080/ws,", text)
+        self.assertIn("centrifuge ws://127.0.0.1:8080/connection/websocket", text)
+
+    def test_banner_prefers_a_later_listener_that_browsers_can_use(self) -> None:
+        web = Listener(address="tcp:82", protocols=("websocket", "wamp"))
+        text = banner(Config(listeners=(Listener(address="tcp:81", protocols=("wamp",)), web)))
+        self.assertIn("protocols    wamp ws://127.0.0.1:82/ws\n", text)
+
     def test_banner_suggests_no_command_that_cannot_connect(self) -> None:
         listener = Listener(address="tcp:81", protocols=("websocket", "wamp"), websocket=WebSocket(native=False))
         self.assertNotIn("subscribe", banner(Config(listeners=(listener,))))
