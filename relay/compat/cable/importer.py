@@ -275,11 +275,12 @@ def _convert_cluster(old: ForeignConfig) -> Json:
         "with one secret in RELAY_CLUSTER_SECRET. Each needs a data directory that lasts"
     )
 
-    node = old.take("nodeId", 0)
+    node_key = "brokerID" if old.has("brokerID") and not old.has("nodeId") else "nodeId"
+    node = old.take(node_key, 0)
     if not 1 <= node <= size:
         node = 1
         old.notes.append(
-            f"{'nodeId' if old.has('nodeId') else 'cluster.node'}: this file describes node 1; give each of the others "
+            f"{node_key if old.has(node_key) else 'cluster.node'}: this file describes node 1; give each of the others "
             f"its own number up to {size}, for example in RELAY_CLUSTER__NODE"
         )
     old.drop("discovery", "the nodes use multicast; for etcd see docs/integrations/service-discovery.md")
@@ -298,6 +299,7 @@ def _convert_mesh(old: ForeignConfig) -> Json:
     size_key, size = _take_size(old)
     port = old.take("peerPort", PEER_PORT)
     old.drop("nodeId")
+    old.drop("brokerID")
     if size <= 1:
         old.drop("discovery")
         return {}

@@ -218,6 +218,11 @@ class ImportTests(CommandCase):
         cluster = config.cluster
         self.assertEqual((cluster.node, cluster.size, cluster.find, config.mesh), (2, 2, ("multicast",), None))
 
+    def test_cable_broker_id_is_the_node_number(self) -> None:
+        config, notes = self.imported("cable", "config.yaml", CABLE_README + "brokerID: 2", "--raft")
+        self.assertEqual(config.cluster.node, 2)
+        self.assertNotIn("brokerID", notes)
+
     def test_cable_node_id_beyond_the_size_is_reported(self) -> None:
         config, notes = self.imported("cable", "config.yaml", CABLE_README + "nodeId: 10001", "--raft")
         self.assertEqual(config.cluster.node, 1)
