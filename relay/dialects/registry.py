@@ -203,17 +203,29 @@ class SubprotocolSelector:
     2. Use the spec that matches the query string.
     3. Use the first spec for the path.
 
-    The specs named in ``disabled`` are never selected. The protocol ``everywhere`` is accepted on any path.
+    The specs named in ``disabled`` are never selected. The protocol ``everywhere`` is accepted on any path, and the
+    protocol ``with_slash`` also on ``path`` followed by a slash.
     """
 
     __slots__ = ("_any_path_specs", "_specs_by_path", "paths", "subprotocols")
 
-    def __init__(self, enabled: Iterable[str], path: str, disabled: Collection[str] = (), everywhere: str = "") -> None:
+    def __init__(
+        self,
+        enabled: Iterable[str],
+        path: str,
+        disabled: Collection[str] = (),
+        everywhere: str = "",
+        with_slash: str = "",
+    ) -> None:
         specs = [spec for spec in on_websocket(enabled) if spec.name not in disabled]
         self._specs_by_path = {path: specs}
         for spec in specs:
             if spec.path and spec.path != path:
                 self._specs_by_path.setdefault(spec.path, []).append(spec)
+        if not path.endswith("/") and any(spec.protocol == with_slash for spec in specs):
+            self._specs_by_path.setdefault(
+                f"{path}/", [spec for spec in specs if spec.any_path or spec.protocol == with_slash]
+            )
         self.paths = frozenset(self._specs_by_path)
         self._any_path_specs = [spec for spec in specs if spec.any_path or spec.protocol == everywhere]
         self.subprotocols = [subprotocol for spec in specs for subprotocol in spec.subprotocols]

@@ -50,6 +50,9 @@ METHOD: Final = "http-bridge"
 SIGNED_PARAMETERS: Final = ("key", "timestamp", "seq", "nonce")
 TIMESTAMP_FORMAT: Final = "%Y-%m-%dT%H:%M:%S.%fZ"
 ID_BYTES: Final = 7
+RECEIVER_OPTIONS: Final = frozenset(
+    ("exclude", "exclude_authid", "exclude_authrole", "eligible", "eligible_authid", "eligible_authrole")
+)
 ANY_METHOD: Final = ("POST", "PUT", "OPTIONS", "GET", "PATCH", "DELETE")
 CROSSBAR_HEADERS: Final = (
     (b"Access-Control-Allow-Credentials", b"true"),
@@ -63,6 +66,15 @@ class _Publication(msgspec.Struct):
     args: Raw = Raw(b"")
     kwargs: Raw = Raw(b"")
     options: PublishOptions | None = None
+
+
+class _CrossbarPublication(msgspec.Struct):
+    """A publication whose options may also have the shorter forms that Crossbar accepts."""
+
+    topic: str
+    args: Raw = Raw(b"")
+    kwargs: Raw = Raw(b"")
+    options: dict[str, Raw] | tuple[()] | None = None  # PHP encodes an empty map as [].
 
 
 class _Call(msgspec.Struct):
@@ -160,12 +172,26 @@ class HttpBridgeEndpoint:
 
         try:
             if self._settings.kind == "publisher":
-                result = await self._publish(_decode(body, _Publication))
+                result = await self._publish(self._decode_publication(body))
             else:
                 result = await self._call(_decode(body, _Call))
         except errors.RelayError as error:
             result = _describe_error(error)  # Crossbar's clients expect WAMP's errors with the status 200.
         return msgspec.json.encode(result)
+
+    def _decode_publication(self, body: bytes) -> _Publication:
+        if not self._is_exact:
+            return _decode(body, _Publication)
+
+        publication = _decode(body, _CrossbarPublication)
+        options = dict(publication.options or {})
+        for name in RECEIVER_OPTIONS & options.keys():
+            # Even 0 and "" are receivers, so that a restriction is never dropped.
+            value = bytes(options[name])
+            if value != b"null" and not value.startswith(b"["):
+                options[name] = Raw(b"[%b]" % value)
+        checked_options = _decode(msgspec.json.encode(options), PublishOptions)
+        return _Publication(publication.topic, publication.args, publication.kwargs, checked_options)
 
     def _check_origin(self, request: Request) -> Headers:
         """Refuse a page that may not use the bridge, and return the headers that let any other read the response."""
