@@ -104,6 +104,15 @@ class Redis(Section, frozen=True, kw_only=True):
             "and refuses new logins with tokens or cookies; 0: never, so it may accept some that were revoked meanwhile"
         ),
     ] = 15.0
+    clock_tolerance_s: Annotated[
+        float,
+        Meta(
+            ge=0,
+            le=900,
+            description="while the node's clock is at most this far from Redis's, it accepts a token that is valid by "
+            "either; 0: only Redis's clock counts",
+        ),
+    ] = 900.0
     wait_replicas: Annotated[
         int, Meta(ge=0, le=16, description="replicas that must have a write before relay acknowledges it")
     ] = 0

@@ -2,10 +2,11 @@
 
 ``Hub.unix_time`` is Redis's time, but the times in a token come from its issuer. A node cannot tell which of its two
 clocks is the wrong one, so it accepts a token that is valid by either, and revokes a user's tokens up to the later one.
-A system clock that is further off than ``TOLERATED_S`` has no say.
+A system clock that is further off than ``redis.clock_tolerance_s`` has no say. That is at most ``TOLERATED_S``.
 
 No node therefore accepts a token once Redis's clock is ``TOLERATED_S`` past its expiry, and every node keeps a
-revocation for that much longer. This holds whatever the other nodes' clocks show, so they need not be compared.
+revocation for that much longer. This holds whatever the other nodes' clocks and settings are, so they need
+not be compared.
 """
 
 from __future__ import annotations
@@ -24,9 +25,11 @@ class ClockSkew:
     Args:
         measure: Returns the seconds by which the system clock is ahead of Redis's, or None if the node does not use
             Redis's clock. All the results are then 0.
+        tolerance_s: The largest difference at which the system clock still counts.
     """
 
-    def __init__(self, measure: Callable[[], float | None] = lambda: None) -> None:
+    def __init__(self, measure: Callable[[], float | None] = lambda: None, tolerance_s: float = TOLERATED_S) -> None:
+        self._tolerance_s = tolerance_s
         self._measure = measure
 
     def behind_s(self) -> float:
@@ -51,7 +54,7 @@ class ClockSkew:
 
     def _tolerated_s(self) -> float:
         skew_s = self._measure() or 0.0
-        return skew_s if NEGLIGIBLE_S < abs(skew_s) <= TOLERATED_S else 0.0
+        return skew_s if NEGLIGIBLE_S < abs(skew_s) <= self._tolerance_s else 0.0
 
 
 NO_SKEW: Final = ClockSkew()

@@ -36,9 +36,10 @@ class RedisDeployment(Deployment):
 
     def __init__(self, config: Config, process: SingleProcess) -> None:
         super().__init__(config, process)
+        assert config.redis is not None
         self.redis_clock = RedisClock()
         self.store_time = self.redis_clock.now
-        self.clock_skew = ClockSkew(self._measure_skew)
+        self.clock_skew = ClockSkew(self._measure_skew, config.redis.clock_tolerance_s)
 
     def _measure_skew(self) -> float | None:
         return self.redis_clock.skew_s if self.redis_clock.follows_redis else None

@@ -3,13 +3,17 @@
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 from twisted.internet.defer import succeed
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.config import Config
 from relay.core.auth.clock_skew import TOLERATED_S, ClockSkew
 from relay.core.auth.revocation_entries import ALL_REALMS, Key
 from relay.core.auth.revocation_sync import SWEEP_S
 from relay.errors import LimitExceeded
+from relay.node.redis.deployment import RedisDeployment
+from relay.node.single_process import SingleProcess
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer, token
 from relay.wire import kinds
@@ -70,6 +74,30 @@ class TokenTests(SkewCase):
     def test_system_clock_that_is_far_behind_has_no_say(self):
         self.skew_s = -TOLERATED_S - 1
         self.assertFalse(self.accepts(exp=self.redis_time - 1))
+
+
+class ToleranceTests(SkewCase):
+    def configure(self, **redis):
+        deployment = RedisDeployment(msgspec.convert({"redis": redis}, Config), SingleProcess())
+        deployment.redis_clock = SimpleNamespace(follows_redis=True, skew_s=-600)
+        self.core.hub.clock_skew = deployment.clock_skew
+        self.credentials = Credentials(Path(self.mktemp()), self.core)
+
+    def test_by_default_the_system_clock_counts_too(self):
+        self.configure()
+        self.assertTrue(self.accepts(exp=self.redis_time - 300))
+
+    def test_without_tolerance_only_the_clock_of_redis_counts(self):
+        self.configure(clock_tolerance_s=0)
+        self.assertFalse(self.accepts(exp=self.redis_time - 300))
+        self.assertTrue(self.accepts(exp=self.redis_time + 300))
+
+    def test_revocations_are_kept_for_nodes_that_tolerate_more(self):
+        self.configure(clock_tolerance_s=0)
+        self.assertEqual(self.core.hub.clock_skew.retention_s(), TOLERATED_S)
+
+    def test_no_node_may_tolerate_more_than_that(self):
+        self.assertRaises(msgspec.ValidationError, self.configure, clock_tolerance_s=TOLERATED_S + 1)
 
 
 class RevocationTests(SkewCase):
