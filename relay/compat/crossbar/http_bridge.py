@@ -186,9 +186,11 @@ class HttpBridgeEndpoint:
         publication = _decode(body, _CrossbarPublication)
         options = dict(publication.options or {})
         for name in RECEIVER_OPTIONS & options.keys():
-            # Even 0 and "" are receivers, so that a restriction is never dropped.
+            # Even 0 and "" are restrictions. In a list, the empty name would select every guest.
             value = bytes(options[name])
-            if value != b"null" and not value.startswith(b"["):
+            if (name, value) == ("eligible_authid", b'""'):
+                options[name] = Raw(b"[]")
+            elif value != b"null" and not value.startswith(b"["):
                 options[name] = Raw(b"[%b]" % value)
         checked_options = _decode(msgspec.json.encode(options), PublishOptions)
         return _Publication(publication.topic, publication.args, publication.kwargs, checked_options)

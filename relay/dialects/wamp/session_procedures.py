@@ -67,7 +67,7 @@ class GetEvents(msgspec.Struct):
     Attributes:
         same_epoch: Whether to refuse a lower bound from another epoch, instead of using its offset. This is optional
             because the offset is still right after a restart of Redis that lost nothing.
-        paged: Whether to return ``{events, next}`` instead of a list, so that the caller can tell if it got only a part.
+        paged: Whether to return ``{events, next}`` instead of a list, which shows whether it is only a part.
     """
 
     subscription: int

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import ChannelHistory, ChannelRule, Config, History, Wamp
+from relay.config import ChannelHistory, ChannelRule, Config, Wamp
+from relay.config.history import HistoryLimits
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, EVENT, GOODBYE, PUBLISH, RESULT, SUBSCRIBE, SUBSCRIBED
@@ -188,7 +189,7 @@ class PagedHistoryTests(SynchronousTestCase):
 
     def setUp(self):
         kept = ChannelRule(pattern="kept", history=ChannelHistory())
-        node = WampNode(Core(Config(channels=(kept,), history=History(page_messages_max=3))))
+        node = WampNode(Core(Config(channels=(kept,), history=HistoryLimits(page_messages_max=3))))
         self.client = node.client()
         self.subscription = self.client.subscribe("kept")
         self.times = []
