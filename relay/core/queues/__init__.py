@@ -21,7 +21,7 @@
     sessions        handles consume, credit, ack, nack and renew frames
     admin           inspects, pauses and purges queues
     _job_commands   the admin API's commands for single jobs, which use ``_job_listing`` and ``_job_changes``
-    schedules       recurring (cron) jobs
+    schedules       recurring (cron) jobs, and ``schedule_records`` since when each has existed
     metrics         per-queue counters
     migration       moves a session's consumers to another node
     cluster         access to queues whose leader is another node

@@ -7,9 +7,9 @@
       └───────── timer, system clock change, or retry after a full queue ────────────┘
 
 The idempotency key consists of the schedule's name and the due time. After a restart, a job still runs if it was due
-within the last ``missed_s`` seconds. The store keeps the key for longer than that, so the job cannot run twice. Each
-job also remembers the last due time that it handled, so the job does not run again if the clock is set back. That time
-is forgotten only if the clock jumps back by more than ``CORRECTED_S``.
+within the last ``missed_s`` seconds, and its schedule existed then. The store keeps the key for longer than that, so
+the job cannot run twice. Each job also remembers the last due time that it handled, so the job does not run again if
+the clock is set back. That time is forgotten only if the clock jumps back by more than ``CORRECTED_S``.
 """
 
 from __future__ import annotations
@@ -19,9 +19,11 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from zoneinfo import ZoneInfo
 
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.config.schedules import Schedule
+from relay.core.queues.schedule_records import ScheduleRecords
 from relay.errors import ConfigError, Conflict, RelayError
 from relay.interfaces.records import QueuePut
 from relay.wire import kinds
@@ -30,6 +32,7 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.internode.interfaces import ISynchronizedTables
     from relay.util.timer_wheel import TimerCall
 
 LATE_S: Final = 60.0
@@ -47,6 +50,7 @@ CHECK_S_MAX: Final = 3600.0
 """The longest interval between checks."""
 RETRY_S: Final = 10.0
 """Seconds before retrying after a temporary error, such as a full queue."""
+SHARE_RETRY_S: Final = 0.5
 MACROS: Final = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
@@ -113,6 +117,7 @@ class RecurringJob:
         self._hub = hub
         self._put = put
         self._done_s = done_s
+        self._created_s = done_s
         self._timer: TimerCall | None = None
         self._stopped = False
         body, codec = body_of("" if config.value is None else config.value)
@@ -131,6 +136,13 @@ class RecurringJob:
             return  # enqueuing failed, and a retry is already scheduled
         next_s = self._times.next(max(now_s, self._done_s))
         self._wait(CHECK_S_MAX if next_s is None else min(CHECK_S_MAX, next_s - now_s))
+
+    def catch_up(self, since_s: float) -> None:
+        """Run the latest due time if it was after ``since_s``, but before this job was created."""
+        last_s = self._times.last(self._hub.clock_watch.now())
+        if since_s < last_s <= self._created_s == self._done_s:
+            self._done_s = self._created_s = since_s
+            self.check()
 
     def clock_set(self, by_s: float) -> None:
         """Recheck the schedule after the system clock jumped by ``by_s``."""
@@ -177,13 +189,21 @@ class RecurringJob:
 
 
 class Scheduler:
-    """Runs all of a node's configured schedules."""
+    """Runs all of a node's configured schedules.
+
+    Attributes:
+        records: Since when each schedule has existed.
+    """
 
     def __init__(self, hub: Hub, put: Enqueuer) -> None:
         self._hub = hub
         self._put = put
         self._running: dict[str, RecurringJob] = {}
         self._started = False
+        self.records = ScheduleRecords()
+        self._started_with: Sequence[Schedule] = ()
+        self._started_s = 0.0
+        self._is_sharing = False
         hub.clock_watch.listeners.append(self._clock_set)
 
     def start(self) -> None:
@@ -193,7 +213,8 @@ class Scheduler:
         """
         if not self._started:
             self._started = True
-            self._apply_schedules(self._hub.config.schedules, late=True)
+            self._started_with = self._hub.config.schedules
+            self._apply_schedules(self._started_with, late=True)
 
     def reconfigure(self) -> None:
         """Apply a new configuration. New and changed schedules first run at their next due time."""
@@ -202,6 +223,7 @@ class Scheduler:
 
     def _apply_schedules(self, configs: Sequence[Schedule], *, late: bool) -> None:
         now_s = self._hub.clock_watch.check()
+        self.records.update(configs, now_s)
         previous = self._running
         self._running = {}
         for config in configs:
@@ -209,12 +231,43 @@ class Scheduler:
             if job is None or job.config != config:
                 if job is not None:
                     job.stop()
-                job = RecurringJob(config, self._hub, self._put, now_s - (config.missed_s if late else 0.0))
+                job = RecurringJob(config, self._hub, self._put, now_s)
             self._running[config.name] = job
 
         for removed in previous.values():
             removed.stop()
+        if late:
+            self._started_s = now_s
+            self._catch_up()
         self._check_all()
+        self._share_records()
+
+    def _catch_up(self) -> None:
+        """Run what the schedules that the node has started with have missed."""
+        for config in self._started_with:
+            job = self._running.get(config.name)
+            if job is not None and job.config is config:
+                job.catch_up(max(self.records.since_s(config.name), self._started_s - config.missed_s))
+
+    def _share_records(self) -> None:
+        tables = self._hub.shared_tables
+        if tables is not None and self.records.has_rows_to_share and not self._is_sharing:
+            self._is_sharing = True
+            sharing = Deferred.fromCoroutine(self._share(tables))
+            sharing.addErrback(lambda failure: log.failure("sharing the schedules' records failed", failure))
+
+    async def _share(self, tables: ISynchronizedTables) -> None:
+        """Learn which schedules the other nodes have had for longer, and catch up on those."""
+        try:
+            await tables.synchronize()
+            self.records.share(tables, self._started_with)
+        except RelayError:
+            # This is usual at start-up, until the cluster has a leader or Redis has been read.
+            self._hub.wheel.call_later(SHARE_RETRY_S, self._share_records)
+            return
+        finally:
+            self._is_sharing = False
+        self._catch_up()
 
     def _clock_set(self, by_s: float) -> None:
         for job in list(self._running.values()):

@@ -107,7 +107,7 @@ class ClusterNodeService(NodeService):
         self._config = config
         node[StorageService].shares_disk = True
 
-        self._tables = SharedTableSync(core.sessions, node[AuthService].revocation_sync)
+        self._tables = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
         shared = self.shared = ReplicatedTables(reactor, self._tables.tables)
         coordination = self._coordination = CoordinationService(section, hub, shared)
         self._guards = {

@@ -1,4 +1,4 @@
-"""Applies changes in the cluster-wide tables to this node: channel memberships, revoked tokens and journal filters."""
+"""Applies changes in the cluster-wide tables to this node, such as channel memberships and revoked tokens."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.channels.memberships import MEMBERS
 from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
+from relay.core.queues.schedule_records import TABLE as SCHEDULES
+from relay.core.queues.schedules import Scheduler
 from relay.core.sessions.manager import SessionManager
 from relay.errors import RelayError
 from relay.interfaces.backup_records import KeyRecord
@@ -28,13 +30,14 @@ class SharedTableSync:
         tables: The change handler for each table, to pass to ``relay.cluster.coordination.shared_tables``.
     """
 
-    def __init__(self, sessions: SessionManager, revocation_sync: RevocationSync) -> None:
+    def __init__(self, sessions: SessionManager, revocation_sync: RevocationSync, schedules: Scheduler) -> None:
         self._sessions = sessions
         self._revocations = revocation_sync.revocations
         self.tables = {
             MEMBERS: self._membership_changed,
             REVOKED: revocation_sync.row_changed,
             JOURNAL_FILTERS: sessions.persistence.journal.filters.row_changed,
+            SCHEDULES: schedules.records.row_changed,
         }
 
     def local_rows(self) -> list[KeyRecord]:

@@ -56,7 +56,8 @@ class RedisKeyValueStore:
         self.client.quota.documents_percent = lambda: core.hub.config.limits.realm_documents_percent
         self._lease_clock = LeaseClock(machine, self.client, reactor, with_shared_space(config.keys.limits()))
         self.tables = ReplicatedTables(
-            reactor, SharedTableSync(core.sessions, node[AuthService].revocation_sync).tables
+            reactor,
+            SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules).tables,
         )
 
         for prefix in (PREFIX, CONFIG_PREFIX):

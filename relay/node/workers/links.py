@@ -88,7 +88,8 @@ class WorkerLinkService(NodeService):
             MESSAGES,
         )
 
-        table_sync = SharedTableSync(node[CoreService].sessions, node[AuthService].revocation_sync)
+        core = node[CoreService]
+        table_sync = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
         self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.rpc)
         self._connect(node, options)
 

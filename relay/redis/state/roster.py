@@ -80,6 +80,10 @@ class Roster:
         """Whether this process's entry is current, and the other processes must know of the latest change."""
         return self.is_current and self._clock.seconds() >= self.settles_at_s
 
+    def created_s(self) -> float | None:
+        """Return the Unix time at which the store was created, or None before the first heartbeat."""
+        return self._created_ms / 1000 or None
+
     def assignee(self, tag: str) -> NodeId:
         """Return the process that should look after the keys with this hash tag, or 0 if there is none."""
         if tag not in self._assignees:

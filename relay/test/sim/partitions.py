@@ -161,7 +161,7 @@ class World:
         replicated.reconcile(partial(values.reread, replicated.apply_committed))
         self.revocations[node] = Revocations(Path(self.directory), core.hub.unix_time, maybeDeferred, writes=False)
         sync = self.revocation_syncs[node] = RevocationSync(core.hub, core.sessions, self.revocations[node])
-        tables = ReplicatedTables(core.clock, SharedTableSync(core.sessions, sync).tables)
+        tables = ReplicatedTables(core.clock, SharedTableSync(core.sessions, sync, core.router.queues.schedules).tables)
         core.add_collaborators(shared_tables=tables)
         tables.start(member.keys)
         polling = LoopingCall(lambda: sync.poll(core.clock.seconds()))

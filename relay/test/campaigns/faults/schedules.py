@@ -11,6 +11,7 @@ from typing import Any, Final
 from relay.test.campaigns.faults.clients import patiently
 from relay.test.campaigns.faults.workload import POLL_S, Workload
 from relay.test.support.polling import holds_within
+from relay.test.support.servers.node_process import mark_as_upgraded
 
 SKEW_MS: Final = 2000
 """One node decides that a run is due, and another stamps the job. A node that has just started on a busy machine knows
@@ -21,6 +22,8 @@ class Schedules(Workload):
     """One schedule is due every minute. The other was due once, so each node that starts tries to catch up on it."""
 
     async def prepare(self) -> dict[str, Any]:
+        for node in self.deployment.nodes.values():
+            mark_as_upgraded(node.data)
         cron = time.strftime("%M %H * * *", time.gmtime())
         once = {"name": "once", "cron": cron, "queue": "once", "missed_s": 36_000}
         return {"schedules": [once, {"name": "minutely", "cron": "* * * * *", "queue": "minutely"}]}

@@ -12,7 +12,7 @@ from relay.test.support.faults.settable_clock import SteppedClock
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.fixtures.redis_acls import ACL_0_3, ACL_0_4, LOGIN
-from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.node_process import NodeProcess, mark_as_upgraded
 from relay.test.support.servers.redis_process import RedisProcess
 
 HOUR_S = 3600
@@ -29,6 +29,8 @@ class NodeTests(SynchronousTestCase):
         redis = {"address": self.redis.start().address, **LOGIN}
         self.node = NodeProcess({"store": {"kind": store}, "redis": redis, "channels": CHANNELS, **settings})
         self.addCleanup(self.node.close)
+        if "schedules" in settings:
+            mark_as_upgraded(self.node.config["data"])
         self.clock = SteppedClock(self.node.folder)
         self.clock.set(ahead_s)
         self.node.start()

@@ -28,7 +28,7 @@ from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.paths import DOCS, EXAMPLES
 from relay.test.support.polling import until, when_available
 from relay.test.support.requirements import require
-from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.test.support.servers.node_process import NodeProcess, inherited, mark_as_upgraded
 from relay.test.support.servers.redis_process import RedisProcess, linked
 from relay.test.support.servers.server_process import ServerProcess, is_listening
 from relay.util.ports import free_port
@@ -116,6 +116,8 @@ class NodeTests(SynchronousTestCase):
         }
         node = NodeProcess(config | settings)
         self.addCleanup(node.close)
+        if store != "redis" or not self.nodes:
+            mark_as_upgraded(node.config["data"])
         self.nodes.append(node)
         return node.start()
 

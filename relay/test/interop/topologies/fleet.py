@@ -18,7 +18,7 @@ from relay.test.interop.topologies.endpoints import HOST, SECRET, Endpoint, Work
 from relay.test.support.paths import DOCS
 from relay.test.support.polling import until, until_response, when_available
 from relay.test.support.servers.broker_process import NatsProcess
-from relay.test.support.servers.node_process import NodeProcess, merged
+from relay.test.support.servers.node_process import NodeProcess, mark_as_upgraded, merged
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.util.ports import free_port
@@ -165,6 +165,8 @@ class Fleet:
         index = len(self.nodes)
         own_settings = {"node_name": f"node-{index}", "tunnels": {"interface": f"127.0.0.{index + 1}"}}
         node = NodeProcess(merged(self._settings, own_settings | self._link_settings(index, learner)))
+        if index < FOUNDERS:
+            mark_as_upgraded(node.config["data"])
         self.nodes.append(node)
         self.cleanup.push_async_callback(asyncio.to_thread, node.close)
         web, visitors = node.config["listeners"]

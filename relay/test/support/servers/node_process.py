@@ -60,6 +60,12 @@ class Terminal:
         os.close(self._master)
 
 
+def mark_as_upgraded(data):
+    """Make a new data directory look like that of an earlier release, so that the node's schedules catch up."""
+    Path(data).mkdir(parents=True, exist_ok=True)
+    Path(data, "node.id").write_text(f"{os.urandom(8).hex()}\n")
+
+
 class NodeProcess(ServerProcess):
     """A node process. ``config`` is merged over defaults that provide a web listener and a stream listener."""
 

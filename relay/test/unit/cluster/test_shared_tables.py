@@ -16,6 +16,7 @@ from relay.cluster.coordination.shared_tables import ReplicatedTables, row_key
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
 from relay.config.auth import EVERYTHING, Auth
+from relay.config.schedules import Schedule
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_sync import SWEEP_S, RevocationSync
 from relay.core.auth.revocations import Revocations
@@ -52,7 +53,9 @@ class SharedTests(SynchronousTestCase):
         directory.mkdir()
         self.revocations[node] = Revocations(directory, core.hub.unix_time, maybeDeferred)
         self.syncs[node] = RevocationSync(core.hub, core.sessions, self.revocations[node])
-        shared = self.shared[node] = ReplicatedTables(clock, SharedTableSync(core.sessions, self.syncs[node]).tables)
+        shared = self.shared[node] = ReplicatedTables(
+            clock, SharedTableSync(core.sessions, self.syncs[node], core.router.queues.schedules).tables
+        )
         core.add_collaborators(shared_tables=shared)
         shared.start(KeyValueClient(machine, member.group(), clock, write_timeout_s=2.0))
 
@@ -84,6 +87,16 @@ class SharedTests(SynchronousTestCase):
 
         self.assertTrue(self.cores[3].node.unsubscribe_user("default", "ann", "news"))
         self.until_members({})
+
+    def test_node_learns_since_when_a_schedule_exists(self) -> None:
+        schedule = Schedule(name="clean", cron="@hourly", queue="jobs")
+        for node, now_s in ((1, 100.0), (2, 200.0)):
+            records = self.cores[node].router.queues.schedules.records
+            records.update([schedule], now_s)
+            self.wait(self.shared[node].synchronize())
+            records.share(self.shared[node], [schedule])
+            self.wait(self.shared[node].put("other", "row", b""))  # It is committed after the background write.
+            self.assertEqual(records.since_s("clean"), 100.0)
 
     def test_membership_replicates_once_majority_returns(self) -> None:
         others = [node for node in (1, 2, 3) if node != self.leader]

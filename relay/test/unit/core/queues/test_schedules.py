@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
+from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
 from relay.config.queues import QueueRule
 from relay.config.schedules import Schedule
-from relay.core.queues.schedules import RETRY_S, CronTimes
-from relay.errors import ConfigError
+from relay.core.queues.schedule_records import FILE_NAME
+from relay.core.queues.schedules import RETRY_S, SHARE_RETRY_S, CronTimes
+from relay.errors import ConfigError, Unavailable
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.queue import QueueCore
 
@@ -56,17 +59,28 @@ class TimesTests(SynchronousTestCase):
         )
 
 
-class ScheduleTests(SynchronousTestCase):
+class ScheduleCase(SynchronousTestCase):
     def started(self, *schedules: Schedule, before: QueueCore | None = None, away_s: float = 0.0) -> QueueCore:
         """Start a node. With ``before``, use the store of that node, which stopped ``away_s`` seconds ago."""
         config = Config(schedules=schedules or (HOURLY,), queues=(QueueRule(pattern="jobs", messages_max=9),))
         core = QueueCore(config=config, store=before and before.queue_store)
         if before is not None:
             core.pass_time(before.now + away_s - core.now)
+        core.queues.schedules.records.load(self.directory, self.is_new)
+        self.is_new = False
+        self.prepare(core)
         core.turn()
         core.queues.schedules.start()
         core.turn()
         return core
+
+    def prepare(self, core: QueueCore) -> None:
+        """Change a node before its schedules start."""
+
+    def replace_disk(self) -> None:
+        self.directory = Path(self.mktemp())
+        self.directory.mkdir()
+        self.is_new = True
 
     def jobs(self, core: QueueCore) -> list[int]:
         """Return when each waiting job was enqueued, in seconds since the first full hour."""
@@ -75,10 +89,13 @@ class ScheduleTests(SynchronousTestCase):
         return [round(job.at_ms / 1000 - self.hour) for job in jobs]
 
     def setUp(self) -> None:
+        self.replace_disk()
         core = QueueCore()
         self.hour = (core.hub.unix_time() // 3600 + 1) * 3600
         self.wait_s = self.hour - core.hub.unix_time()
 
+
+class ScheduleTests(ScheduleCase):
     def test_job_runs_at_each_scheduled_time(self) -> None:
         core = self.started()
         core.pass_time(self.wait_s - 1)
@@ -149,3 +166,123 @@ class ScheduleTests(SynchronousTestCase):
         core.queues.schedules.reconfigure()
         core.pass_time(3600)
         self.assertEqual(self.jobs(core), [600 * index for index in range(7)])
+
+
+YEARLY = Schedule(name="other", cron="@yearly", queue="jobs")
+
+
+class NewScheduleTests(ScheduleCase):
+    def restart_after_the_hour(self, core, *schedules):
+        """Start the next node two minutes after ``HOURLY`` was due."""
+        return self.started(*schedules, before=core, away_s=self.hour + 120 - core.hub.unix_time())
+
+    def test_new_node_does_not_catch_up(self):
+        self.assertEqual(self.jobs(self.restart_after_the_hour(QueueCore())), [])
+
+    def test_unchanged_schedule_catches_up(self):
+        self.assertEqual(self.jobs(self.restart_after_the_hour(self.started())), [120])
+
+    def test_added_schedule_does_not_catch_up_even_after_another_restart(self):
+        core = self.restart_after_the_hour(self.started(YEARLY), YEARLY, HOURLY)
+        core = self.started(YEARLY, HOURLY, before=core, away_s=10)
+        self.assertEqual(self.jobs(core), [])
+        core.pass_time(3500)
+        self.assertEqual(self.jobs(core), [3600])
+
+    def test_first_schedule_of_a_node_does_not_catch_up(self):
+        core = QueueCore()
+        core.queues.schedules.records.load(self.directory, is_new=True)
+        core.queues.schedules.start()
+        self.is_new = False
+        self.assertEqual(self.jobs(self.restart_after_the_hour(core)), [])
+
+    def test_changed_time_does_not_repeat_the_job(self):
+        core = self.started()
+        core.pass_time(self.wait_s + 5)
+        self.assertEqual(self.jobs(self.restart_after_the_hour(core, replace(HOURLY, cron="1 * * * *"))), [0])
+
+    def test_schedule_that_a_reload_added_catches_up(self):
+        core = self.started(YEARLY)
+        core.hub.reconfigure(Config(schedules=(HOURLY,)))
+        core.queues.schedules.reconfigure()
+        self.assertEqual(self.jobs(self.restart_after_the_hour(core)), [120])
+
+    def test_schedule_that_was_removed_in_between_is_new(self):
+        core = self.started(YEARLY, before=self.started(), away_s=1)
+        self.assertEqual(self.jobs(self.restart_after_the_hour(core)), [])
+
+    def test_longer_missed_s_makes_up_a_run(self):
+        core = self.started(replace(HOURLY, missed_s=0))
+        self.assertEqual(self.jobs(self.restart_after_the_hour(core)), [120])
+
+    def test_schedule_of_an_earlier_release_catches_up_once(self):
+        self.is_new = False
+        core = self.restart_after_the_hour(QueueCore())
+        self.assertEqual(self.jobs(self.started(before=core, away_s=10)), [120])
+
+    def test_damaged_file_loses_no_run(self):
+        core = self.started()
+        (self.directory / FILE_NAME).write_text("[{")
+        self.assertEqual(self.jobs(self.restart_after_the_hour(core)), [120])
+
+
+class SharedRows:
+    """A shared table whose changes reach a node when it synchronizes."""
+
+    def __init__(self):
+        self.rows = {}
+        self.is_available = True
+        self.records = None
+
+    async def synchronize(self):
+        if not self.is_available:
+            raise Unavailable("there is no leader")
+        for value in self.rows.values():
+            self.records.row_changed(value, None)
+
+    def want(self, table, name, value):
+        self.rows[name] = value
+        if value is None:
+            del self.rows[name]
+
+
+class SharedScheduleTests(NewScheduleTests):
+    """The same rules hold if every node starts with an empty data directory, and only the table lasts."""
+
+    store_created_s = None
+
+    def setUp(self):
+        super().setUp()
+        self.tables = SharedRows()
+
+    def prepare(self, core):
+        self.tables.records = core.queues.schedules.records
+        self.tables.records.store_created_s = lambda: self.store_created_s
+        core.add_collaborators(shared_tables=self.tables)
+
+    def restart_after_the_hour(self, core, *schedules):
+        if self.tables.rows:
+            self.replace_disk()
+        return super().restart_after_the_hour(core, *schedules)
+
+    def test_node_catches_up_once_it_can_read_the_table(self):
+        core = self.started()
+        self.tables.is_available = False
+        core = self.restart_after_the_hour(core)
+        core.pass_time(5)
+        self.assertEqual(self.jobs(core), [])
+        self.tables.is_available = True
+        core.pass_time(2 * SHARE_RETRY_S)
+        self.assertEqual(len(self.jobs(core)), 1)
+
+    def test_store_of_an_earlier_release_catches_up(self):
+        self.store_created_s = self.hour - 1
+        self.assertEqual(self.jobs(self.restart_after_the_hour(QueueCore())), [120])
+
+    def test_new_store_does_not_catch_up(self):
+        self.store_created_s = self.hour + 119
+        self.assertEqual(self.jobs(self.restart_after_the_hour(QueueCore())), [])
+
+    def test_age_of_a_store_with_records_does_not_count(self):
+        self.store_created_s = self.hour - 3600
+        self.assertEqual(self.jobs(self.restart_after_the_hour(self.started(YEARLY))), [])
