@@ -70,6 +70,11 @@ class InitTests(CopyCase):
     def test_sample_has_the_settings_of_a_node_without_a_file(self):
         self.assertEqual(config_load.load(str(ROOT / "relay.yaml"), {}), Config(api=Api(this_machine="publish")))
 
+    def test_init_lets_wamp_clients_use_names_with_dots(self):
+        file = self.folder / "relay.yaml"
+        CliRunner().invoke(cli, ["init", str(file)])
+        self.assertEqual({listener.wamp.uris for listener in config_load.load(str(file), {}).listeners}, {"verbatim"})
+
     def test_missing_file_error_names_init(self):
         error = self.assertRaises(ConfigError, config_load.load, str(self.folder / "relay.yaml"), {})
         self.assertIn("relay init", str(error))
