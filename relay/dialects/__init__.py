@@ -9,6 +9,7 @@ Shared modules:
     inflight         the window of unacknowledged frames
     challenge_auth   challenge-response authentication
     payloads         detection of JSON, text and binary payloads
+    shown_channels   lets a client name subscribed channels that its protocol cannot spell
 
 ``relay_v1`` and ``relay_grpc`` implement relay's native protocol. ``mqtt`` and ``wamp`` implement open standards. The
 protocols of other products are in ``relay.compat``.

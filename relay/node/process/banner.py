@@ -11,7 +11,7 @@ from typing import Final
 from relay.admin.site import CONSOLE_PAGES, DEMO, pages_of
 from relay.config import Config, Listener
 from relay.core.auth.chain import allows_anonymous
-from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS
+from relay.dialects.registry import ADMIN, RELAY, TRANSPORTS, WAMP, on_streams, on_websocket
 from relay.node.bridges.client_addresses import url_for, websocket_url_for
 from relay.node.endpoints import parse_endpoint
 from relay.util.platforms import IS_POSIX
@@ -20,8 +20,6 @@ ADDRESSES_MAX: Final = 12
 DEFAULT_URL: Final = "tcp://127.0.0.1:8000"
 """The default server address of the ``relay`` command."""
 ANYWHERE: Final = ("", "localhost", "0.0.0.0")
-BROWSER_PROTOCOLS: Final = ("wamp", "centrifuge")
-"""The protocols whose clients usually run in a browser, and so need a WebSocket URL."""
 
 
 def banner(config: Config, ticket: str = "", path: str = "") -> str:
@@ -63,7 +61,7 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
         for name in listener.protocols:
             if name in (*TRANSPORTS, ADMIN, RELAY):
                 continue
-            if name in BROWSER_PROTOCOLS and "websocket" in listener.protocols:
+            if "websocket" in listener.protocols and _is_for_browsers(name):
                 browser_urls.setdefault(name, websocket_url_for(listener, name, address))
             url = url_for(listener, name, address) if _needs_websocket(listener) else _scheme(listener, kind) + address
             other_urls.setdefault(name, url)
@@ -72,6 +70,12 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
         entries = [f"{name} {url}" for name, url in (other_urls | browser_urls).items()]
         lines.append(f"  protocols    {', '.join(entries)}")
     return lines
+
+
+def _is_for_browsers(protocol: str) -> bool:
+    """Return whether a protocol's clients usually, or always, need a WebSocket URL."""
+    has_websocket = any(spec.protocol == protocol for spec in on_websocket([protocol]))
+    return protocol == WAMP or (has_websocket and not on_streams([protocol]))
 
 
 def _needs_websocket(listener: Listener) -> bool:
