@@ -42,6 +42,8 @@ FEATURES: Final = (
     PEER_REQUESTS,
     internode._PRESENCE_UPDATES,
     internode._JOB_HOLDERS,
+    internode._ABSENT_MEMBERS,
+    internode._MATCHING_CHANNELS,
 )
 """The optional features that this node supports and earlier versions may not."""
 WATCHERS: Final = Target(internode.WATCHERS)

@@ -44,6 +44,7 @@ log = Logger(namespace="relay.cluster.messages.arrivals")
 ANSWERS: Final[dict[str, Any]] = {
     internode.MEMBERS: msgspec.json.Decoder(Members),
     internode.PRESENCE: msgspec.json.Decoder(UserPresence),
+    internode._MATCHES: msgspec.json.Decoder(dict[str, Members] | None),
 }
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
 _QUERY: Final = msgspec.msgpack.Decoder(PresenceQuery)
@@ -229,7 +230,9 @@ class InboundDispatcher:
                 raise RemoteProtocolError(f"an answer to an unknown query {kind!r}")
             answer = _decode(ANSWERS[kind], text)
             if isinstance(answer, Members):
-                answer = Members(answer.count, tuple(map(with_encoded_info, answer.members)))
+                answer = _with_encoded_infos(answer)
+            elif isinstance(answer, dict):
+                answer = {name: _with_encoded_infos(listing) for name, listing in answer.items()}
         self._queries.answer_received(peer.interest.bit, number, answer)
 
     # --- calls ----------------------------------------------------------------------------------------------------
@@ -300,6 +303,10 @@ class InboundDispatcher:
 
     def _handle_peer_info(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
         self._peers.info_received(peer, codec.read_peer_info(frame, start, end))
+
+
+def _with_encoded_infos(listing: Members) -> Members:
+    return Members(listing.count, tuple(map(with_encoded_info, listing.members)))
 
 
 def _repeated_claim_record(realm: str, device: Target, message: Message) -> bytes:

@@ -231,6 +231,13 @@ class RemotePresence:
                 self._confirm_held_member(realm, name, member)
                 self._store_member(cached, member)
 
+    def add_matches(self, realm: str, node: NodeMask, channels: dict[str, Members] | None) -> None:
+        """Cache the members on ``node`` of the channels that match a newly watched pattern, without any event."""
+        for name, reported in (channels or {}).items():
+            # A channel that is watched by name has its own queries, which may still have to announce these members.
+            if (realm, name) not in self._watched_names:
+                self.replace_members(node, realm, name, reported)
+
     def current_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> Members:
         """Return the list ``reported`` from ``node``, updated with the events received since."""
         cached = self._cache.get((realm, name), {}).get(node)

@@ -20,6 +20,8 @@ last_values, last_value_requests        storing and reading last values
 last_value_pages                        last values that are read from the store on demand
 replicated_last_values                  last values in a cluster
 presence, presence_grace                channel members, and join and leave events
+presence_handover                       one grace period across workers and nodes
+presence_matches                        listing the occupied channels that match a pattern
 presence_batches                        sending the joins and leaves of large channels in batches
 user_presence                           users' online status and last-seen times
 """

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain, islice, starmap
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -31,6 +31,7 @@ from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.core.channel_access import authorize_read, is_excluded
 from relay.core.channels.presence_batches import PresenceBatcher
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
+from relay.core.channels.presence_handover import AbsenceHandover
 from relay.core.channels.user_presence import UserPresenceTracker
 from relay.core.internode.outbound import reports_shared_events
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
@@ -53,6 +54,7 @@ CACHED_MEMBERS_MIN = 50
 MEMBER_OVERHEAD_BYTES = 100
 NO_PRESENCE_RULE = ChannelRule(pattern="**", presence=False)
 """The rule for relay's built-in ``$`` channels, which have no presence."""
+MOVED: Final = Target(WATCHERS, text="moved")
 
 
 class Presence:
@@ -60,9 +62,12 @@ class Presence:
 
     def __init__(self, hub: Hub, seen: IPresence | None = None) -> None:
         self._hub = hub
-        self.absences = PresenceGrace(hub.wheel, self._grace_expired)
+        self.absences = PresenceGrace(hub, self._grace_expired)
+        self.handover = AbsenceHandover(hub, self)
         self.batcher = PresenceBatcher(hub)
         self.users = UserPresenceTracker(hub, seen)
+        self.on_event: Callable[[str, Message], object] | None = None
+        """Receives the realm and each event for local watchers, while the view of a migrated one awaits its repair."""
 
     # --- requests -------------------------------------------------------------------------------------------------
 
@@ -232,7 +237,7 @@ class Presence:
         if grace_s is None:
             grace_s = self._hub.config.timing.presence_grace_s
         if grace_s > away_s and len(self.absences) < self._hub.config.limits.absent_members_max:
-            self.absences.add(name, session, member_of(session, subscription), grace_s - away_s)
+            self.absences.add(name, session, member_of(session, subscription), session.sender, grace_s - away_s)
         elif not self._is_unwatched(subscription.channel, session.realm):
             self.announce_left(name, session, member_of(session, subscription), session.sender)
 
@@ -308,6 +313,78 @@ class Presence:
         else:
             self._hub.remote_nodes.set_occupied(realm, name, occupied)
 
+    def is_occupied_here(self, realm_name: str, name: str) -> bool:
+        """Return whether a channel has members on this node, including those in their grace period."""
+        realm = self._hub.realms.get(realm_name)
+        channel = None if realm is None else realm.channels.get(name)
+        has_subscribers = channel is not None and len(channel.members) > channel.offline_count
+        return has_subscribers or self.absences.count(realm_name, name) > 0
+
+    # --- members that move between nodes --------------------------------------------------------------------------
+
+    def is_local_member(self, event: Message) -> bool:
+        """Return whether a presence event from another node is about a member that this node lists too."""
+        sender = event.sender
+        if sender is None:
+            return False
+        session = self._hub.sessions.get(sender.session)
+        if session is not None and event.name in session.subscriptions and not session.is_offline:
+            return True
+
+        # The member may be in its grace period here, or another session of its user may have taken its ID.
+        realm = self._hub.realms.get(sender.realm)
+        sessions = () if realm is None else realm.users.get(sender.user, ())
+        subscriptions = [other.subscriptions.get(event.name) for other in sessions if not other.is_offline]
+        ids = {subscription.id for subscription in subscriptions if subscription is not None}
+        if not ids and not self.absences.count(sender.realm, event.name):
+            return False
+        member = read(event, Member)
+        return member.key in ids or self.absences.has_member(sender.realm, event.name, member)
+
+    def is_remote_member(self, realm: str, name: str, member: Member) -> bool:
+        """Return whether another node lists a member of a watched channel. That node will report when it leaves."""
+        remote_nodes = self._hub.remote_nodes
+        lists = () if remote_nodes is None else remote_nodes.cached_members(realm, name)
+        return any(other.key == member.key for listing in lists for other in listing.members)
+
+    def announce_move(self, kind: int, name: str, member: Member, sender: Sender) -> None:
+        """Tell the nodes that watch a channel that a member has moved to this node (``JOINED``) or away (``LEFT``).
+
+        Those nodes keep track of which node each member is on.
+        """
+        rule = self._rule(name)
+        if rule.presence and rule.joined_left and self._hub.remote_nodes is not None:
+            self._hub.remote_nodes.send_message(sender.realm, MOVED, _event(kind, name, member, sender), None, None)
+
+    def announce_arrival(self, name: str, member: Member, sender: Sender) -> None:
+        """Announce that a member has moved to this node. Only watchers that do not know it yet get ``joined``."""
+        assert self._hub.remote_nodes is not None
+        self.announce_move(kinds.JOINED, name, member, sender)
+        if self._is_unknown_to_watchers(sender.realm, name, member):
+            self.notify_about(kinds.JOINED, name, member, sender)
+        self._hub.remote_nodes.release_member(sender.realm, name, member.key)
+
+    def _is_unknown_to_watchers(self, realm_name: str, name: str, member: Member) -> bool:
+        """Return whether the channel has watchers here, and the old node's member list has not reached them yet.
+
+        The late list will not tell them about the member, because it is local by then.
+        """
+        assert self._hub.remote_nodes is not None
+        realm = self._hub.realms.get(realm_name)
+        channel = None if realm is None else realm.channels.get(name)
+        if channel is None or all(watcher.id == member.session for watcher in channel.presence_watchers or ()):
+            return False
+        lists = self._hub.remote_nodes.cached_members(realm_name, name)
+        if any(listing.count > len(listing.members) for listing in lists):
+            return False  # A truncated list cannot show that a member is absent.
+        return not self.is_remote_member(realm_name, name, member)
+
+    def notify_about(self, kind: int, name: str, member: Member, sender: Sender) -> None:
+        """Send a member's event to the local watchers only."""
+        realm = self._hub.realms.get(sender.realm)
+        if realm is not None:
+            self.notify_watchers(realm, _event(kind, name, member, sender), self._hub.sessions.get(member.session))
+
     # --- notifications --------------------------------------------------------------------------------------------
 
     def _is_unwatched(self, channel: Channel, realm: Realm) -> bool:
@@ -320,27 +397,30 @@ class Presence:
             and hub.remote_nodes is None
         )
 
+    def is_enabled(self, name: str) -> bool:
+        """Return whether a channel has presence."""
+        return self._rule(name).presence
+
     def _rule(self, name: str) -> ChannelRule:
         return NO_PRESENCE_RULE if name.startswith("$") else self._hub.channel_rule(name)
 
     def _grace_expired(self, absence: AbsentMember) -> None:
         """Announce that a member left, because its grace period has expired."""
-        self.announce_left(absence.channel, absence.session, absence.member, absence.sender)
+        name = absence.channel
+        # If the member did reach another node, only the confirmation was lost.
+        has_moved = absence.is_handed_over and self.is_remote_member(absence.sender.realm, name, absence.member)
+        self.announce_left(name, absence.session, absence.member, absence.sender, notify_local=not has_moved)
 
     def announce_left(
-        self, name: str, session: Session, member: Member, sender: Sender, *, notify_local: bool = True
+        self, name: str, session: Session | None, member: Member, sender: Sender, *, notify_local: bool = True
     ) -> None:
         """Announce that a member left. If ``notify_local`` is false, this node's watchers are not notified."""
         self._announce(kinds.LEFT, name, session, member, sender, notify_local)
-
-        realm = self._hub.realms.get(session.realm.name)
-        channel = None if realm is None else realm.channels.get(name)
-        is_occupied = channel is not None and len(channel.members) > channel.offline_count
-        if not is_occupied and not self.absences.count(session.realm.name, name):
-            self.vacated(session.realm.name, name)
+        if not self.is_occupied_here(sender.realm, name):
+            self.vacated(sender.realm, name)
 
     def _announce(
-        self, kind: int, name: str, session: Session, member: Member, sender: Sender, notify_local: bool = True
+        self, kind: int, name: str, session: Session | None, member: Member, sender: Sender, notify_local: bool = True
     ) -> None:
         """Send a member's event to local watchers and other nodes. Joins and leaves also go to webhooks."""
         hub = self._hub
@@ -348,20 +428,19 @@ class Presence:
         if not (rule.presence and rule.joined_left):
             return
 
-        event = write(kind, member, 0, name)
-        event.sender = sender
-        realm = hub.realms.get(session.realm.name)
+        event = _event(kind, name, member, sender)
+        realm = hub.realms.get(sender.realm)
         if realm is not None and notify_local:
             self.notify_watchers(realm, event, session)
         if hub.remote_nodes is not None:
             if kind == kinds.LEFT:
-                hub.remote_nodes.record_departure(session.realm.name, name, member)
-            hub.remote_nodes.send_message(session.realm.name, Target(WATCHERS), event, None, None)
+                hub.remote_nodes.record_departure(sender.realm, name, member)
+            hub.remote_nodes.send_message(sender.realm, Target(WATCHERS), event, None, None)
 
         if hub.on_lifecycle_event is not None and kind != kinds.UPDATED:
             lifecycle_event = LifecycleEvent(
                 kinds.KINDS[kind],
-                session.realm.name,
+                sender.realm,
                 at=int(hub.unix_time() * 1000),
                 channel=name,
                 user=member.user,
@@ -376,7 +455,7 @@ class Presence:
                 hub.on_lifecycle_event(lifecycle_event)
             else:
                 report = partial(hub.on_lifecycle_event, with_current_trace(lifecycle_event))
-                hub.remote_nodes.after_occupancy(session.realm.name, name, report)
+                hub.remote_nodes.after_occupancy(sender.realm, name, report)
 
     def notify_watchers(self, realm: Realm, event: Message, member: Session | None = None) -> None:
         """Deliver a ``joined``, ``left`` or ``updated`` event to the local watchers other than ``member``."""
@@ -384,6 +463,8 @@ class Presence:
         rule = self._rule(event.name)
         if not (rule.presence and rule.joined_left):
             return
+        if self.on_event is not None:
+            self.on_event(realm.name, event)
 
         channel = realm.channels.get(event.name)
         if event.kind == kinds.UPDATED:
@@ -421,8 +502,7 @@ class Presence:
 
     def may_report_vacancy(self, realm: Realm, name: str) -> bool:
         """Return whether a channel has no local member, and the watcher of a pattern could therefore see it vacated."""
-        channel = realm.channels.get(name)
-        if channel is not None and len(channel.members) > channel.offline_count:
+        if self.is_occupied_here(realm.name, name):
             return False
         watchers: dict[Session, None] = {}
         _add_watchers(watchers, realm, name)
@@ -449,7 +529,10 @@ class Presence:
                 # Whoever returns to a vacated channel must be announced again.
                 hub.remote_nodes.end_holds(realm_name, name)
             if watchers:
-                hub.deliver(Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms}), watchers)
+                event = Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms})
+                if self.on_event is not None:
+                    self.on_event(realm_name, event)
+                hub.deliver(event, watchers)
         if hub.on_lifecycle_event is not None and to_webhooks:
             hub.on_lifecycle_event(LifecycleEvent(kinds.KINDS[kind], realm_name, at_ms, name))
 
@@ -459,6 +542,12 @@ def with_unanswered(nodes: int, reply: Message) -> Message:
     if nodes:
         reply.fields = {kinds.UNSURE: nodes}
     return reply
+
+
+def _event(kind: int, name: str, member: Member, sender: Sender) -> Message:
+    event = write(kind, member, 0, name)
+    event.sender = sender
+    return event
 
 
 def _add_watchers(watchers: dict[Session, None], realm: Realm, name: str) -> None:

@@ -12,6 +12,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.channels.event_filters import deliver_locally
+from relay.core.channels.presence_matches import list_matches
 from relay.core.fastpath import extension
 from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.internode.outbound import (
@@ -25,11 +26,12 @@ from relay.core.internode.outbound import (
     resolve_remote_target,
     run_commands,
 )
+from relay.core.realm import Realm
 from relay.core.rpc.rival_providers import RivalProviders
 from relay.core.sessions.migration.manager import MigrationManager
 from relay.interfaces import ILocalNode
 from relay.wire import internode, kinds
-from relay.wire.handshake import Member, Members, read
+from relay.wire.handshake import Member, read
 from relay.wire.internode import DeliveryTally, MessageOrigin, PresenceQuery, Target
 from relay.wire.message import Message
 
@@ -41,7 +43,14 @@ if TYPE_CHECKING:
     from relay.util.node_ids import NodeMask
 
 HANDLED_LOCALLY: Final = frozenset(
-    (internode.GROUP, internode.PROCEDURE, internode.OPERATE, internode.COMMANDS, internode.DEVICE, internode.OLDER)
+    (
+        internode.GROUP,
+        internode.PROCEDURE,
+        internode.OPERATE,
+        internode.COMMANDS,
+        internode.OLDER,
+        internode._ABSENT_MEMBER,
+    )
 )
 """The kinds of target that the receiving node handles on its own behalf.
 
@@ -178,9 +187,9 @@ class LocalNode:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        if self._is_local_member(message):
-            return 0, 0
         presence = self._router.presence
+        if self._is_local_session(message) or presence.is_local_member(message):
+            return 0, 0
         is_move = target.migrated and message.kind == kinds.LEFT
         if is_move and not presence.may_report_vacancy(local_realm, message.name):
             # Race with the new node's ``joined``, which comes over another link.
@@ -216,7 +225,30 @@ class LocalNode:
     def _await_arrivals(self, realm: str, target: Target, message: Message) -> Outcome:
         return self.migrations.arrivals.when_finished()
 
-    def _replace_device(self, realm: str, target: Target, message: Message) -> Outcome:
+    def _take_origin(self) -> NodeMask:
+        """Return the node that sent the current request, and treat any resulting messages as this node's own."""
+        origin_mask = self.source.node
+        self.source.node = 0
+        return origin_mask
+
+    def _send_absent_members(self, realm: str, target: Target, message: Message) -> Outcome:
+        sent = self._router.presence.handover.send_device(realm, target.name, target.device or "", self._take_origin())
+        return (0, 0) if sent is None else sent.addCallback(lambda _: 0)
+
+    def _adopt_absent_member(self, realm: str, target: Target, message: Message) -> Outcome:
+        announced = self._router.presence.handover.adopt(message, target.deadline_ms / 1000)
+        return (0, 0) if announced is None else announced.addCallback(lambda _: 1)
+
+    def _yield_device(self, realm: str, target: Target, message: Message) -> Outcome:
+        """Handle a device claim. The members of a session that it replaces continue on the claiming node."""
+        origin_mask = self._take_origin()
+        addressed, reached = self._replace_device(realm, target, message)
+        if target.check_only:
+            return addressed, reached
+        sent = self._router.presence.handover.send_device(realm, target.name, target.device or "", origin_mask)
+        return (addressed, reached) if sent is None else sent.addCallback(lambda _: reached)
+
+    def _replace_device(self, realm: str, target: Target, message: Message) -> tuple[int, int]:
         """Close a device's local session if the device has started a newer session on another node."""
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
@@ -300,10 +332,10 @@ class LocalNode:
             reached if self.migrations.remote_nodes.send_message(realm, next_target, message, None, counted) else None
         )
 
-    def _is_local_member(self, message: Message) -> bool:
-        """Return whether a presence event from another node is about a member that is now subscribed on this node.
+    def _is_local_session(self, message: Message) -> bool:
+        """Return whether a presence event from another node is about a session that is subscribed on this node.
 
-        If so, the member's session has migrated here.
+        If so, the session has migrated here, or is about to.
         """
         session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
         return session is not None and message.name in session.subscriptions
@@ -353,11 +385,12 @@ class LocalNode:
     def ask(self, question: PresenceQuery, done: Callable[[Any], None]) -> None:
         """Answer a query for a channel's local members or a user's local presence."""
         presence = self._router.presence
+        # A realm without sessions can still have members in their grace period.
+        local_realm = self._hub.realms.get(question.realm) or Realm(question.realm, self._hub.directory)
         if question.what == internode.MEMBERS:
-            local_realm = self._hub.realms.get(question.realm)
-            done(
-                Members(0) if local_realm is None else presence.members(local_realm, question.name, question.limit > 0)
-            )
+            done(presence.members(local_realm, question.name, question.limit > 0))
+        elif question.what == internode._MATCHES:
+            done(list_matches(presence, local_realm, question.name))
         elif question.what == internode.PRESENCE:
             presence.users.find(question.realm, question.name, done)
         else:
@@ -395,7 +428,9 @@ _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]
     internode.ROOM: LocalNode._notify_room,
     internode.OPERATE: LocalNode._operate,
     internode.COMMANDS: LocalNode._run_commands,
-    internode.DEVICE: LocalNode._replace_device,
+    internode.DEVICE: LocalNode._yield_device,
+    internode._ABSENT_OF: LocalNode._send_absent_members,
+    internode._ABSENT_MEMBER: LocalNode._adopt_absent_member,
     internode.OLDER: LocalNode._replace_device,
     internode.MARK: LocalNode._migration_step,
     internode.MARKED: LocalNode._migration_step,

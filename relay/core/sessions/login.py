@@ -4,7 +4,7 @@
     2. authenticate
     3. fetch          the device's earlier session from another node
     4. approve        that session's stored subscriptions: ask hooks and authorizers, and catch up on memberships
-    5. announce       the user to the other nodes, claim the device, and count the user's sessions
+    5. announce       the user to the other nodes, claim the device and its absent members, and count sessions
     6. start          the session, after a last check for revocations
 
 Steps 1 to 5 may wait. Meanwhile the client may leave or reconnect elsewhere, and the node may start to drain, so each
@@ -245,11 +245,14 @@ class PendingLogin:
             if self._end_wait() and self._check_may_proceed(error):
                 self._start_session(remote_sessions)
 
+        def count_and_announce() -> None:
+            if user and self._hub.session_counts is not None:
+                self._hub.session_counts.count(realm, user, device, announce, announced)
+            else:
+                announce(announced)
+
         self._peer.pause("cluster")
-        if user and self._hub.session_counts is not None:
-            self._hub.session_counts.count(realm, user, device, announce, announced)
-        else:
-            announce(announced)
+        self._admission.router.presence.handover.fetch(realm, user, device, count_and_announce)
 
     # --- 6. start -------------------------------------------------------------------------------------------------
 

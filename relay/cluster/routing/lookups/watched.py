@@ -26,6 +26,10 @@ class WatchedOccupancy:
         """Return the names about which a watcher may have been told something."""
         return self._watched_users | self._occupied_channels
 
+    def occupied_channels(self, realm: str) -> set[str]:
+        """Return a realm's channels that were last reported as occupied."""
+        return {name for _, realm_name, name in self._occupied_channels if realm_name == realm}
+
     def channel_changed(self, realm: str, name: str, is_subscribed: bool) -> None:
         """Take note of a channel's first or last subscriber, if it is the channel of a user's status."""
         if not name.startswith(USER_CHANNEL_PREFIX):

@@ -28,6 +28,7 @@ Calls that were in flight continue to pass through the old node until they finis
     positions       continues a migrated session's history subscriptions without gaps or duplicates
     pending_calls   calls that are still forwarded through the old node
     presence        sends the presence changes that a session missed during its migration
+    pattern_presence  does the same for the watchers of patterns
     tables          adds and removes a migrating session without notifying watchers
     messages        the messages that nodes exchange
 

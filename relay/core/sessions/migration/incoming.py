@@ -338,7 +338,8 @@ class IncomingMigration:
 
         continuation = positions.Continuation(final_state.positions, buffered)
         known_members = presence.index_members(final_state.seen)
-        self._merge_buffers(session, final_state, buffered, continuation, known_members)
+        kept = self._merge_buffers(session, final_state, buffered, continuation, known_members)
+        self._migrations.pattern_repairs.start(session, final_state.seen_matches, kept)
         self._origin.restore_calls(final_state.calls, final_state.pending)
         will = None if final_state.will is None else final_state.will.to_will()
         self._migrations.sessions.wills.import_wills(session, will, [record.to_will() for record in final_state.wills])
@@ -394,8 +395,12 @@ class IncomingMigration:
         buffered: deque[Message],
         continuation: positions.Continuation,
         known_members: dict[str, presence.MembersByKey],
-    ) -> None:
-        """Append the messages ``buffered`` on this node to the old node's, and apply them to ``known_members``."""
+    ) -> deque[Message]:
+        """Append the messages ``buffered`` on this node to the old node's, and apply them to ``known_members``.
+
+        Returns:
+            Those of ``buffered`` that are not duplicates.
+        """
         transferred_keys = set(filter(None, map(_deduplication_key, self._transferred)))
         was_received = covered_by(final_state.memory or {})
         is_in_journal = covered_by_journal(session.realm, final_state.memory or {})
@@ -422,6 +427,7 @@ class IncomingMigration:
             self._transferred = self._migrations.sessions.persistence.restored_messages().share(self._transferred)
         session.unacked = deque([*self._transferred, *kept])
         session.unacked_bytes = sum(map(buffered_bytes, session.unacked))
+        return kept
 
     def fail(self, error: errors.RelayError) -> None:
         """Abort the migration and remove the partly created session."""

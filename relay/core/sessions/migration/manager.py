@@ -34,6 +34,7 @@ from relay.core.sessions.migration.lookup import (
 from relay.core.sessions.migration.markers import UnstoredPublications
 from relay.core.sessions.migration.outgoing import POLL_S, OutgoingMigration, Reply
 from relay.core.sessions.migration.pacing import MigrationLimit, SharedRequest
+from relay.core.sessions.migration.pattern_presence import PatternRepairs
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
@@ -87,6 +88,7 @@ class MigrationManager:
         """The other node and the end time of each local session's latest migration, whether or not it succeeded."""
         self.fences = MigrationFences(self)
         self.locations = LocationAnnouncements(self)
+        self.pattern_repairs = PatternRepairs(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
         self.queued_lookups: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()

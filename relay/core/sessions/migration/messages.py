@@ -194,6 +194,8 @@ class FinalState(msgspec.Struct, frozen=True):
         announced: The number with which the session's location was last announced to all nodes (see ``fences``), or 0
             if it has never been announced.
         services: The state that each of ``Hub.migrating_services`` holds for the session.
+        seen_matches: Like ``seen``, for the occupied channels of each watched pattern. It is sent only if the old node
+            may have missed events.
     """
 
     sent: int
@@ -213,6 +215,7 @@ class FinalState(msgspec.Struct, frozen=True):
     lagging: bool = False
     announced: int = 0
     services: dict[str, bytes] = {}
+    seen_matches: dict[str, dict[str, Members]] = {}
 
 
 class CloseRecord(msgspec.Struct, frozen=True):

@@ -23,7 +23,7 @@ from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.markers import Markers
 from relay.core.sessions.migration.pending_calls import LINGER_S
-from relay.core.sessions.migration.tables import is_remote_member, remove_departing, start_resume_window
+from relay.core.sessions.migration.tables import remove_departing, start_resume_window
 from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.util.node_ids import NodeMask
@@ -175,7 +175,7 @@ class OutgoingMigration:
             for subscription, member in self._members:  # it never arrived
                 name = subscription.channel.name
                 # If it did arrive, only the link is lost.
-                is_local = not is_remote_member(self._migrations, session, name, member)
+                is_local = not self._migrations.router.presence.is_remote_member(session.realm.name, name, member)
                 self._migrations.router.presence.announce_left(
                     name, session, member, session.sender, notify_local=is_local
                 )
@@ -303,8 +303,10 @@ class OutgoingMigration:
             lagging=not caught_up,
             announced=migrations.fences.announcement_numbers.get(session, 0),
             services=_export_services(session),
+            seen_matches=migrations.pattern_repairs.seen_by(session) if self._may_have_missed_events() else {},
         )
 
+        migrations.router.presence.handover.send_session(session, self._new_node_mask)
         self._members = migrations.router.presence.member_entries(session)
         self.departed = True
         session.possibly_sent = session.sent  # its pending calls may now be executed on the new node
@@ -320,6 +322,15 @@ class OutgoingMigration:
         if final_state.clears:
             self._send_clear()
         self._finish_when_idle()
+
+    def _may_have_missed_events(self) -> bool:
+        """Return whether this node's view of presence may differ from the new node's."""
+        migrations = self._migrations
+        return (
+            bool(migrations.others_mask() & ~self._markers.mask)
+            or self._linked != presence.describe_links(migrations)
+            or migrations.pattern_repairs.has_lost_peer()
+        )
 
     def _send_clear(self) -> None:
         """Send the ``CLEAR`` step to the new node once every node has received the session's earlier messages.

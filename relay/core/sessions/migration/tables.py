@@ -5,22 +5,16 @@ Clients receive no join or leave events for the migration.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from relay.core.channels.presence import member_of
 from relay.core.sessions.migration.presence import hold_if_lists_are_late
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.wire import kinds
-from relay.wire.handshake import write
-from relay.wire.internode import WATCHERS, Target
 
 if TYPE_CHECKING:
-    from relay.core.realm import Subscription
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.session import Session
-    from relay.wire.handshake import Member
-
-MOVED: Final = Target(WATCHERS, text="moved")
 
 
 def show_in_presence(migrations: MigrationManager, session: Session) -> None:
@@ -36,32 +30,10 @@ def show_in_presence(migrations: MigrationManager, session: Session) -> None:
         # The subscribers of ``$user.NAME`` are not its members: its occupancy says whether that user is online.
         if is_first_member and not subscription.channel.name.startswith("$"):
             presence.occupied(realm.name, subscription.channel.name)
-        _announce_move(migrations, session, subscription, kinds.JOINED)
-        _announce_unknown_member(migrations, session, subscription)
-        member = member_of(session, subscription)
-        migrations.remote_nodes.release_member(realm.name, subscription.channel.name, member.key)
+        presence.announce_arrival(subscription.channel.name, member_of(session, subscription), session.sender)
 
     if session.user and realm.count_online(session.user) == 1:
         presence.users.user_connected(realm, session.user)
-
-
-def _announce_unknown_member(migrations: MigrationManager, session: Session, subscription: Subscription) -> None:
-    """Send ``joined`` to the local watchers, if the old node's member list has not reached this node yet.
-
-    Those watchers do not know the member. The late list will not tell them, because the member is local by then.
-    """
-    channel = subscription.channel
-    if channel.name.startswith("$") or all(watcher is session for watcher in channel.presence_watchers or ()):
-        return
-    lists = migrations.remote_nodes.cached_members(session.realm.name, channel.name)
-    if any(listing.count > len(listing.members) for listing in lists):
-        return  # A truncated list cannot show that a member is absent.
-
-    member = member_of(session, subscription)
-    if not is_remote_member(migrations, session, channel.name, member):
-        event = write(kinds.JOINED, member, 0, channel.name)
-        event.sender = session.sender
-        migrations.router.presence.notify_watchers(session.realm, event, session)
 
 
 def remove_departing(migrations: MigrationManager, session: Session) -> None:
@@ -76,8 +48,8 @@ def remove_departing(migrations: MigrationManager, session: Session) -> None:
         channel.offline_count += was_visible and not channel.is_pattern
         router.channels.leave(session, name)
         if was_visible and not channel.is_pattern and not name.startswith("$"):
-            _announce_move(migrations, session, subscription, kinds.LEFT)
-            if len(channel.members) == channel.offline_count and not router.presence.absences.count(realm.name, name):
+            router.presence.announce_move(kinds.LEFT, name, member_of(session, subscription), session.sender)
+            if not router.presence.is_occupied_here(realm.name, name):
                 router.presence.vacated(realm.name, name)
 
     groups = router.channels.shared_subscriptions
@@ -91,12 +63,6 @@ def remove_departing(migrations: MigrationManager, session: Session) -> None:
     if was_visible and session.user and not realm.count_online(session.user):
         router.presence.users.user_disconnected(realm, session.user)
     migrations.sessions.remove_from_indexes(session)
-
-
-def is_remote_member(migrations: MigrationManager, session: Session, name: str, member: Member) -> bool:
-    """Return whether ``member`` is also listed on another node. If so, that node will report when the member leaves."""
-    lists = migrations.remote_nodes.cached_members(session.realm.name, name)
-    return any(other.key == member.key for listing in lists for other in listing.members)
 
 
 def announce_failed_arrival(migrations: MigrationManager, session: Session) -> None:
@@ -114,12 +80,10 @@ def announce_failed_arrival(migrations: MigrationManager, session: Session) -> N
         if (
             subscription.channel.presence_watchers
             and migrations.hub.channel_rule(name).joined_left
-            and not is_remote_member(migrations, session, name, member)
+            and not presence.is_remote_member(session.realm.name, name, member)
             and not hold_if_lists_are_late(migrations, session.realm.name, name, member)
         ):
-            event = write(kinds.LEFT, member, 0, name)
-            event.sender = session.sender
-            presence.notify_watchers(session.realm, event, session)
+            presence.notify_about(kinds.LEFT, name, member, session.sender)
 
 
 def start_resume_window(migrations: MigrationManager, session: Session, window_s: float) -> None:
@@ -132,19 +96,3 @@ def start_resume_window(migrations: MigrationManager, session: Session, window_s
     grace_s = sessions.grace_s(session)
     if session.is_reconnect_expected or grace_s > 0:  # otherwise its callers already know, or it is about to resume
         wheel.call_later(grace_s, lambda: sessions.grace_expired(session, window))
-
-
-def _announce_move(migrations: MigrationManager, session: Session, subscription: Subscription, kind: int) -> None:
-    """Tell the nodes that watch a channel that one of its members has migrated.
-
-    Those nodes keep track of which node each member is on.
-    """
-    name = subscription.channel.name
-    hub = migrations.hub
-    if name.startswith("$") or hub.remote_nodes is None:
-        return
-    rule = hub.channel_rule(name)
-    if rule.presence and rule.joined_left:
-        event = write(kind, member_of(session, subscription), 0, name)
-        event.sender = session.sender
-        hub.remote_nodes.send_message(session.realm.name, MOVED, event, None, None)

@@ -23,6 +23,7 @@ from relay.test.support.clusters.peers_contract import PeersContract
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.wire import kinds
+from relay.wire.handshake import Resume, Welcome, read
 
 
 class LookupCluster(MessageCluster):
@@ -73,9 +74,9 @@ class ReconciliationTests(LookupTestCase):
             self.watcher.send(kinds.SUBSCRIBE, name, {"presence": True})
         await self.settle()
 
-    async def enter(self, node, user, *channels):
+    async def enter(self, node, user, *channels, **hello):
         client = FakeClient(self.cluster.cores[node])
-        client.send(kinds.HELLO, "", {"user": user}, seq=0)
+        client.send(kinds.HELLO, "", {"user": user, **hello}, seq=0)
         await self.settle()
         for channel in channels:
             client.send(kinds.SUBSCRIBE, channel)
@@ -102,6 +103,25 @@ class ReconciliationTests(LookupTestCase):
 
     def occupied_reports(self):
         return [event.channel for event in self.reported if event.event == "occupied"]
+
+    async def test_missed_departure_is_delivered_after_a_migration(self):
+        watcher = await self.enter(1, "migrant", features=["resume"])
+        [welcome] = [read(message, Welcome) for message in watcher.receive(kinds.WELCOME)]
+        watcher.send(kinds.SUBSCRIBE, "room.*", {"presence": True})
+        await self.settle()
+        ann = await self.enter(3, "ann", "room.1")
+        received = len(watcher.receive())
+
+        self.cluster.transports[3].cut(1)
+        self.cluster.transports[1].cut(3)
+        ann.disconnect()
+        await self.settle()
+        watcher = await self.enter(2, "migrant", resume=Resume(welcome.session, welcome.secret, received))
+        for _ in range(10):
+            self.cluster.settle(0.3)
+            await self.settle()
+        events = watcher.receive(kinds.JOINED, kinds.LEFT, kinds.OCCUPIED, kinds.VACATED)
+        self.assertEqual([event.kind for event in events], [kinds.LEFT, kinds.VACATED])
 
     async def test_missed_arrival_is_delivered(self):
         self.cluster.partition(1)

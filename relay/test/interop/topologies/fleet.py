@@ -51,7 +51,10 @@ def settings_of(topology):
     return {
         "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}]},
         "api": {"keys": [{"name": "test", "role": "admin", "hash": hash_of(SECRET)}]},
-        "channels": [{"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")],
+        "channels": [
+            *({"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")),
+            {"pattern": "lobby.**", "presence_grace_s": 600},
+        ],
         "limits": {"sessions_per_user_max": 2},
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
         "rooms": {"classes": [f"{APPLICATION}:Table", f"{APPLICATION}:Tournament", f"{APPLICATION}:Ticker"]},

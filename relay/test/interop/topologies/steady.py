@@ -19,7 +19,7 @@ from relay.test.interop.topologies.behaviour import (
     recover,
     subscribe_through_balancer,
 )
-from relay.test.interop.topologies.endpoints import http_request, new_user, token_for
+from relay.test.interop.topologies.endpoints import Balancer, http_request, new_user, token_for
 from relay.test.support.polling import until
 from relay.test.support.scenarios.workers import Values
 
@@ -152,6 +152,41 @@ async def presence_covers_all_members(fleet):
     assert_equal((await observer.presence("plain.here")).count, 2)
     await member.close()
     await assert_receives(kinds, ["joined", "left"])
+
+
+@behaviour("presence and rooms")
+async def reloaded_page_stays_one_member(fleet):
+    await _reload_through_all_endpoints(fleet, "lobby.with-device", device="phone")
+
+
+@behaviour("presence and rooms")
+async def reloaded_page_without_a_device_stays_one_member(fleet):
+    await _reload_through_all_endpoints(fleet, "lobby.without-device")
+
+
+async def _reload_through_all_endpoints(fleet, channel, **options):
+    kinds = []
+    for endpoint in fleet.endpoints:
+        watcher = await endpoint.client()
+        await watcher.subscribe(channel, lambda event: kinds.append(event.kind), presence=True)
+    await assert_receives(kinds, ["joined"] * 3)
+
+    async def has_ended():
+        return not (await watcher.online(user)).sessions
+
+    user = new_user()
+    listed_ids = []
+    for endpoint in (*fleet.endpoints, fleet.a):
+        balancer = await Balancer(endpoint).start()
+        page = await balancer.client(user, options=ClientOptions(resume=False), **options)
+        subscription = await page.subscribe(channel, presence=True)
+        listed_ids += [member.key for member in subscription.members if member.user == user]
+        balancer.cut_connections()  # A page that is reloaded sends no goodbye.
+        await page.close()
+        await until(has_ended, "the end of the page's session")
+
+    assert_equal(listed_ids, listed_ids[:1] * 4)
+    await assert_receives(kinds, ["joined"] * 6)
 
 
 @behaviour("presence and rooms")
