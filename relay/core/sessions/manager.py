@@ -123,6 +123,7 @@ class SessionManager:
         realm = hub.realms.setdefault(identity.realm, realm)
         session = self._create_session(identity, realm, device, _reserved_id(hello))
         session.is_in_process = connection.is_in_process
+        session.is_offline = _is_observer(session)
         timing = hub.config.timing
         secret = ""
         if "resume" in hello.features and timing.resume_window_s > 0:
@@ -297,7 +298,7 @@ class SessionManager:
         """Resume ``session`` on a new connection: send the welcome, then the frames that the client missed."""
         self.release_connection(session)
         self.wills.cancel_waiting(session)
-        if session.is_offline:
+        if session.is_offline and not _is_observer(session):
             self._router.presence.unhide(session)
 
         if hello.resume is not None and session.protocol_state is None:
@@ -615,6 +616,11 @@ class SessionManager:
     def end_subscription(self, session: Session, name: str, reason: errors.RelayError) -> None:
         """End a subscription, if the session still has it, and notify the client."""
         self._router.channels.revoke(session, name, reason)
+
+
+def _is_observer(session: Session) -> bool:
+    """Return whether the node has opened a session to follow channels for an operator. Presence never lists it."""
+    return session.is_in_process and session.identity.is_helper
 
 
 def _reserved_id(hello: Hello) -> str:

@@ -259,7 +259,7 @@ class Session:
         self.is_in_process = False
         """Whether the client runs inside the node, like one from ``node.connect()``."""
         self.is_offline = False
-        """Whether the session has been disconnected for longer than the normal resume window.
+        """Whether the session has been disconnected for longer than the normal resume window, or only observes.
 
         Such a session still buffers messages, but no longer appears in presence.
         """

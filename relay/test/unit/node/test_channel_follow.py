@@ -41,6 +41,20 @@ class FollowTests(InProcessCase):
         event = self.wait(anext(stream))
         self.assertEqual((event.channel, event.user, event.body), ("news.sport", "ann", {"goals": 2**60}))
 
+    def test_follower_is_not_a_member(self):
+        kinds = []
+        self.wait(self.publisher.subscribe("room", lambda event: kinds.append(event.kind), presence=True))
+        self.follow("room")
+        self.settle()
+        self.assertEqual((kinds, self.wait(self.publisher.presence("room")).count), ([], 1))
+
+    def test_follower_does_not_occupy_a_channel(self):
+        kinds = []
+        self.wait(self.publisher.subscribe("room.*", lambda event: kinds.append(event.kind), presence=True))
+        self.wait(self.follow("room.1").aclose())
+        self.settle()
+        self.assertEqual(kinds, [])
+
     def test_names_that_the_key_lacks_are_refused(self):
         for channel in ("salaries", "**", "news.**", "$SYS.**"):
             self.assertRaises(errors.Denied, self.follow, channel, LIMITED)
