@@ -66,8 +66,8 @@ class Presence:
         self.handover = AbsenceHandover(hub, self)
         self.batcher = PresenceBatcher(hub)
         self.users = UserPresenceTracker(hub, seen)
-        self.on_event: Callable[[str, Message], object] | None = None
-        """Receives the realm and each event for local watchers, while the view of a migrated one awaits its repair."""
+        self.event_observers: list[Callable[[str, Message], object]] = []
+        """Functions to call with the realm and each event for local watchers."""
 
     # --- requests -------------------------------------------------------------------------------------------------
 
@@ -463,8 +463,8 @@ class Presence:
         rule = self._rule(event.name)
         if not (rule.presence and rule.joined_left):
             return
-        if self.on_event is not None:
-            self.on_event(realm.name, event)
+        for observer in self.event_observers:
+            observer(realm.name, event)
 
         channel = realm.channels.get(event.name)
         if event.kind == kinds.UPDATED:
@@ -530,8 +530,8 @@ class Presence:
                 hub.remote_nodes.end_holds(realm_name, name)
             if watchers:
                 event = Message(kind, name, fields={kinds.ACCEPTED_AT: at_ms})
-                if self.on_event is not None:
-                    self.on_event(realm_name, event)
+                for observer in self.event_observers:
+                    observer(realm_name, event)
                 hub.deliver(event, watchers)
         if hub.on_lifecycle_event is not None and to_webhooks:
             hub.on_lifecycle_event(LifecycleEvent(kinds.KINDS[kind], realm_name, at_ms, name))

@@ -160,7 +160,7 @@ class PatternRepairs:
 
     def _enqueue(self, key: PatternKey) -> _WaitingPattern | None:
         if not self._waiting:
-            self._presence.on_event = self._record
+            self._presence.event_observers.append(self._record)
             self._hub.wheel.call_later(QUERY_INTERVAL_S, self._query_next)
         if key not in self._waiting and len(self._waiting) >= WAITING_PATTERNS_MAX:
             return None
@@ -209,7 +209,7 @@ class PatternRepairs:
         if self._waiting:
             self._hub.wheel.call_later(QUERY_INTERVAL_S, self._query_next)
         else:
-            self._presence.on_event = None
+            self._presence.event_observers.remove(self._record)
 
     def _repair(self, key: PatternKey, views: list[_View], answers: Sequence[MatchingChannels | None]) -> None:
         realm_name, pattern = key
