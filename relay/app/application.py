@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 
 from relay.app.context import Context, check_plain
 from relay.app.providers import Method, Route, UnknownRoutes
-from relay.app.replies import FORWARDED_CALLER_ID, send_reply, stream_replies
+from relay.app.replies import FORWARDED_CALLER_ID, stream_replies
 from relay.app.routing import RouteSpec, routes_of
 from relay.config import Handlers
 from relay.errors import Cancelled, ConfigError, InternalError, RelayError, Unavailable
@@ -186,6 +186,17 @@ class Application:
     def providers(self) -> dict[str, ILocalProvider]:
         """Return all routes by name."""
         return dict(self._routes)
+
+    def methods_by_procedure(self) -> dict[str, Method]:
+        """Return the application's methods that answer calls, by name. ``@unknown`` handlers have no name."""
+        methods = {name: route.puller for name, route in self._routes.items() if not name.startswith("$")}
+        return {name: method for name, method in methods.items() if method is not None}
+
+    def type_warnings(self) -> list[str]:
+        """Return a warning for each annotation of the application's handlers that relay cannot honour."""
+        routes = [*self._routes.values(), *self._unknown_routes.values()]
+        methods = {method for route in routes for method in (route.puller, route.pusher) if method is not None}
+        return sorted({text for method in methods if method.label[0] != "$" for text in method.type_warnings()})
 
     def names_of(self, plugin: str) -> set[str]:
         """Return the names for which a plugin handles calls or pushes. An ``@unknown`` handler has a pattern."""
@@ -376,17 +387,18 @@ class Application:
         try:
             if method.stream:
                 generator = result
-                result = method.entry.begin(stream_replies(generator, session, answer, codec, self.clock), context)
+                replies = stream_replies(generator, session, answer, codec, self.clock, method.send_reply)
+                result = method.entry.begin(replies, context)
                 if result is None:
                     return
                 result.generator = generator
             elif not hasattr(result, "__await__"):
-                send_reply(answer, result, codec)
+                method.send_reply(answer, result, codec)
                 return
             else:
                 result = method.entry.begin_fully(result, context)
                 if type(result) is not Invocation:
-                    send_reply(answer, result, codec)
+                    method.send_reply(answer, result, codec)
                     return
         except HANDLER_EXCEPTIONS as error:
             answer.fail(self._report_and_convert(method, error, context))
@@ -411,7 +423,7 @@ class Application:
                 answer.fail(self._error_for_caller(method, outcome, invocation.context))
         elif not method.stream:
             try:
-                send_reply(answer, outcome, codec)
+                method.send_reply(answer, outcome, codec)
             except HANDLER_EXCEPTIONS as error:  # A result that cannot be encoded is a bug in the handler.
                 answer.fail(self._report_and_convert(method, error, invocation.context))
 

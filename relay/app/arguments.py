@@ -12,26 +12,29 @@
 A WAMP call is first read by this table too, because callers rely on it: kwargs can fill one struct, and one dictionary
 can fill several parameters. If that fails, its args and kwargs are bound as in a Python call.
 
-Parameters may have any type that msgspec supports. A ``Context`` parameter is not read from the body.
+Parameters may have any type that msgspec or pydantic supports.
+A ``Context`` parameter is not read from the body.
 """
 
 from __future__ import annotations
 
 import inspect
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from functools import partial
-from types import UnionType
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 
+from relay.app.type_checks import decode_argument_part, require_supported
 from relay.dialects.wamp import payload
 from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import kinds, protobuf_bodies
 from relay.wire._handler_errors import keep_outcome
 from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgpack
 from relay.wire.message import Message
+from relay.wire.pydantic_bodies import Validator, find_validator, is_field_info, is_model_class
+from relay.wire.type_hints import members_of
 
 CONTEXT_NAMES: Final = ("ctx", "context")
 """An unannotated parameter with one of these names receives the context."""
@@ -44,6 +47,12 @@ class _WampBody(msgspec.Struct):
 
     args: list[msgspec.Raw] = []
     kwargs: dict[str, msgspec.Raw] = {}
+
+
+class _DefaultFactory(msgspec.Struct):
+    """The default of a parameter that is declared with ``pydantic.Field``."""
+
+    create: Callable[[], Any]
 
 
 class ArgumentDecoder:
@@ -68,9 +77,11 @@ class ArgumentDecoder:
         "_message_class",
         "_positional_only",
         "_signature",
+        "_takes_own_name",
         "_type",
         "bare",
         "context",
+        "parameters",
     )
 
     def __init__(self, function: Callable[..., Any], context_type: type, where: str, built_in: bool = False) -> None:
@@ -88,7 +99,12 @@ class ArgumentDecoder:
                 self.context = parameter.name
             else:
                 body_parameters.append(parameter)
-        self._signature = inspect.Signature(body_parameters)
+        self.parameters = body_parameters
+        """The parameters that are read from the body, with their annotations resolved."""
+        # Only for binding. A required ``Field()`` may follow a default, which ``Signature`` would refuse.
+        self._signature = inspect.Signature([each.replace(default=None) for each in body_parameters])
+        found = {each.name: find_validator(each.annotation) for each in body_parameters if not built_in}
+        validators = {name: validator for name, validator in found.items() if validator is not None}
         if len(body_parameters) == 1:
             [parameter] = body_parameters
             self._body_parameter = parameter.name
@@ -96,9 +112,11 @@ class ArgumentDecoder:
             self._default = parameter.default
         elif body_parameters:
             self._has_several_parameters = True
-            self._type = _define_body_struct(body_parameters)
+            self._type = _define_body_struct(body_parameters, validators)
 
         self._message_class = _find_message_class(self._type)
+        lone_validator = validators.get(self._body_parameter)
+        self._takes_own_name = self._type is Any or _is_model_without_field(self._type, self._body_parameter)
 
         # These select the fast paths in ``call``: a single positional parameter, and one that also needs no decoding.
         self._positional_only = bool(self._body_parameter) and not self.context and _is_first_positional(function)
@@ -108,11 +126,19 @@ class ArgumentDecoder:
         self._decode_msgpack: Callable[[bytes], Any] = partial(msgspec.msgpack.decode, type=self._type)
         if built_in:
             return
+        if lone_validator is not None:
+            self._decode_json = lone_validator.decode_json
+            self._decode_msgpack = lone_validator.decode_msgpack
+            return
+
         try:
-            self._decode_json = msgspec.json.Decoder(self._type, dec_hook=protobuf_bodies.from_builtins).decode
-            self._decode_msgpack = msgspec.msgpack.Decoder(self._type, dec_hook=protobuf_bodies.from_builtins).decode
+            self._decode_json = msgspec.json.Decoder(self._type, dec_hook=decode_argument_part).decode
+            self._decode_msgpack = msgspec.msgpack.Decoder(self._type, dec_hook=decode_argument_part).decode
         except TypeError as error:
             raise ConfigError(f"{where}: {error}") from None
+        if validators:
+            self._decode_json = partial(_validate_fields, self._decode_json, Validator.decode_json, validators)
+            self._decode_msgpack = partial(_validate_fields, self._decode_msgpack, Validator.decode_msgpack, validators)
 
     def call(
         self, function: Callable[..., Any], body: bytes, codec: int, context: object, from_wamp: bool = False
@@ -163,7 +189,7 @@ class ArgumentDecoder:
         if not body and self._default is not inspect.Parameter.empty:
             # A Protobuf message in which no field is set has no bytes.
             if codec != kinds.PROTOBUF or self._message_class is None:
-                return self._default
+                return self._default.create() if type(self._default) is _DefaultFactory else self._default
         if self._type is bytes:
             return body
         if self._type is str and codec in (kinds.RAW, kinds.TEXT):
@@ -187,8 +213,8 @@ class ArgumentDecoder:
             return self._decode_json(msgspec.json.encode(dict(zip(names, call.args, strict=False)) | call.kwargs))
         if call.args and call.kwargs:
             return self._decode_json(body)
-        # An untyped parameter would accept the dictionary, so the call would never be bound as in Python.
-        if self._type is Any and call.kwargs.keys() == {self._body_parameter}:
+        # An untyped parameter, or a model with defaults, would accept the dictionary and so prevent Python's binding.
+        if self._takes_own_name and call.kwargs.keys() == {self._body_parameter}:
             return self._decode_wamp_value(bytes(call.kwargs[self._body_parameter]))
         return self._decode_json(msgspec.json.encode(call.args or call.kwargs))
 
@@ -254,7 +280,11 @@ class ArgumentDecoder:
             raise BadBody(f"the body does not fit the handler: {error}") from None
         if self._has_several_parameters:
             raise BadBody("the body must be a json or msgpack object")
-        return decode_body(body, codec, self._message_class or self._type)
+        try:
+            return decode_body(body, codec, self._message_class or self._type)
+        except BadBody:
+            require_supported(self._type)
+            raise
 
 
 def encode(value: Any, codec: int) -> tuple[bytes, int]:
@@ -285,9 +315,7 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
 
 def _find_message_class(annotation: Any) -> type | None:
     """Return the Protobuf class of a parameter annotated as ``Class`` or ``Class | None``, if it has one."""
-    is_union = typing.get_origin(annotation) in (typing.Union, UnionType)
-    members = typing.get_args(annotation) if is_union else (annotation,)
-    return next(filter(protobuf_bodies.is_message_class, members), None)
+    return next(filter(protobuf_bodies.is_message_class, members_of(annotation)), None)
 
 
 def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> list[inspect.Parameter]:
@@ -301,8 +329,41 @@ def _inspect_parameters(function: Callable[..., Any], qualified_name: str) -> li
     for parameter in inspect.signature(function).parameters.values():
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             raise ConfigError(f"{qualified_name}: the parameter {parameter} cannot be a key of the body")
-        parameters.append(parameter.replace(annotation=hints.get(parameter.name, Any)))
+        resolved = parameter.replace(annotation=hints.get(parameter.name, Any))
+        parameters.append(_apply_field_info(resolved) if is_field_info(resolved.default) else resolved)
     return parameters
+
+
+def _apply_field_info(parameter: inspect.Parameter) -> inspect.Parameter:
+    """Convert ``count: int = Field(1, gt=0)`` to a constrained annotation and a default."""
+    from pydantic import Field
+
+    info = parameter.default
+    described = Field(description=info.description, examples=info.examples, discriminator=info.discriminator)
+    annotation = Annotated[parameter.annotation, described, *info.metadata]  # type: ignore[name-defined]
+    default = _DefaultFactory(partial(info.get_default, call_default_factory=True))
+    return parameter.replace(annotation=annotation, default=parameter.empty if info.is_required() else default)
+
+
+def _is_model_without_field(annotation: Any, name: str) -> bool:
+    """Return whether ``annotation`` is a pydantic model, or an optional one, that has no field called ``name``."""
+    models = list(filter(is_model_class, members_of(annotation)))
+    return bool(models) and not any(name in model.model_fields for model in models)
+
+
+def _validate_fields(
+    decode: Callable[[bytes], Any],
+    validate: Callable[[Validator, bytes, str], Any],
+    validators: Mapping[str, Validator],
+    body: bytes,
+) -> Any:
+    """Decode a body whose struct has left some fields undecoded, and have pydantic validate those."""
+    decoded = decode(body)
+    for name, validator in validators.items():
+        value = getattr(decoded, name)
+        if type(value) is msgspec.Raw:  # Otherwise it is the default.
+            setattr(decoded, name, validate(validator, bytes(value), name))
+    return decoded
 
 
 def _is_first_positional(function: Callable[..., Any]) -> bool:
@@ -311,14 +372,16 @@ def _is_first_positional(function: Callable[..., Any]) -> bool:
     return first.kind is first.POSITIONAL_OR_KEYWORD
 
 
-def _define_body_struct(parameters: list[inspect.Parameter]) -> type[msgspec.Struct]:
+def _define_body_struct(parameters: list[inspect.Parameter], undecoded: Container[str]) -> type[msgspec.Struct]:
     fields: list[tuple[str, Any] | tuple[str, Any, Any]] = []
     for parameter in parameters:
-        if parameter.default is inspect.Parameter.empty:
-            fields.append((parameter.name, parameter.annotation))
+        type_ = msgspec.Raw if parameter.name in undecoded else parameter.annotation
+        default = parameter.default
+        if default is inspect.Parameter.empty:
+            fields.append((parameter.name, type_))
         else:
-            default = msgspec.field(default_factory=_constant_factory(parameter.default))
-            fields.append((parameter.name, parameter.annotation, default))
+            factory = default.create if type(default) is _DefaultFactory else _constant_factory(default)
+            fields.append((parameter.name, type_, msgspec.field(default_factory=factory)))
     return msgspec.defstruct("Body", fields, kw_only=True)
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
 
 from zope.interface import implementer
 
 from relay.app.arguments import ArgumentDecoder
 from relay.app.context import Context
+from relay.app.results import choose_sender, result_type_of
 from relay.app.routing import RouteSpec
+from relay.app.type_checks import parameter_warnings, result_warnings
 from relay.errors import NoProvider
 from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
 from relay.wire import kinds
@@ -29,7 +31,19 @@ class Method:
     The ``Application`` that registers it sets ``entry``, ``limit`` and ``start_gate``.
     """
 
-    __slots__ = ("arguments", "entry", "function", "label", "limit", "start_gate", "stream", "takes_context", "where")
+    __slots__ = (
+        "arguments",
+        "entry",
+        "function",
+        "label",
+        "limit",
+        "result_type",
+        "send_reply",
+        "start_gate",
+        "stream",
+        "takes_context",
+        "where",
+    )
 
     entry: Entry
     limit: RunningLimit
@@ -42,6 +56,14 @@ class Method:
         self.stream = found.stream
         self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in)
         self.takes_context = bool(self.arguments.context)
+        self.result_type = Any if built_in or not found.pull else result_type_of(found.function)
+        self.send_reply = choose_sender(self.result_type)
+
+    def type_warnings(self) -> Iterator[str]:
+        """Yield a warning for each annotation that relay cannot honour."""
+        for parameter in self.arguments.parameters:
+            yield from (f"{self.where}: {warning}" for warning in parameter_warnings(parameter))
+        yield from (f"{self.where}: {warning}" for warning in result_warnings(self.result_type))
 
 
 @implementer(IDirectProvider)

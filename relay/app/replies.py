@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import attrs
 from twisted.internet.interfaces import IReactorTime
@@ -42,6 +42,12 @@ class Reply:
             raise ValueError(f"a codec is a number from 0 to 255, such as kinds.JSON, not {self.codec!r}")
 
 
+class ReplySender(Protocol):
+    """The signature of ``send_reply``."""
+
+    def __call__(self, answer: IResponder, result: Any, codec: int, more: bool = False) -> None: ...
+
+
 def send_reply(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:
     """Encode ``result`` to suit a caller that has used ``codec``, and send it."""
     if isinstance(result, Reply):
@@ -52,7 +58,12 @@ def send_reply(answer: IResponder, result: Any, codec: int, more: bool = False) 
 
 
 async def stream_replies(
-    generator: AsyncGenerator[Any, None], session: Session, answer: IResponder, codec: int, clock: IReactorTime
+    generator: AsyncGenerator[Any, None],
+    session: Session,
+    answer: IResponder,
+    codec: int,
+    clock: IReactorTime,
+    send: ReplySender = send_reply,
 ) -> None:
     """Send each yielded value as a progressive reply, then an empty final reply."""
     sent = 0
@@ -60,7 +71,7 @@ async def stream_replies(
         async for value in values:
             if answer.done:
                 return
-            send_reply(answer, value, codec, more=True)
+            send(answer, value, codec, more=True)
             sent += 1
             if sent % REPLIES_PER_TURN_MAX == 0:
                 await deferLater(clock, GIVE_WAY_S)

@@ -9,8 +9,9 @@ from weakref import WeakSet
 import msgspec
 
 from relay.util.redaction import MASK
+from relay.wire.pydantic_bodies import is_model_class
 
-SettingsT = TypeVar("SettingsT", bound=msgspec.Struct)
+SettingsT = TypeVar("SettingsT")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -30,7 +31,7 @@ class PluginSettings(Generic[SettingsT]):
     them. A test that runs no node can assign to the attribute.
 
     Args:
-        struct: The ``msgspec.Struct`` that describes the plugin's entry in ``plugin_settings``.
+        struct: The ``msgspec.Struct`` or pydantic model that describes the plugin's entry in ``plugin_settings``.
     """
 
     # The node warns about the instances that no plugin has.
@@ -38,8 +39,8 @@ class PluginSettings(Generic[SettingsT]):
     _owner: type | None = None
 
     def __init__(self, struct: type[SettingsT]) -> None:
-        if not (isinstance(struct, type) and issubclass(struct, msgspec.Struct)):
-            raise TypeError(f"PluginSettings takes a subclass of msgspec.Struct, not {struct!r}")
+        if not (isinstance(struct, type) and issubclass(struct, msgspec.Struct)) and not is_model_class(struct):
+            raise TypeError(f"PluginSettings takes a subclass of msgspec.Struct or pydantic.BaseModel, not {struct!r}")
         self.struct = struct
         self._listeners: list[Callable[..., Any]] = []
         self._instances.add(self)

@@ -18,6 +18,7 @@ import msgspec
 
 from relay import errors
 from relay.util.stdlib_tls import create_tls_context
+from relay.wire.bodies import encode_custom
 
 IDLE_CONNECTIONS_MAX: Final = 16
 IDLE_S_MAX: Final = 4.0
@@ -204,7 +205,7 @@ def _is_closed_by_peer(connection: HTTPConnection) -> bool:
 
 def _encode_request(fields: dict[str, Any]) -> bytes:
     try:
-        return msgspec.json.encode(fields, enc_hook=_encode_text)
+        return msgspec.json.encode(fields, enc_hook=_encode_custom)
     except (TypeError, ValueError, RecursionError) as error:
         raise errors.BadBody(f"the message cannot be written as JSON: {error}") from None
 
@@ -218,9 +219,9 @@ def _is_text(value: object) -> bool:
     return django is not None and isinstance(value, django.Promise) and hasattr(value, "casefold")
 
 
-def _encode_text(value: object) -> str:
-    """Convert a lazy string or a subclass of ``str`` for msgspec, which encodes neither."""
+def _encode_custom(value: object) -> Any:
+    """Convert a lazy string, a subclass of ``str`` or a model for msgspec, which encodes none of them."""
     if not _is_text(value):
-        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
+        return encode_custom(value)
     text = value if isinstance(value, str) else str(value)
     return str.__str__(text)  # str() would return Django's SafeString unchanged.

@@ -16,6 +16,7 @@ from relay.config import Config
 from relay.config.loader._secret_text import SecretText
 from relay.node.checks.plugin_settings import WHOLE_WORD_CHARACTERS_MAX
 from relay.util.redaction import MASK, is_secret_name
+from relay.wire.pydantic_bodies import belongs_to_pydantic, is_model_class
 
 FORMER_SECRETS_MAX: Final = 1000
 """How many secrets are still masked after reloads have replaced them, since a plugin may go on using those."""
@@ -32,7 +33,7 @@ class SecretMasker:
         self._secrets: list[str] = []
         self._pattern: re.Pattern[str] | None = None
 
-    def learn(self, config: Config, typed_settings: Iterable[msgspec.Struct]) -> None:
+    def learn(self, config: Config, typed_settings: Iterable[Any]) -> None:
         """Mask the secrets of ``config`` from now on. ``typed_settings`` are the settings as the plugins get them."""
         values = [*config.plugin_settings.values(), *typed_settings, *(each.extra for each in config.components)]
         current = dict.fromkeys(str.__str__(secret) for secret in _find_secrets(values) if secret.strip())
@@ -63,6 +64,11 @@ def _find_secrets(value: Any, has_secret_name: bool = False) -> Iterator[str]:
             yield from _find_secrets(item, has_secret_name)
     elif isinstance(value, msgspec.Struct):
         yield from _find_secrets(msgspec.structs.asdict(value), has_secret_name)
+    elif is_model_class(type(value)):
+        yield from _find_secrets(dict(iter(value)), has_secret_name)
+    elif belongs_to_pydantic(type(value)) and hasattr(value, "get_secret_value"):
+        secret = value.get_secret_value()
+        yield from _find_secrets(secret.decode(errors="replace") if isinstance(secret, bytes) else secret, True)
     elif dataclasses.is_dataclass(value):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
         yield from _find_secrets(fields, has_secret_name)

@@ -316,6 +316,7 @@ class RelayService(MultiService):
             self.parts = parts
             loaded_modules = sys.modules.keys() - earlier_modules
             self._declaration_warnings = declaration_warnings(parts[CoreService].plugins, loaded_modules)
+            self._declaration_warnings += parts[CoreService].application.type_warnings()
             while self._early_log:
                 self.observe_log(self._early_log.popleft())
         return self.parts

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
@@ -79,7 +78,7 @@ class _SettingsHolder:
         plugin: Any,
         attribute: str,
         declaration: PluginSettings[Any],
-        settings: msgspec.Struct,
+        settings: Any,
         host: Host,
     ) -> None:
         self._plugin = plugin
@@ -100,7 +99,7 @@ class _SettingsHolder:
         self._is_reporting = False
         self._report: Deferred[None] | None = None
 
-    def replace(self, settings: msgspec.Struct) -> None:
+    def replace(self, settings: Any) -> None:
         self._current = vars(self._plugin)[self._attribute] = settings
         self._start_report()
 

@@ -3,6 +3,7 @@
 message, kinds, senders     the message type, protocol constants, and sender identities
 _publish_fields             the fields of a publication that are never sent
 _subscribe_fields           the same for a subscription
+_call_fields                the same for a call
 names, name_table           channel names, wildcard patterns and their lookup tables
 _pattern_list               finds the first of a fixed list of patterns that matches
 binary, text                the binary and JSON encodings
@@ -26,6 +27,9 @@ grpc_lengths                gRPC's framing of messages
 grpc_frames, grpc_shapes    relay's frames as Protocol Buffers messages, and their schema
 protobuf, protobuf_fields   Protocol Buffers schemas in Python, and a minimal codec for small messages
 protobuf_bodies             generated Protocol Buffers classes as message bodies
+pydantic_bodies             pydantic's types as message bodies
+pydantic_refusals           pydantic's errors, without the values that they quote
+type_hints                  finds the classes and constraints in a type annotation
 internode, audience         routing data exchanged between nodes
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls

@@ -6,6 +6,7 @@ import msgspec
 
 from relay.errors import APPLICATION_CODE_MIN, RelayError, number_of
 from relay.wire import kinds
+from relay.wire.bodies import encode_json
 from relay.wire.message import Fields
 
 _CODE_MAX = 2**64 - 1
@@ -52,7 +53,7 @@ def encode_error(error: RelayError) -> tuple[bytes, int]:
     if data is None:
         return text, kinds.TEXT
     try:
-        return msgspec.json.encode({"message": text.decode(), "data": data}), kinds.JSON
+        return encode_json({"message": text.decode(), "data": data}), kinds.JSON
     except _ENCODING_ERRORS as cause:
         return text + f" (the error's data is not valid JSON: {cause})".encode(errors="replace"), kinds.TEXT
 

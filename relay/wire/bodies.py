@@ -6,12 +6,13 @@ Handlers, clients and the command line use this module; bodies that are only for
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
 
 from relay.errors import BadBody
-from relay.wire import kinds, protobuf_bodies
+from relay.wire import kinds, protobuf_bodies, pydantic_bodies
 
 T = TypeVar("T")
 
@@ -23,8 +24,39 @@ error would then affect the recipient instead of the sender.
 """
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 
-encode_json: Final = msgspec.json.Encoder(enc_hook=protobuf_bodies.to_builtins).encode
-encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=protobuf_bodies.to_builtins).encode
+
+def encode_custom(value: object, keeps_bytes: bool = False) -> Any:
+    """Convert a pydantic or Protobuf object to JSON types. This is an ``enc_hook`` for msgspec."""
+    validator = pydantic_bodies.find_validator(type(value))
+    return protobuf_bodies.to_builtins(value) if validator is None else validator.serialize(value, keeps_bytes)
+
+
+def decode_custom(cls: type, value: object) -> object:
+    """Create a pydantic or Protobuf object from decoded values. This is a ``dec_hook`` for msgspec."""
+    validator = pydantic_bodies.find_validator(cls)
+    if validator is None:
+        return protobuf_bodies.from_builtins(cls, value)
+    return pydantic_bodies.from_builtins(validator, value)
+
+
+encode_json: Final = msgspec.json.Encoder(enc_hook=encode_custom).encode
+encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=partial(encode_custom, keeps_bytes=True)).encode
+
+
+def convert_value(value: Any, type: Any, str_keys: bool = False) -> Any:
+    """Convert a decoded value to ``type``, as ``decode_body`` would. Raises ``msgspec.ValidationError``."""
+    validator = pydantic_bodies.find_validator(type)
+    if validator is not None:
+        return validator.convert(value)
+    return msgspec.convert(value, type, str_keys=str_keys, dec_hook=decode_custom)
+
+
+def decode_json(body: bytes, type: Any, strict: bool = True) -> Any:
+    """Decode JSON as ``type``. A pydantic type has its own rules for ``strict``. Raises ``msgspec.DecodeError``."""
+    validator = pydantic_bodies.find_validator(type)
+    if validator is not None:
+        return validator.decode_json(body)
+    return msgspec.json.decode(body, type=type, strict=strict, dec_hook=decode_custom)
 
 
 def encode_body(value: Any, codec: int) -> bytes:
@@ -46,7 +78,7 @@ def encode_body(value: Any, codec: int) -> bytes:
 
 
 def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
-    """Decode ``body`` as ``type``, which may be any type that msgspec supports, or a generated Protobuf class.
+    """Decode ``body`` as ``type``, which may be any type that msgspec or pydantic supports, or a Protobuf class.
 
     The ``raw`` codec yields bytes, and ``text`` yields a string. ``json`` and ``msgpack`` yield the value that was
     encoded. ``wamp`` yields a dictionary of args and kwargs. A Protobuf class is read from its binary form if the
@@ -56,15 +88,20 @@ def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
     """
     try:
         if codec in (kinds.JSON, kinds.WAMP):
-            return msgspec.json.decode(body, type=type, dec_hook=protobuf_bodies.from_builtins)
+            if type is Any:  # Fast path: most events are read without a type.
+                return msgspec.json.decode(body)
+            return decode_json(body, type)
         if codec == kinds.MSGPACK:
-            return msgspec.msgpack.decode(body, type=type, dec_hook=protobuf_bodies.from_builtins)
+            validator = pydantic_bodies.find_validator(type)
+            if validator is not None:
+                return validator.decode_msgpack(body)
+            return msgspec.msgpack.decode(body, type=type, dec_hook=decode_custom)
         if codec in (kinds.PROTOBUF, kinds.RAW) and protobuf_bodies.is_message_class(type):
             return protobuf_bodies.parse(body, type)
         if codec == kinds.TEXT:
-            return msgspec.convert(body.decode(), type)
+            return convert_value(body.decode(), type)
         if codec == kinds.RAW:
-            return body if type in (Any, bytes) else msgspec.convert(body, type)
+            return body if type in (Any, bytes) else convert_value(body, type)
     except _ERRORS as error:
         raise BadBody(f"{kinds.CODECS[codec]} body: {error}") from None
     raise BadBody(f"relay cannot read a body in {kinds.CODECS.get(codec, f'codec {codec}')}")

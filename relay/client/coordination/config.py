@@ -12,7 +12,7 @@ from relay.client.events import Event
 from relay.client.subscriptions import Replies
 from relay.errors import BadBody
 from relay.wire import kinds
-from relay.wire.bodies import encode_body
+from relay.wire.bodies import decode_json, encode_body
 
 T = TypeVar("T")
 
@@ -131,7 +131,7 @@ def _convert(entry: ConfigEntry[Any], value_type: Any) -> ConfigEntry[Any]:
     """Return a copy of ``entry`` whose value is a ``value_type``. Raises ``BadBody``."""
     try:
         # Decoding gives the application a value of its own. XML has only strings, so they may stand for numbers.
-        value = msgspec.json.decode(msgspec.json.encode(entry.value), type=value_type, strict=entry.format != "xml")
+        value = decode_json(msgspec.json.encode(entry.value), value_type, strict=entry.format != "xml")
     except msgspec.ValidationError as error:
         raise BadBody(f"the configuration {entry.name} does not match its type: {error}") from None
     return msgspec.structs.replace(entry, value=value)

@@ -21,6 +21,7 @@ from relay.core.rooms.differences import compare_values, custom_attributes
 from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.settings import CONSTRAINTS, instance_settings
 from relay.rooms import Room
+from relay.wire.bodies import encode_json
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -118,7 +119,7 @@ def _check_overrides(room: Room) -> Iterator[tuple[str, str]]:
 def _check_state(room_type: RoomType, room: Room, bytes_max: int) -> Iterator[tuple[str, str]]:
     """Yield the kind and the text of each problem with the room's state."""
     try:
-        encoded = msgspec.json.encode(room.state)
+        encoded = encode_json(room.state)
         if len(encoded) > bytes_max:
             yield "large state", f"self.state is too large to migrate: over {bytes_max} bytes (rooms.move_bytes_max)"
             return

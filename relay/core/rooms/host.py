@@ -41,6 +41,7 @@ from relay.hosting.invocation import Invocation
 from relay.rooms import Member
 from relay.util.node_ids import NodeMask
 from relay.wire import rooms
+from relay.wire.bodies import encode_json
 from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
 
@@ -160,9 +161,7 @@ class RoomHost:
             raise errors.NoProvider(f"{request.room} does not handle requests", temporary=False)
         value = msgspec.json.decode(request.value)
         room = runner.room
-        return runner.call(
-            "asked", function=lambda: msgspec.json.encode(room.asked(occupant.member, request.name, value))
-        )
+        return runner.call("asked", function=lambda: encode_json(room.asked(occupant.member, request.name, value)))
 
     def send_heartbeats(self, include_all: bool) -> None:
         """Send heartbeats to the nodes that have the sessions of the rooms' members.

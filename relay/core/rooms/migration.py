@@ -9,13 +9,14 @@ from relay.core.rooms.messages import MigratingMember, PrepareMigration
 from relay.core.rooms.runner import RoomRunner
 from relay.core.rooms.settings import instance_settings
 from relay.rooms import Member
+from relay.wire.bodies import encode_json
 
 
 def serialize_room(runner: RoomRunner) -> PrepareMigration:
     """Serialize a room. Raises ``RelayError`` if it is too large or the application's code fails."""
     room = runner.room
     now = runner.environment.hub.clock.seconds()
-    saved = runner.call("save", function=lambda: msgspec.json.encode((room.state, room.save())))
+    saved = runner.call("save", function=lambda: encode_json((room.state, room.save())))
     members = [
         MigratingMember(
             occupant.member.id,

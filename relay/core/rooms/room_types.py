@@ -12,6 +12,8 @@ import msgspec
 from relay import errors
 from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
+from relay.wire.bodies import convert_value
+from relay.wire.pydantic_bodies import find_validator
 
 SYNCHRONOUS_CALLBACKS: Final = (
     "created",
@@ -65,7 +67,8 @@ class RoomType:
             )
             self.state = get_type_hints(holder)["state"]
             for type_ in (self.input, self.state):
-                msgspec.inspect.type_info(type_)
+                if find_validator(type_) is None:
+                    msgspec.inspect.type_info(type_)
         except (NameError, TypeError, IndexError) as error:
             raise errors.ConfigError(
                 f"the room {room_class.__name__}: the types of `input` and `state`: {error}"
@@ -73,7 +76,7 @@ class RoomType:
 
     def convert_state(self, json_state: Any) -> Any:
         """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""
-        return msgspec.convert(json_state, self.state, str_keys=True)
+        return convert_value(json_state, self.state, str_keys=True)
 
 
 class RoomTypes:

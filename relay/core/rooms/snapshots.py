@@ -13,6 +13,7 @@ import msgspec
 
 from relay.rooms import Member
 from relay.wire import kinds
+from relay.wire.bodies import encode_custom
 from relay.wire.message import Message
 from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate, compute_delta
 
@@ -73,7 +74,7 @@ class MemberState:
 
 def to_json_state(state: object) -> State:
     """Return a copy of ``state`` made of JSON types. Raises ``TypeError`` if that is not possible."""
-    converted = msgspec.to_builtins(state, str_keys=True)
+    converted = msgspec.to_builtins(state, str_keys=True, enc_hook=encode_custom)
     if type(converted) is not dict:
         raise TypeError(f"the state of a room must be a dictionary or a struct, not {type(state).__name__}")
     return converted

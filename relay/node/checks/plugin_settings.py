@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -21,8 +22,11 @@ from relay.config.loader.error_messages import split_location, suggest_closest
 from relay.config.loader.plugin_values import SECTION
 from relay.config.loader.schema import Path, dotted
 from relay.errors import ConfigError
+from relay.node.checks.model_shapes import section_of_model
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.redaction import MASK
+from relay.wire import pydantic_bodies
+from relay.wire.pydantic_bodies import Validator, find_validator, is_model_class
 
 WHOLE_WORD_CHARACTERS_MAX: Final = 3
 """Text up to this length is masked only as a whole word, since it would otherwise match everywhere."""
@@ -58,7 +62,7 @@ def located_settings_problems(
     ]
 
 
-def convert_settings(config: Config, plugins: Iterable[Any]) -> dict[str, msgspec.Struct]:
+def convert_settings(config: Config, plugins: Iterable[Any]) -> dict[str, Any]:
     """Return the settings of the plugins that declare any, by plugin name. Raises ``ConfigError``."""
     settings, problems = _convert_all(config, plugins)
     if problems:
@@ -85,7 +89,7 @@ def declaration_of(plugin: Any) -> tuple[str, PluginSettings[Any]] | None:
     return name, declaration
 
 
-def _convert_all(config: Config, plugins: Iterable[Any]) -> tuple[dict[str, msgspec.Struct], list[SettingProblem]]:
+def _convert_all(config: Config, plugins: Iterable[Any]) -> tuple[dict[str, Any], list[SettingProblem]]:
     declarations = {plugin.name: declaration_of(plugin) for plugin in plugins}
     structs = {name: declared[1].struct for name, declared in declarations.items() if declared is not None}
 
@@ -115,9 +119,13 @@ class _EntryConverter:
         self.problems: list[SettingProblem] = []
         self._texts: set[str] = set()
 
-    def convert(self, entry: Mapping[str, Any], struct: type[msgspec.Struct], path: Path) -> msgspec.Struct | None:
+    def convert(self, entry: Mapping[str, Any], struct: Any, path: Path) -> Any:
         """Return ``entry`` as a ``struct``, or None if it has errors."""
         prepared = self._prepare(entry, inspect.type_info(struct), path)
+        validator = find_validator(struct)
+        if validator is not None:
+            converted = self._validate(prepared, validator, path)
+            return None if self.problems else converted
 
         # msgspec stops at the first error, so each setting is first converted on its own.
         for field in msgspec.structs.fields(struct):
@@ -127,14 +135,15 @@ class _EntryConverter:
                 self._convert_value(prepared[field.encode_name], field.type, field_path)
         if self.problems:
             return None
-        converted: msgspec.Struct | None = self._convert_value(prepared, struct, path)
-        return converted
+        return self._convert_value(prepared, struct, path)
 
     def _prepare(self, value: Any, shape: inspect.Type | None, path: Path) -> Any:
         """Return a copy of ``value`` with text such as ``2m`` converted, and report unknown and missing names."""
         choices = [] if shape is None else schema.choices(shape)
         if isinstance(value, dict):
             sections = [choice for choice in choices if isinstance(choice, _SECTION_TYPES)]
+            classes = [choice.cls for choice in choices if isinstance(choice, inspect.CustomType)]
+            sections += [section_of_model(cls, value) for cls in classes if is_model_class(cls)]
             if len(sections) == 1:  # Several are a tagged union, which is left to msgspec.
                 return self._prepare_section(value, sections[0], path)
             inner = next((choice.value_type for choice in choices if isinstance(choice, inspect.DictType)), None)
@@ -180,6 +189,21 @@ class _EntryConverter:
             self._report(path, "expected a number, or a duration such as 500ms or 5m")
         return coerced
 
+    def _validate(self, value: Any, validator: Validator, path: Path) -> Any:
+        from relay.wire.pydantic_refusals import HIDDEN_KEY, Refusal
+
+        try:
+            return validator.convert(value)
+        except Refusal as refusal:
+            reported = [problem.path for problem in self.problems]
+            for inner_path, reason in refusal.problems:
+                full_path = (*path, *takewhile(lambda step: step != HIDDEN_KEY, inner_path))
+                if full_path not in reported:
+                    self._report(full_path, reason)
+        except APPLICATION_EXCEPTIONS as error:  # from the plugin's validators
+            self._report(path, self._mask(f"{type(error).__name__}: {error}"))
+        return None
+
     def _convert_value(self, value: Any, value_type: Any, path: Path) -> Any:
         try:
             return msgspec.convert(value, value_type, dec_hook=_convert_custom_type)
@@ -208,6 +232,9 @@ class _EntryConverter:
 
 
 def _convert_custom_type(cls: type, value: object) -> object:
+    validator = find_validator(cls)
+    if validator is not None:
+        return pydantic_bodies.from_builtins(validator, value)
     if cls is not Secret:
         raise TypeError(f"the plugin declares the type {cls.__name__}, which msgspec does not support")
     if not isinstance(value, str):

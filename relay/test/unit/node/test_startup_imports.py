@@ -27,6 +27,7 @@ print(json.dumps({"modules": list(sys.modules), "collections": collections}))
 
 OPTIONAL = (
     "aioquic", "autobahn", "confluent_kafka", "google.protobuf", "h2", "jwt", "paho", "pika", "pycparser",
+    "pydantic",
     "twisted.web.client", "twisted.web.http", "relay.admin.grpc", "relay.admin.rest.openapi", "relay.client",
     "relay.cluster.raft", "relay.protocols.kcp", "relay.protocols.quic", "relay.protocols.udp",
     "relay.bridges.logs", "relay.bridges.registries", "relay.bridges.services", "relay.config.loader.xml_file",

@@ -1,0 +1,62 @@
+"""Reads a handler's return annotation, and limits a result to the fields of the pydantic models that it names."""
+
+from __future__ import annotations
+
+import typing
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from relay.app.replies import Reply, ReplySender, send_reply
+from relay.interfaces import IResponder
+from relay.wire import kinds
+from relay.wire.pydantic_bodies import find_validator
+
+_WRAPPERS: Final[dict[object, int]] = {
+    AsyncGenerator: 0,
+    AsyncIterable: 0,
+    AsyncIterator: 0,
+    Awaitable: 0,
+    Deferred: 0,
+    Coroutine: 2,
+}
+"""The types through which a handler delivers its result, and which of their arguments is the result's type."""
+
+
+def result_type_of(function: Callable[..., Any]) -> Any:
+    """Return the type of the handler's result, or of each value of a stream. It is ``Any`` if there is none."""
+    annotation = typing.get_type_hints(function, include_extras=True).get("return", Any)
+    position = _WRAPPERS.get(typing.get_origin(annotation) or (annotation if isinstance(annotation, type) else None))
+    if position is None:
+        return annotation
+    arguments = typing.get_args(annotation)
+    return arguments[position] if position < len(arguments) else Any
+
+
+def choose_sender(result_type: Any) -> ReplySender:
+    """Return the function that sends the results of a handler.
+
+    As in FastAPI, a model in the annotation decides which fields are sent. A subclass, or a row from a database, may
+    have others that are private.
+    """
+    validator = find_validator(result_type)
+    if validator is None or not validator.has_models:
+        return send_reply
+
+    def send_as_annotated(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:
+        if not isinstance(result, Reply) and not _is_plain(result):
+            result = validator.serialize(validator.narrow(result), keeps_bytes=codec == kinds.MSGPACK)
+        send_reply(answer, result, codec, more)
+
+    return send_as_annotated
+
+
+def _is_plain(result: Any) -> bool:
+    """Return whether msgspec can encode ``result``. Such results have always been sent whatever the annotation says."""
+    try:
+        msgspec.to_builtins(result)
+    except TypeError:
+        return False
+    return True

@@ -1,0 +1,242 @@
+"""Converts the types of pydantic 2 to and from message bodies.
+
+pydantic is optional. A program that uses its types has imported it, so this module never does so first.
+
+    the annotation contains                  decoded by
+    ───────────────────────────────────────  ─────────────────────────────────────────────────────────────────
+    nothing of pydantic's                    msgspec
+    pydantic's classes or constraints        pydantic, through a ``Validator``
+    these, and a struct or ``msgspec.Meta``  msgspec, which passes pydantic's classes to ``from_builtins``
+
+A value is validated in pydantic's JSON mode whenever JSON can represent it, so that the caller's codec does not decide
+whether a strict model accepts it.
+"""
+
+from __future__ import annotations
+
+import base64
+import sys
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from relay.wire.type_hints import is_custom_class, parts_of
+
+CACHED_TYPES_MAX: Final = 1024
+
+_LIBRARIES: Final = ("pydantic", "pydantic_core", "annotated_types")
+
+
+def is_model_class(cls: object) -> bool:
+    """Return whether ``cls`` is a subclass of pydantic's ``BaseModel``."""
+    return _is_loaded() and isinstance(cls, type) and sys.modules["pydantic"].BaseModel in cls.__mro__
+
+
+def is_field_info(value: object) -> bool:
+    """Return whether ``value`` is the result of ``pydantic.Field()``."""
+    module = sys.modules.get("pydantic.fields")
+    return module is not None and _is_loaded() and isinstance(value, module.FieldInfo)
+
+
+def belongs_to_pydantic(part: Any) -> bool:
+    """Return whether a class, or the metadata of an ``Annotated``, has a meaning that only pydantic knows."""
+    if not _is_loaded():
+        return False
+    cls = part if isinstance(part, type) else type(part)
+    return (
+        hasattr(cls, "__get_pydantic_core_schema__")
+        or hasattr(cls, "__pydantic_validator__")
+        or cls.__module__.partition(".")[0] in _LIBRARIES
+    )
+
+
+def find_validator(annotation: Any) -> Validator | None:
+    """Return the validator for ``annotation``, or None if msgspec decodes it."""
+    if annotation is Any or "pydantic" not in sys.modules:
+        return None
+    try:
+        hash(annotation)
+    except TypeError:
+        return _create_validator.__wrapped__(annotation)
+    return _create_validator(annotation)
+
+
+@lru_cache(CACHED_TYPES_MAX)
+def _create_validator(annotation: Any) -> Validator | None:
+    parts = parts_of(annotation)
+    if not any(map(belongs_to_pydantic, parts)) or any(map(_belongs_to_msgspec, parts)):
+        return None
+    from pydantic import PydanticUserError
+
+    try:
+        return Validator(annotation, parts)
+    except PydanticUserError:
+        return None  # It has a class that pydantic does not support, such as one of attrs or Protobuf.
+
+
+class Validator:
+    """Validates and serializes the values of one annotation.
+
+    The methods that validate raise ``Refusal``. Its text begins with the field's path, which begins with ``name``.
+
+    Attributes:
+        adapter: pydantic's ``TypeAdapter``.
+        has_models: Whether the annotation contains a ``BaseModel``.
+    """
+
+    def __init__(self, annotation: Any, parts: list[Any]) -> None:
+        from pydantic import TypeAdapter
+
+        self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
+        self.has_models = any(map(is_model_class, parts))
+        self._options: dict[str, Any] = {}
+        self._base64_shape: msgspec.inspect.Type | None = None
+
+        # msgspec encodes dataclasses and plain values itself, and keys and queues already hold what it has written.
+        # It ignores aliases and writes bytes as base64, so those forms must be understood here.
+        if not any(is_custom_class(part) and belongs_to_pydantic(part) for part in parts):
+            if any(map(_has_aliases, parts)):
+                self._options["by_name"] = True
+            if any(part is bytes for part in parts):
+                self._base64_shape = _find_shape(annotation)
+
+    def decode_json(self, body: bytes, name: str = "") -> Any:
+        """Validate a JSON text."""
+        if self._base64_shape is not None:
+            return self.convert(msgspec.json.decode(body), name)
+        return self._validate(body, name, is_json=True)
+
+    def decode_msgpack(self, body: bytes, name: str = "") -> Any:
+        """Validate a MessagePack body."""
+        return self.convert(msgspec.msgpack.decode(body), name)
+
+    def convert(self, value: Any, name: str = "") -> Any:
+        """Validate a value that has already been decoded."""
+        if self._base64_shape is not None:
+            value = _decode_base64(value, self._base64_shape)
+        text = _exact_json(value)
+        return self._validate(value if text is None else text, name, is_json=text is not None)
+
+    def _validate(self, data: Any, name: str, is_json: bool) -> Any:
+        from pydantic import ValidationError
+
+        validate = self.adapter.validate_json if is_json else self.adapter.validate_python
+        try:
+            return validate(data, **self._options)
+        except ValidationError as error:
+            from relay.wire.pydantic_refusals import describe_refusal
+
+            raise describe_refusal(error, self.adapter.core_schema, data, is_json, name) from None
+
+    def serialize(self, value: Any, keeps_bytes: bool = False) -> Any:
+        """Return ``value`` as JSON types. Raises ``ValueError`` if that is not possible.
+
+        Args:
+            keeps_bytes: Whether the codec can represent bytes. JSON gets them as the model's configuration says.
+        """
+        from pydantic_core import PydanticSerializationError
+
+        try:
+            if keeps_bytes:
+                native = self.adapter.dump_python(value, by_alias=True)
+                if _contains_bytes(native):
+                    return _to_json_types_and_bytes(native)
+            return self.adapter.dump_python(value, mode="json", by_alias=True)
+        except PydanticSerializationError as error:
+            raise ValueError(str(error)) from None
+
+    def narrow(self, value: Any) -> Any:
+        """Convert an object to the annotated type by its attributes. Raises ``TypeError`` if it does not fit."""
+        from pydantic import ValidationError
+
+        try:
+            return self.adapter.validate_python(value, from_attributes=True)
+        except ValidationError as error:
+            first = error.errors()[0]
+            place = ".".join(map(str, first["loc"])) or "the value"
+            raise TypeError(f"the result does not fit the return annotation: {place}: {first['type']}") from None
+
+
+def from_builtins(validator: Validator, value: object) -> object:
+    """Validate a part of a value that msgspec is decoding. It adds its own location only to a plain ``ValueError``."""
+    try:
+        return validator.convert(value)
+    except msgspec.ValidationError as refusal:
+        raise ValueError(str(refusal)) from None
+
+
+def _is_loaded() -> bool:
+    return str(getattr(sys.modules.get("pydantic"), "VERSION", "")).startswith("2.")
+
+
+def _belongs_to_msgspec(part: Any) -> bool:
+    return isinstance(part, msgspec.Meta) or (isinstance(part, type) and issubclass(part, msgspec.Struct | msgspec.Raw))
+
+
+def _has_aliases(part: Any) -> bool:
+    """Return whether ``part`` is a pydantic dataclass in which a field has an alias."""
+    return any(field.validation_alias for field in getattr(part, "__pydantic_fields__", {}).values())
+
+
+def _find_shape(annotation: Any) -> msgspec.inspect.Type | None:
+    try:
+        return msgspec.inspect.type_info(annotation)
+    except (NameError, TypeError):
+        return None  # Only pydantic supports this annotation.
+
+
+def _decode_base64(value: Any, shape: msgspec.inspect.Type) -> Any:
+    """Return ``value`` with bytes in place of the strings for which ``shape`` expects bytes."""
+    inspect = msgspec.inspect
+    match shape, value:
+        case inspect.BytesType(), str():
+            try:
+                return base64.b64decode(value, validate=True)
+            except ValueError:
+                raise msgspec.ValidationError("Invalid base64 encoded string") from None
+        case inspect.Metadata(type=inner), _:
+            return _decode_base64(value, inner)
+        case inspect.UnionType(types=members), _:
+            for member in members:
+                value = _decode_base64(value, member)
+        case inspect.CollectionType(item_type=inner), list():
+            return [_decode_base64(item, inner) for item in value]
+        case inspect.TupleType(item_types=inners), list() if len(inners) == len(value):
+            return list(map(_decode_base64, value, inners))
+        case inspect.DictType(value_type=inner), dict():
+            return {key: _decode_base64(item, inner) for key, item in value.items()}
+        case inspect.DataclassType(fields=fields) | inspect.TypedDictType(fields=fields), dict():
+            present = [field for field in fields if field.name in value]
+            return value | {field.name: _decode_base64(value[field.name], field.type) for field in present}
+    return value
+
+
+def _exact_json(value: Any) -> bytes | None:
+    """Return ``value`` as JSON, or None if that would change it, as it does bytes, timestamps and integer keys."""
+    try:
+        text = msgspec.json.encode(value)
+        return text if msgspec.json.decode(text) == value else None
+    except (TypeError, ValueError, msgspec.MsgspecError):
+        return None
+
+
+def _contains_bytes(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_contains_bytes, value.values()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(_contains_bytes, value))
+    return isinstance(value, bytes)
+
+
+def _to_json_types_and_bytes(value: Any) -> Any:
+    from pydantic_core import to_jsonable_python
+
+    if isinstance(value, dict):
+        return {to_jsonable_python(key): _to_json_types_and_bytes(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_to_json_types_and_bytes(item) for item in value]
+    if isinstance(value, bytes):
+        return value
+    validator = find_validator(type(value))  # for the likes of SecretStr
+    return to_jsonable_python(value) if validator is None else validator.serialize(value)

@@ -1,0 +1,147 @@
+"""Rewrites pydantic's validation errors so that they name the fields and quote nothing from the value.
+
+A refusal ends up in logs and traces, and the value may hold a password. pydantic quotes it in the text of its
+exception, in some of its messages, and in a location that leads through the key of a dictionary. A validator's own
+message can quote it too.
+
+This module imports pydantic, so import it only to handle one of its errors.
+"""
+
+from __future__ import annotations
+
+import re
+import typing
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import msgspec
+from pydantic_core import ErrorDetails, ValidationError, from_json
+from pydantic_core.core_schema import ErrorType
+
+Path = tuple[str | int, ...]
+
+PROBLEMS_MAX: Final = 5
+TEXT_CHARACTERS_MAX: Final = 300
+WHOLE_WORD_CHARACTERS_MAX: Final = 3
+"""A value up to this length is masked only as a whole word, since it would otherwise match everywhere."""
+MASK: Final = "********"
+HIDDEN_KEY: Final = "[...]"
+
+_OWN_MESSAGES: Final = frozenset(typing.get_args(ErrorType)) - {"value_error", "assertion_error"}
+"""The types of error whose messages pydantic writes itself."""
+_QUOTING_CONTEXT: Final = ("error", "tag", "encoding_error")
+"""The variables in those messages that are taken from the value."""
+
+
+class Refusal(msgspec.ValidationError):
+    """A value that pydantic has rejected. It is a ``ValidationError``, so callers handle both libraries alike.
+
+    Attributes:
+        problems: The path and the reason of the first few errors.
+    """
+
+    def __init__(self, problems: Sequence[tuple[Path, str]], omitted: int) -> None:
+        texts = [f"{_format_path(path)}: {reason}" if path else reason for path, reason in problems]
+        if omitted:
+            texts.append(f"and {omitted} more")
+        super().__init__("; ".join(texts))
+        self.problems = problems
+
+
+def describe_refusal(error: ValidationError, schema: Any, data: Any, is_json: bool, name: str) -> Refusal:
+    """Convert the error that validating ``data`` has raised.
+
+    Args:
+        schema: The core schema, which has the names and aliases of all fields.
+        is_json: Whether ``data`` is a JSON text.
+        name: The first step of each path, or "".
+    """
+    value = _parse_leniently(data) if is_json else data
+    declared = set(_field_names(schema))
+    prefix = (name,) if name else ()
+    details = error.errors(include_url=False, include_input=False)[:PROBLEMS_MAX]
+    problems = [((*prefix, *_safe_path(each, value, declared)), _safe_reason(each, value)) for each in details]
+    return Refusal(problems, error.error_count() - len(problems))
+
+
+def _parse_leniently(text: bytes) -> Any:
+    try:
+        return from_json(text)
+    except ValueError:
+        return None  # No validator has seen it either.
+
+
+def _field_names(schema: Any) -> Iterator[str]:
+    for node in _walk(schema):
+        if not isinstance(node, dict):
+            continue
+        if node.get("type") in ("model-fields", "typed-dict"):
+            yield from node.get("fields", ())
+        elif node.get("type") == "dataclass-field":
+            yield node.get("name", "")
+        aliases = _walk(node.get("validation_alias"))
+        yield from (alias for alias in aliases if isinstance(alias, str))
+
+
+def _safe_path(details: ErrorDetails, value: Any, declared: set[str]) -> Iterator[str | int]:
+    """Follow an error's location through ``value``. Hide the caller's own keys, and skip the labels of unions."""
+    location = details["loc"]
+    for index, step in enumerate(location):
+        is_forbidden_field = index == len(location) - 1 and details["type"] == "extra_forbidden"
+        is_key = isinstance(value, dict) and step in value
+        if step in declared or is_forbidden_field:
+            yield str(step)[:TEXT_CHARACTERS_MAX]
+        elif is_key:
+            yield HIDDEN_KEY
+        elif isinstance(value, list) and isinstance(step, int):
+            yield step
+            value = value[step] if 0 <= step < len(value) else None
+        if is_key:
+            value = value[step]
+
+
+def _safe_reason(details: ErrorDetails, value: Any) -> str:
+    reason = details["msg"]
+    if details["type"] in _OWN_MESSAGES:
+        context = details.get("ctx", {})
+        if "tag" in context:
+            return f"The tag {context['discriminator']} should be one of {context['expected_tags']}"
+        for variable in _QUOTING_CONTEXT:
+            if variable in context:
+                reason = reason.removesuffix(str(context[variable])).rstrip(":, ")
+        return reason
+
+    if len(reason) > TEXT_CHARACTERS_MAX:
+        return "Invalid value"  # The time that masking takes grows with the length.
+    lowered = reason.lower()
+    quoted = {form for part in _walk(value) for form in _written_forms(part) if form.lower() in lowered}
+    for form in sorted(quoted, key=len, reverse=True):
+        pattern = re.escape(form) if len(form) > WHOLE_WORD_CHARACTERS_MAX else rf"(?<!\w){re.escape(form)}(?!\w)"
+        reason = re.sub(pattern, MASK, reason, flags=re.IGNORECASE)
+    return reason
+
+
+def _written_forms(part: Any) -> set[str]:
+    """Return the ways in which a validator's message may quote ``part``, if it is text, bytes or a number."""
+    if isinstance(part, str):
+        return {part.strip(), repr(part)[1:-1]} - {""}
+    if isinstance(part, bytes):
+        return {part.decode(errors="replace").strip(), repr(part)[2:-1]} - {""}
+    return {str(part)} if type(part) in (int, float) else set()
+
+
+def _walk(value: Any) -> Iterator[Any]:
+    """Yield ``value``, and everything in its dictionaries, lists and tuples except for keys."""
+    seen = set()  # The default of a field may contain itself.
+    pending = [value]
+    while pending:
+        current = pending.pop()
+        yield current
+        if isinstance(current, dict | list | tuple) and id(current) not in seen:
+            seen.add(id(current))
+            pending += current.values() if isinstance(current, dict) else current
+
+
+def _format_path(path: Path) -> str:
+    steps = (f"[{step}]" if isinstance(step, int) else step if step == HIDDEN_KEY else f".{step}" for step in path)
+    return "".join(steps).removeprefix(".")
