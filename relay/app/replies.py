@@ -84,6 +84,7 @@ def _is_congested(session: Session) -> bool:
     """Return whether the caller is disconnected or has too much data waiting to be sent to it."""
     peer = session.peer
     if peer is None:
-        # The caller of a forwarded call is connected to another worker, which limits what waits for it.
-        return session.id != FORWARDED_CALLER_ID
+        # The caller of a forwarded call is connected to another worker, which limits what waits for it. The session of
+        # an API request has no ID, and discards intermediate replies.
+        return session.id not in (FORWARDED_CALLER_ID, "")
     return peer.queued_bytes() > QUEUED_BYTES_MAX
