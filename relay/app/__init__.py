@@ -25,6 +25,7 @@ Modules:
     arguments    decodes a body into a method's arguments, and encodes its result
     results      reads the return annotation, and limits a result to its pydantic models
     type_checks  finds the annotations that relay cannot honour
+    schemas      describes the annotations in JSON Schema
     replies      sends the result, as one reply or as a stream
     context      the ``Context`` argument, which gives access to the caller and to other clients
     settings     a plugin's typed settings

@@ -231,6 +231,8 @@ def _print_reply(reply: Row) -> None:
     for name, value in reply.items():
         if name == "body":  # Its keys and lists are the application's, not fields of the reply.
             echo(f"body  {_format_value(name, value)}")
+        elif name == "openapi":
+            echo(json.dumps(value, indent=2))
         elif isinstance(value, list):
             _print_list(name, value)
         elif isinstance(value, dict):

@@ -48,6 +48,7 @@ SECTIONS: Final = {
         "init": ("relay.cli.init:init", "Write a starter configuration with a new secret."),
         "run": ("relay.cli.server:run", "Run a node in the foreground."),
         "config": ("relay.cli.config:config", "Check and print configurations."),
+        "openapi": ("relay.cli.openapi:openapi", "Describe the plugins' procedures in OpenAPI."),
         "token": ("relay.cli.tokens:token", "Create, check and revoke tokens."),
         "key": ("relay.cli.key:key", "Show and create secure channel keys and API keys."),
     },

@@ -17,7 +17,7 @@ from relay.admin.handlers._jobs import JobOperations
 from relay.admin.handlers._problems import ProblemOperations
 from relay.admin.handlers._retained import RetainedOperations
 from relay.admin.handlers._schedules import ScheduleOperations
-from relay.admin.handlers.application import ApplicationOperations
+from relay.admin.handlers.application import ApplicationOperations, DescriptionOperation
 from relay.admin.handlers.channels import ChannelOperations
 from relay.admin.handlers.cluster import ClusterOperations
 from relay.admin.handlers.config import ConfigOperations
@@ -134,6 +134,7 @@ class AdminService(NodeService):
         ApplicationOperations(
             dispatcher, hub.clock, view.describe_parts, core.errors, core.host.running, core.prefix, view.worker
         )
+        DescriptionOperation(dispatcher, core.application.methods_by_procedure())
         ChannelFollower(dispatcher, hub, node[InProcessService])
         RoomOperations(dispatcher, hub, _room_manager(node))
         WebhookOperations(dispatcher, node[WebhookService])

@@ -36,6 +36,13 @@ export class BodyEditor {
     return toContent({ format: this.format.value, value, codec: this.initial.codec });
   }
 
+  /** Replace the body with a JSON text. @param {string} text */
+  fill(text) {
+    this.area.value = text;
+    this.format.value = "auto";
+    this.#describe();
+  }
+
   clear() {
     this.area.value = "";
     this.#describe();

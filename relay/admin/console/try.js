@@ -6,6 +6,7 @@ import { ask, may } from "./api.js";
 import { sampleRequest } from "./body.js";
 import { h, put, notify } from "./dom.js";
 import { BodyEditor, nameIn } from "./editor.js";
+import { proceduresOf } from "./examples.js";
 import { micros } from "./format.js";
 import { Subscription } from "./subscription.js";
 import { whole } from "./value.js";
@@ -60,6 +61,10 @@ export class Try {
     const changed = () => this.#written();
     this.name = h("input", { id: "try-name", value: state.get("name") ?? state.get("channel") ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", required: true, input: changed });
     this.nameLabel = h("label", { for: "try-name" });
+    /** The plugins' procedures, once the first call form has asked for them. @type {ReturnType<typeof proceduresOf> | undefined} */
+    this.procedures = undefined;
+    this.picker = h("select", { id: "try-procedures", "aria-label": "Procedures of the plugins", change: () => this.#choose(this.picker.value) });
+    this.summary = h("p", { id: "try-summary", class: "about" });
     const target = /** @type {(keyof typeof TARGETS)[]} */ (Object.keys(TARGETS)).find((each) => state.get(each)) ?? "user";
     this.target = h("select", { "aria-label": "Target", change: changed }, ...Object.entries(TARGETS).map(([value, label]) => h("option", { value, selected: value === target }, label)));
     this.to = h("input", { value: state.get(target) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name of the user, session or queue", input: changed });
@@ -77,7 +82,7 @@ export class Try {
         h("form", { class: "card form", submit: (/** @type {Event} */ event) => {
           event.preventDefault();
           void this.go();
-        } }, this.#kinds(), this.nameLabel, this.name, this.targets, this.message, this.editor.element,
+        } }, this.#kinds(), this.nameLabel, this.picker, this.name, this.summary, this.targets, this.message, this.editor.element,
         h("div", { class: "actions" }, this.send), this.readOnly, this.answer),
         h("section", { class: "card form" }, h("h2", {}, "The same request in code"), this.#languages(), this.code,
           h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy"),
@@ -106,6 +111,45 @@ export class Try {
       } }), h("span", {}, language))));
   }
 
+  /** List the plugins' procedures, and fill in an example if the page was opened for one of them. */
+  async #loadProcedures() {
+    this.procedures = new Map();
+    try {
+      this.procedures = proceduresOf(/** @type {Record<string, unknown>} */ ((await ask("application.openapi", {})).openapi));
+    } catch (error) {
+      // A key that is limited to a realm may not see the application.
+      const { status, message } = /** @type {import("./api.js").Problem} */ (error);
+      if (status !== 403) notify(`The procedures cannot be listed: ${message}`, true);
+      return;
+    }
+    const names = [...this.procedures.keys()];
+    put(this.picker, h("option", { value: "" }, "Choose a procedure"), ...names.map((name) => h("option", { value: name }, name)));
+    const isUnwritten = !this.state.has("value") && this.editor.area.value === this.editor.untouched;
+    if (isUnwritten && this.kind === "call") this.#choose(nameIn(this.name));
+    this.#written();
+  }
+
+  /** Fill in a procedure's name and an example of its argument. @param {string} name */
+  #choose(name) {
+    const procedure = this.procedures?.get(name);
+    if (!procedure) return;
+    this.name.value = name;
+    this.editor.fill(procedure.example);
+    this.#written();
+  }
+
+  /** Show the list of procedures, and the summary of the one that the form names. */
+  #showProcedures() {
+    const calls = this.kind === "call";
+    if (calls && !this.procedures) void this.#loadProcedures();
+    const name = nameIn(this.name);
+    const procedure = calls ? this.procedures?.get(name) : undefined;
+    this.picker.hidden = !calls || !this.procedures?.size;
+    this.picker.value = procedure ? name : "";
+    this.summary.textContent = procedure?.summary ?? "";
+    this.summary.hidden = !procedure?.summary;
+  }
+
   /** Build the request from the form. @returns {Record<string, unknown>} */
   #request() {
     const name = nameIn(this.name);
@@ -119,6 +163,7 @@ export class Try {
   /** Update the labels and the code sample after the form changes. */
   #written() {
     this.nameLabel.textContent = KINDS[this.kind].name;
+    this.#showProcedures();
     this.targets.hidden = this.kind !== "push";
     const subscribes = this.kind === "subscribe";
     for (const element of [this.message, this.editor.element, this.answer]) element.hidden = subscribes;

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
+from typing import Any, Final
 
 from msgspec import structs
 from twisted.internet.interfaces import IReactorTime
@@ -12,7 +14,9 @@ from relay.admin.pagination import name_filter, select_page
 from relay.admin.schema import application as schema
 from relay.admin.schema.application import (
     PROCEDURES_MAX,
+    ApplicationDescribed,
     ApplicationPage,
+    DescribeApplication,
     ErrorPage,
     ErrorShown,
     ListApplication,
@@ -22,10 +26,13 @@ from relay.admin.schema.application import (
     WorkPage,
     WorkShown,
 )
+from relay.app import Method
 from relay.core.authorization import is_allowed
 from relay.hosting.error_log import TRACEBACK_CHARS_MAX, ErrorEntry, ErrorLog
 from relay.hosting.invocation import Invocation
 from relay.hosting.stacks import describe_wait
+
+CACHED_DOCUMENTS_MAX: Final = 8
 
 
 class ApplicationOperations:
@@ -124,3 +131,26 @@ class ApplicationOperations:
             stack=self._errors.clean(describe_wait(invocation), TRACEBACK_CHARS_MAX),
             worker=self._worker,
         )
+
+
+class DescriptionOperation:
+    """Handles ``application.openapi``. A caller sees the same procedures as in ``application.list``.
+
+    Args:
+        methods: The plugins' handlers, by the name of the procedure. They do not change while the node runs.
+    """
+
+    def __init__(self, dispatcher: AdminDispatcher, methods: Mapping[str, Method]) -> None:
+        self._methods = methods
+        self._document_for = lru_cache(CACHED_DOCUMENTS_MAX)(self._build_document)
+        dispatcher.register(schema.DESCRIBE_APPLICATION, self._describe)
+
+    def _describe(self, request: DescribeApplication, caller: Caller) -> ApplicationDescribed:
+        caller.require_node_wide()
+        names = tuple(name for name in self._methods if is_allowed(caller.name_permissions, "call", "procedure", name))
+        return ApplicationDescribed(openapi=self._document_for(names))
+
+    def _build_document(self, names: tuple[str, ...]) -> dict[str, Any]:
+        from relay.admin.rest.application_openapi import build_document  # Most nodes are never asked.
+
+        return build_document({name: self._methods[name] for name in names})

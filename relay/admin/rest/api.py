@@ -7,6 +7,7 @@
     POST /api/v1/login               exchanges an API key for a temporary key that a browser can store
     POST /api/v1/ticket              issues a single-use key (``?ticket=``) for clients that cannot send headers
     GET  /api/v1/openapi.json        the OpenAPI document
+    GET  /api/v1/application/openapi.json    the document from ``application.openapi``, without the reply around it
 
 In the short forms, the content type selects the message's codec. If it is missing or is curl's default (form-encoded),
 the body is treated as JSON if it parses and as text otherwise, so that ``curl -d '{"text":"hi"}'`` works as expected.
@@ -30,6 +31,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.bodies import floats_to_ints
 from relay.admin.rest import problems
 from relay.admin.rest.plain_publish import PlainPublishing
+from relay.admin.schema.application import DESCRIBE_APPLICATION, DescribeApplication
 from relay.admin.schema.base import Operation, Reply
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.messages import CALL, PUBLISH
@@ -98,6 +100,7 @@ class RestApi:
             if operation.name in SHORTHAND_FIELDS:
                 routes.append(self._route("POST", f"{operation.name}/*", partial(self._handle_shorthand, operation)))
 
+        routes.append(self._route("GET", "application/openapi.json", self._handle_description))
         routes.append(self._route("POST", "login", self._handle_login))
         routes.append(self._route("POST", "ticket", self._handle_ticket))
         routes.append(self._route("", "*", self._handle_unknown))
@@ -175,6 +178,16 @@ class RestApi:
         if is_msgpack:
             return Response(msgspec.msgpack.encode(reply), headers=[(b"Content-Type", MSGPACK[0]), NO_STORE])
         return Response(msgspec.json.encode(reply) + b"\n", headers=[JSON, NO_STORE])
+
+    async def _handle_description(self, request: Request) -> Response:
+        """Serve the description of the application's procedures as a document of its own, which generators need."""
+        result = self.keys.identify_caller(request)
+        caller = result if isinstance(result, Caller) else await result
+        try:
+            reply = await self._dispatcher.execute(DESCRIBE_APPLICATION, DescribeApplication(), caller)
+        except errors.RelayError as error:
+            return problems.from_error(error)
+        return Response(msgspec.json.encode(reply.openapi) + b"\n", headers=[JSON, NO_STORE])
 
     async def _handle_login(self, request: Request) -> Response:
         """Exchange the caller's API key for a temporary one."""

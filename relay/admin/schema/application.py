@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Self
+from typing import Annotated, Any, Final, Self
 
 from msgspec import structs
 
@@ -159,6 +159,16 @@ class WorkPage(FromNodes, frozen=True, kw_only=True):
     next: Annotated[str, field(2, "`after` for the next page; empty: this is the last one")] = ""
 
 
+class DescribeApplication(Request, frozen=True, kw_only=True):
+    """Request for the description of the plugins' procedures."""
+
+
+class ApplicationDescribed(Reply, frozen=True, kw_only=True):
+    """The description of the procedures that are among the caller's names."""
+
+    openapi: Annotated[Any, field(1, "an OpenAPI 3.1 document, JSON")]
+
+
 LIST_APPLICATION: Final = Operation(
     name="application.list",
     about="List the plugins and components, with their procedures, hooks and tasks, and where they run.",
@@ -189,4 +199,12 @@ LIST_RUNNING: Final = Operation(
     nodes="all",
     pages=Pages(rows_field="running"),
     only_reads=True,
+)
+DESCRIBE_APPLICATION: Final = Operation(
+    name="application.openapi",
+    about="Describe the arguments and results of the plugins' procedures in OpenAPI 3.1.",
+    request=DescribeApplication,
+    reply=ApplicationDescribed,
+    permission="read",
+    is_idempotent=True,
 )

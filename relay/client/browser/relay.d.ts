@@ -397,9 +397,51 @@ export class Client extends EventTarget {
   removeEventListener(...args: Parameters<EventTarget["removeEventListener"]>): void;
 }
 
-/** Connects and resolves with a client. Without a URL, it connects to the node that served this module, if any. */
-export function connect(options?: Options): Promise<Client>;
-export function connect(url: string | string[], options?: Options): Promise<Client>;
+/** The names of the procedures in `Paths`, the type `paths` that openapi-typescript generates from `relay openapi`. */
+export type ProcedureName<Paths> =
+  { [Path in keyof Paths]: Path extends `/call/${infer Name}` ? Name : never }[keyof Paths];
+
+/** The OpenAPI operation of a procedure in `Paths`. */
+export type ProcedureOperation<Paths, Name extends string> =
+  Paths[`/call/${Name}` & keyof Paths] extends { post: infer Operation } ? Operation : never;
+
+/** The argument of a procedure in `Paths`. It includes `undefined` if the procedure can be called without one. */
+export type ProcedureArgument<Paths, Name extends string> =
+  ProcedureOperation<Paths, Name> extends { requestBody?: never } ? undefined :
+  | (ProcedureOperation<Paths, Name> extends { requestBody: unknown } ? never : undefined)
+  | (ProcedureOperation<Paths, Name> extends { requestBody?: { content: { "application/json": infer Argument } } } ?
+    Argument : Uint8Array | string);
+
+/** The result of a procedure in `Paths`. */
+export type ProcedureResult<Paths, Name extends string> =
+  ProcedureOperation<Paths, Name> extends { responses: { 200: { content: { "application/json": infer Reply } } } } ?
+  Required<Reply> extends { body: infer Result } ? (unknown extends Result ? Value : Result) :
+  string extends keyof Reply ? undefined : Uint8Array | undefined : never;
+
+/** The arguments of `Client.call` that follow the name of a procedure in `Paths`. */
+export type CallArguments<Paths, Name extends string> = undefined extends ProcedureArgument<Paths, Name> ?
+  [value?: ProcedureArgument<Paths, Name>, options?: CallOptions] :
+  [value: ProcedureArgument<Paths, Name>, options?: CallOptions];
+
+/** A client that calls only the procedures in `Paths`, with checked types. Assign it to a `Client` to call others. */
+export interface TypedClient<Paths> extends Client {
+  call<Name extends ProcedureName<Paths>>(name: Name, ...rest: CallArguments<Paths, Name>):
+    Promise<ProcedureResult<Paths, Name>>;
+  // The overloads with `never` match no call. They keep the type assignable to `Client`.
+  call<Result = Value, T = Value>(name: never, value?: T, options?: CallOptions): Promise<Result>;
+  pull<Name extends ProcedureName<Paths>>(name: Name, ...rest: CallArguments<Paths, Name>):
+    Promise<ProcedureResult<Paths, Name>>;
+  pull<Result = Value, T = Value>(name: never, value?: T, options?: CallOptions): Promise<Result>;
+}
+
+/**
+ * Connects and resolves with a client. Without a URL, it connects to the node that served this module, if any. With
+ * the type parameter `Paths`, the client is a `TypedClient`.
+ */
+export function connect<Paths = unknown>(options?: Options):
+  Promise<unknown extends Paths ? Client : TypedClient<Paths>>;
+export function connect<Paths = unknown>(url: string | string[], options?: Options):
+  Promise<unknown extends Paths ? Client : TypedClient<Paths>>;
 /** Parses a frame in the JSON encoding. Throws a `RelayError` if it is invalid. */
 export function decodeMessage(text: string): Message;
 /** Serializes a frame in the JSON encoding. Throws a `RelayError` if it is invalid. */

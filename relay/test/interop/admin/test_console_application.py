@@ -1,9 +1,13 @@
-"""The Application page, a plugin on the Procedures page, and subscribing on the Try page, in Chromium."""
+"""The Application page, a plugin on the Procedures page, and calling and subscribing on the Try page, in Chromium."""
 
 import base64
 import copy
+import json
 import signal
+from typing import Annotated, Literal
 
+import msgspec
+from selenium.webdriver.support.select import Select
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -123,6 +127,39 @@ class ApplicationPageTests(ConsoleCase):
         self.wait_for(".list tbody", "plugin shop")
         self.wait_for(".list .under", "1 procedure")
         self.wait_for(".detail a[href*=application]", "plugin shop")
+
+
+class Prices:
+    def total(self, item: Literal["tea", "rum"], count: Annotated[int, msgspec.Meta(ge=3)] = 3) -> str:
+        """Add up an order."""
+        return f"{count} of {item}"
+
+    def currency(self) -> str:
+        return "euro"
+
+
+class Till:
+    name = "till"
+
+    def routes(self):
+        return [Prices()]
+
+
+class CallTests(ConsoleCase):
+    def test_procedures_are_listed_with_examples_that_work(self):
+        self.start("try?what=call&name=prices.total", handlers={"plugins": [f"{__name__}:Till"]})
+        self.wait_for("#try-summary", "Add up an order.")
+        picker = Select(self.tab.one("#try-procedures"))
+        self.assertEqual([option.text for option in picker.options[1:]], ["prices.currency", "prices.total"])
+        self.assertEqual(json.loads(self.tab.one("#try-value").get_property("value")), {"item": "tea", "count": 3})
+        self.tab.one("form button.main").click()
+        self.wait_for(".answer", "3 of tea")
+
+        picker.select_by_value("prices.currency")
+        self.assertEqual(self.tab.one("#try-value").get_property("value"), "")
+        self.tab.one("form button.main").click()
+        self.wait_for(".answer", "euro")
+        self.assert_accessible()
 
 
 class SubscribeTests(ConsoleCase):

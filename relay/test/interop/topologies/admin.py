@@ -218,6 +218,13 @@ async def running_work_is_gathered_from_all_nodes(fleet):
 
 
 @behaviour("admin api")
+async def procedures_are_described_anywhere(fleet):
+    for endpoint in (fleet.a, fleet.b):
+        document = (await endpoint.api("application.openapi"))["openapi"]
+        assert_equal(document["paths"]["/call/shop.enrol"]["post"]["operationId"], "shop.enrol")
+
+
+@behaviour("admin api")
 async def plugins_and_their_errors_are_listed_anywhere(fleet):
     for endpoint in (fleet.b, fleet.c):
         await endpoint.client(f"unlucky-{new_user()}")

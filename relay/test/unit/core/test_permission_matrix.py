@@ -568,7 +568,7 @@ ROLES = {
         node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
         drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list direct.list turn.list
         queue.jobs queue.job queue.workers schedule.list retained.list bridge.list problem.list node.charts
-        application.list application.errors channel.follow
+        application.list application.errors application.openapi channel.follow
     """,
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
