@@ -66,7 +66,7 @@ class SchemaCollection:
             (schema,), definitions = msgspec.json.schema_components(
                 [annotation], schema_hook=hook, ref_template=template.format("{name}")
             )
-        except (NameError, TypeError):
+        except (AttributeError, NameError, SyntaxError, TypeError):
             # msgspec can encode a union of untagged structs, but neither decode nor describe it.
             members = members_of(annotation)
             if len(members) == 1:

@@ -10,6 +10,7 @@ Commands:
     restart_check                       the program with which a running node checks that it could restart
     init, raft_init, _config_generator  ``relay init`` and ``relay cluster init``
     config, config_check, config_docs   ``relay config``, and the configuration reference
+    openapi                             ``relay openapi``
     key, tokens                         ``relay key`` and ``relay token``
     client, client_run                  the messaging commands, such as ``relay publish``
     client_status, attention            ``relay status``

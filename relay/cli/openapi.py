@@ -10,6 +10,7 @@ from contextlib import redirect_stdout
 import click
 
 from relay.cli.server import DEFAULT_CONFIG
+from relay.cli.terminal import echo
 
 
 @click.command()
@@ -27,4 +28,4 @@ def openapi(file: str) -> None:
     # What the application prints must not end up in the document.
     with redirect_stdout(sys.stderr):
         document = build_document(load_handlers(file, os.environ))
-    click.echo(json.dumps(document, indent=2, ensure_ascii=False))
+    echo(json.dumps(document, indent=2))

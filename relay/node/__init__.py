@@ -21,6 +21,7 @@ Modules:
     portal: Authenticates clients with a ``twisted.cred`` portal.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
     plugin_settings: Gives the plugins their settings.
+    offline_handlers: Loads the plugins' handlers without a node, for ``relay openapi``.
     application_view, application_secrets, start_errors: What operators see of plugins, components and their errors.
     hook_formats, reloading: The formats of HTTP hooks, and the parts of a reload that depend on the running node.
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import dataclasses
 import typing
 from types import UnionType
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import attrs
 import msgspec
+
+_UNRESOLVED: Final = (AttributeError, NameError, SyntaxError, TypeError)
+"""What evaluating the annotations of a class can raise. A class that is only ever encoded may have such errors."""
 
 
 def parts_of(annotation: Any) -> list[Any]:
@@ -52,7 +55,7 @@ def is_custom_class(part: Any) -> bool:
         return False
     try:
         return isinstance(msgspec.inspect.type_info(part), msgspec.inspect.CustomType)
-    except (NameError, TypeError):
+    except _UNRESOLVED:
         return False  # msgspec knows this kind of class, and objects to one of its fields.
 
 
@@ -65,6 +68,6 @@ def _field_annotations(cls: type) -> list[Any]:
         return []
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):
+    except _UNRESOLVED:
         return []  # Whichever library decodes the class reports this, if it cannot resolve the names either.
     return [hint for hint in hints.values() if typing.get_origin(hint) is not typing.ClassVar]

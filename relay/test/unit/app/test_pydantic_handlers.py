@@ -1,5 +1,6 @@
 """Tests for handlers whose parameters and results have pydantic's types, or types that relay does not support."""
 
+import dataclasses
 import datetime
 import json
 import uuid
@@ -324,7 +325,14 @@ class UnsupportedTypeTests(AppTestCase):
         )
 
     def test_supported_types_get_none(self):
+        @dataclasses.dataclass
+        class Report:
+            total: "the sum, in cents"  # noqa: F722 - an annotation that is not a type
+
         class Loose:
+            def report(self) -> Report:
+                return Report(1)
+
             def anything(self, value: object) -> Iterable[int]:
                 return []
 
