@@ -55,12 +55,18 @@ def describe_refusal(error: ValidationError, schema: Any, data: Any, is_json: bo
         schema: The core schema, which has the names and aliases of all fields.
         is_json: Whether ``data`` is a JSON text.
         name: The first step of each path, or "".
+
+    Raises:
+        NotImplementedError: The fault lies with the type, because a field accepts only instances of an arbitrary class.
     """
     value = _parse_leniently(data) if is_json else data
     declared = set(_field_names(schema))
     prefix = (name,) if name else ()
     details = error.errors(include_url=False, include_input=False)[:PROBLEMS_MAX]
     problems = [((*prefix, *_safe_path(each, value, declared)), _safe_reason(each, value)) for each in details]
+    if all(each["type"] == "needs_python_object" for each in details):
+        path, _ = problems[0]
+        raise NotImplementedError(f"no body can hold the type of {_format_path(path)}; give it a validator") from None
     return Refusal(problems, error.error_count() - len(problems))
 
 

@@ -83,6 +83,12 @@ class Opaque:
     pass
 
 
+class Arbitrary(BaseModel):
+    model_config = ConfigDict(arbitrary_types_allowed=True)
+
+    thing: Opaque
+
+
 @route("")
 class Shop:
     def order(self, order: Order) -> Order:
@@ -340,6 +346,15 @@ class UnsupportedTypeTests(AppTestCase):
         self.app.add(Loose())
         self.assertEqual(self.app.type_warnings(), [])
         self.assertEqual(self.result("loose.anything", 1), [])
+
+    def test_caller_is_not_blamed_for_an_arbitrary_class_in_a_model(self):
+        class Things:
+            def take(self, body: Arbitrary):
+                pass
+
+        self.app.add(Things())
+        self.assertIsInstance(self.call("things.take", b'{"thing": 1}').error, InternalError)
+        self.assertEqual(len(self.flushLoggedErrors(NotImplementedError)), 1)
 
     def test_caller_is_not_blamed(self):
         self.app.add(Unsupported())
