@@ -1,20 +1,27 @@
-"""Measures what it costs to refuse a document that is nested too deeply, and to accept a flat one.
+"""Measures what it costs to refuse a document that is nested too deeply or has costly keys, and to accept others.
 
 Each case runs in a process of its own, which calls the node's parsers directly. The exit status is 1 if a refusal takes
-100 ms of CPU or 20 MB, or if a flat document is refused.
+100 ms of CPU or 20 MB, or if a flat document is refused. A second table shows what the check of keys adds to ordinary
+bodies, and the cost of refusing keys. It has no target.
 """
 
 from __future__ import annotations
 
+import gc
 import resource
 import sys
 import time
+import timeit
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from multiprocessing import get_context
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+import cbor2
+import msgspec
+
+from relay.dialects.wamp import cbor_values
 from relay.dialects.wamp.serializers import CBOR
 from relay.errors import RelayError
 from relay.node.cluster.app_config import TEXT_LETTERS_MAX, Format, encode_entry
@@ -82,6 +89,50 @@ def measure(case: Case) -> tuple[float, float, str]:
     return cpu_ms, (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kb) / 1024, error
 
 
+def least_cpu_ms(parse: Callable[[], object], size: int) -> float:
+    """Return the CPU time of one call, in the best of five rounds. As in a node, the garbage collector is on."""
+    calls = max(1, BODY_BYTES // size)
+    rounds = timeit.repeat(parse, "gc.enable()", time.process_time, repeat=5, number=calls, globals={"gc": gc})
+    return min(rounds) / calls * 1000
+
+
+def print_key_costs() -> None:
+    """Print the time to decode ordinary bodies with the library alone and with relay, and to refuse costly keys."""
+    record = {"name": "Ann Example", "score": 1234, "tags": ["a", "b"]}
+    typed = list[dict[Any, Any]]
+    formats: dict[str, tuple[Callable[[Any], bytes], Callable[[bytes], Any], Callable[[bytes], Any]]] = {
+        "MessagePack": (msgspec.msgpack.encode, msgspec.msgpack.decode, partial(decode_body, codec=kinds.MSGPACK)),
+        "typed MessagePack": (
+            msgspec.msgpack.encode,
+            partial(msgspec.msgpack.decode, type=typed),
+            partial(decode_body, codec=kinds.MSGPACK, type=typed),
+        ),
+        "CBOR": (cbor2.dumps, cbor2.loads, cbor_values.loads),
+        "typed JSON": (
+            msgspec.json.encode,
+            partial(msgspec.json.decode, type=typed),
+            partial(decode_body, codec=kinds.JSON, type=typed),
+        ),
+    }
+    for name, (encode, unchecked, checked) in formats.items():
+        for keys, item in (("string", record), ("integer", dict(enumerate(record.values())))):
+            for size in (16_384, BODY_BYTES):
+                body = encode([item] * (size // len(encode(item))))
+                before_ms = least_cpu_ms(partial(unchecked, body), size)
+                after_ms = least_cpu_ms(partial(checked, body), size)
+                print(f"{name}, {keys} keys, {size // 1024} KiB: {before_ms:.2f} ms, {after_ms:.2f} ms with the check")
+
+    arrays = [dict.fromkeys(((number, number) for number in range(BODY_BYTES // 11)), 0)]
+    integers = {str(number * sys.hash_info.modulus): 0 for number in range(BODY_BYTES // 29)}
+    for name, parse in (
+        ("MessagePack", partial(decode_body, msgspec.msgpack.encode(arrays), kinds.MSGPACK)),
+        ("CBOR", partial(CBOR.read, cbor2.dumps(arrays))),
+        ("typed JSON", partial(decode_body, msgspec.json.encode(integers), kinds.JSON, dict[int, int])),
+    ):
+        cpu_ms, _, error = measure(Case(name, parse, is_too_deep=False))
+        print(f"{name}, costly keys: {cpu_ms:.0f} ms  {error}")
+
+
 def main() -> int:
     """Print a row for each case, and return the exit status."""
     has_missed = False
@@ -95,6 +146,7 @@ def main() -> int:
             is_met = not error
         has_missed |= not is_met
         print(f"{case.name:26}{cpu_ms:7.1f} ms{memory_mb:6.1f} MB  {'ok' if is_met else 'MISSED'}  {error}")
+    print_key_costs()
     return int(has_missed)
 
 

@@ -32,6 +32,7 @@ from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import kinds, protobuf_bodies
 from relay.wire._handler_errors import keep_outcome
 from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgpack
+from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys
 from relay.wire.message import Message
 from relay.wire.pydantic_bodies import Validator, find_validator, is_field_info, is_model_class
 from relay.wire.type_hints import members_of
@@ -226,6 +227,8 @@ class ArgumentDecoder:
         """
         args_json, kwargs_json = payload.unpack(Message(kinds.PULL, body=body, codec=codec))
         try:
+            if len(body) > UNCHECKED_BYTES_MAX:
+                check_body_keys(args_json + kwargs_json, kinds.JSON, self._type)
             args = msgspec.json.decode(args_json or b"[]", type=list[msgspec.Raw])
             kwargs = msgspec.json.decode(kwargs_json or b"{}", type=dict[str, msgspec.Raw])
         except _DECODE_ERRORS:
@@ -270,6 +273,8 @@ class ArgumentDecoder:
                     if self._message_class is None
                     else decode_body(body, kinds.PROTOBUF, self._message_class)
                 )
+            if len(body) > UNCHECKED_BYTES_MAX:
+                check_body_keys(body, codec, self._type)
             if codec == kinds.JSON:
                 return self._decode_json(body)
             if codec == kinds.MSGPACK:

@@ -10,6 +10,7 @@ binary, text                the binary and JSON encodings
 speedups                    optional C implementations of the framing code
 handshake, control          bodies of handshake and control frames
 bodies, filters, events     body codecs; compression and checksums; the application's view of a message
+map_keys                    limits map keys whose hashes a sender can choose
 lenient_json                repairs the invalid JSON that common serializers write
 size_limits                 the names of the limits on a message's size, for errors
 _handler_errors             prepares a handler's error for its caller

@@ -13,6 +13,7 @@ import msgspec
 
 from relay.errors import BadBody
 from relay.wire import kinds, protobuf_bodies, pydantic_bodies
+from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys, decode_untyped_msgpack
 
 T = TypeVar("T")
 
@@ -87,6 +88,10 @@ def decode_body(body: bytes, codec: int, type: Any = Any) -> Any:
     Raises ``BadBody`` if the body is malformed, does not match ``type``, or has an unsupported codec.
     """
     try:
+        if len(body) > UNCHECKED_BYTES_MAX:
+            if codec == kinds.MSGPACK and type is Any:
+                return decode_untyped_msgpack(body)
+            check_body_keys(body, codec, type)
         if codec in (kinds.JSON, kinds.WAMP):
             if type is Any:  # Fast path: most events are read without a type.
                 return msgspec.json.decode(body)

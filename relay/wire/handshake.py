@@ -29,6 +29,7 @@ from relay.wire.control import RegisterOptions as RegisterOptions
 from relay.wire.control import Subscribed as Subscribed
 from relay.wire.control import SubscribeOptions as SubscribeOptions
 from relay.wire.control import UserPresence as UserPresence
+from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
 from relay.wire.message import Message
 
 Body = TypeVar("Body")
@@ -206,6 +207,8 @@ def read(message: Message, type_: type[Body]) -> Body:
     body = message.body
     try:
         if message.codec == kinds.MSGPACK:
+            if len(body) > UNCHECKED_BYTES_MAX:
+                check_msgpack_keys(body)
             return msgspec.msgpack.decode(body or _EMPTY_MSGPACK_MAP, type=type_)
         if message.codec == kinds.JSON or not body:
             return msgspec.json.decode(body or b"{}", type=type_)

@@ -40,6 +40,7 @@ from relay.http.query import known_parameters
 from relay.http.site import Route, ShortcutRoute
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
+from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
 
 PREFIX: Final = "/api/v1/"
 SHORTHAND_FIELDS: Final = {PUBLISH.name: "channel", CALL.name: "name"}
@@ -116,7 +117,7 @@ class RestApi:
     def _handle_post(self, operation: Operation[Any, Any], request: Request) -> PendingResponse:
         """Handle a POST whose body is the encoded request."""
         if request.media_type in MSGPACK:
-            decode = partial(msgspec.msgpack.decode, type=operation.request)
+            decode = partial(_decode_msgpack, operation.request)
             return self._respond(operation, request, decode, is_msgpack=True)
         return self._respond(operation, request, lambda data: _decode_json(operation.request, data or b"{}"))
 
@@ -229,6 +230,12 @@ async def _to_events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[Ser
     except errors.RelayError as error:
         problem = {"error": error.label, "message": str(error)}
         yield ServerSentEvent(msgspec.json.encode(problem).decode(), name="error")
+
+
+def _decode_msgpack(request_type: type[msgspec.Struct], data: bytes) -> Any:
+    if len(data) > UNCHECKED_BYTES_MAX:
+        check_msgpack_keys(data)
+    return msgspec.msgpack.decode(data, type=request_type)
 
 
 def _decode_json(request_type: type[msgspec.Struct], data: bytes) -> Any:

@@ -14,6 +14,7 @@ messages            types of client messages
 codes               message type codes
 serializers         JSON, MessagePack and CBOR
 cbor_values         CBOR's tagged values
+cbor_keys           the limit on composite map keys in CBOR
 originals           carries a payload unchanged to receivers with the same serializer
 encoded_message     outgoing messages, encoded once for all clients
 payload             conversion between args and kwargs and a message body

@@ -12,6 +12,9 @@ from typing import Any, Final
 
 import cbor2
 
+from relay.dialects.wamp.cbor_keys import check_cbor_keys
+from relay.wire.map_keys import UNCHECKED_BYTES_MAX
+
 SELF_DESCRIBED: Final = 55799
 """The optional marker at the start of a CBOR document."""
 SCALAR_TAGS: Final = frozenset((0, 1, 2, 3, 37))
@@ -36,6 +39,12 @@ _OPAQUE_TAGS: Final = _OpaqueTags()
 
 def loads(data: bytes) -> Any:
     """Decode ``data``, leaving tagged values as ``CBORTag`` and replacing invalid UTF-8."""
+    if len(data) > UNCHECKED_BYTES_MAX:
+        try:
+            return cbor2.loads(data, semantic_decoders=_OPAQUE_TAGS, str_errors="replace", strict_hashable_types=True)
+        except cbor2.CBORDecodeError:
+            # Either a key is not a string, or the data is malformed, which is reported again below.
+            check_cbor_keys(data, SCALAR_TAGS)
     return cbor2.loads(data, semantic_decoders=_OPAQUE_TAGS, str_errors="replace")
 
 

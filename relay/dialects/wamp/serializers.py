@@ -20,6 +20,7 @@ from relay.errors import BadBody, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.lenient_json import repair_json
+from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
 from relay.wire.message import Message
 
 Tail = tuple[int, bytes]
@@ -175,6 +176,8 @@ class MsgPackSerializer:
 
     def read(self, data: bytes) -> Any:
         try:
+            if len(data) > UNCHECKED_BYTES_MAX:
+                check_msgpack_keys(data)
             try:
                 return self._decode(data)
             except msgspec.ValidationError:
@@ -207,6 +210,9 @@ class MsgPackSerializer:
 
     def split(self, original: bytes) -> tuple[Raw, Raw]:
         """Split an original payload, as returned by ``convert``, into args and kwargs."""
+        # An original can come from a client's metadata, which ``read`` has not checked.
+        if len(original) > UNCHECKED_BYTES_MAX:
+            check_msgpack_keys(original)
         args, kwargs, *_ = *self._decode_elements(original), ABSENT, ABSENT
         return args, kwargs
 

@@ -133,6 +133,11 @@ class MessageTests(ApiCase):
         self.assertEqual(cancelled.seq, call.seq)
         self.assertEqual(self.flushLoggedErrors(), [])
 
+    def test_msgpack_request_with_too_many_array_keys_is_refused(self):
+        body = msgspec.msgpack.encode({"channel": "room.1", "body": {(number, 1000): 0 for number in range(3000)}})
+        problem = self.problem(400, "publish", body, Content_Type="application/msgpack")
+        self.assertIn("at most 16384 bytes of keys", problem["detail"])
+
     def test_msgpack_request_gets_msgpack_response(self):
         client = self.core.connect("ann")
         client.send(kinds.SUBSCRIBE, "room.1")

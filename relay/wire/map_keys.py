@@ -1,0 +1,143 @@
+"""Refuses map keys that would make decoding take quadratic time, before a decoder puts them into a dictionary.
+
+Python randomizes the hashes of strings, but not those of tuples and numbers. A sender can therefore choose any number
+of composite keys (arrays, maps and CBOR tags) or long integers with one hash, and each is compared with all the others.
+
+Callers skip these checks for data of up to ``UNCHECKED_BYTES_MAX``. A refusal is a ``msgspec.DecodeError``, so they
+report it like any other malformed input.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from functools import cache
+from types import GenericAlias
+from typing import Any, Final
+
+import msgspec
+
+from relay.wire import kinds
+
+UNCHECKED_BYTES_MAX: Final = 4096
+"""Data of this size takes only milliseconds to decode, whatever its keys are."""
+FREE_COMPOSITE_KEYS: Final = 16
+"""A map with at most this many composite keys does not count towards ``KEY_BYTES_MAX``."""
+KEY_BYTES_MAX: Final = 16_384
+"""The total size of the keys of all other maps in one message. Size matters because long keys are slow to compare."""
+EQUAL_HASHES_MAX: Final = 64
+"""The number of different long integers in a JSON body that may have the same hash."""
+
+# The size of the decoder's type doubles with each level.
+_PLAIN_DEPTH: Final = 6
+# Only a few shorter integers can have the same hash. By default, Python refuses to parse longer ones.
+_LONG_INTEGER: Final = re.compile(rb"[0-9]{20,4300}")
+_DIGITS_TO_ZERO: Final = bytes.maketrans(b"123456789", b"000000000")
+_validate_msgpack: Final = msgspec.msgpack.Decoder(msgspec.Raw).decode
+
+
+class KeyBudget:
+    """Adds up the keys in one message that count towards ``KEY_BYTES_MAX``."""
+
+    def __init__(self) -> None:
+        self._used_bytes = 0
+
+    def charge(self, key_bytes: int) -> None:
+        """Add keys of this size. Raises ``msgspec.DecodeError`` if the total is over the limit."""
+        self._used_bytes += key_bytes
+        if self._used_bytes > KEY_BYTES_MAX:
+            raise msgspec.DecodeError(
+                f"maps with more than {FREE_COMPOSITE_KEYS} composite keys may have at most {KEY_BYTES_MAX} bytes of "
+                "keys in one message; use strings as keys, or send a list of pairs"
+            )
+
+
+def check_body_keys(body: bytes, codec: int, type_: Any) -> None:
+    """Raise ``msgspec.DecodeError`` if the keys in ``body`` are too costly to decode as ``type_``."""
+    if codec == kinds.MSGPACK:
+        check_msgpack_keys(body)
+    elif codec in (kinds.JSON, kinds.WAMP) and type_ is not Any:
+        _check_json_integers(bytes(body))
+
+
+def check_msgpack_keys(data: bytes) -> None:
+    """Raise ``msgspec.DecodeError`` if ``data`` is malformed or has too many composite keys."""
+    try:
+        _plain_decoder()(data)
+    except (msgspec.ValidationError, UnicodeDecodeError):
+        _check_unusual_msgpack(data)
+
+
+def decode_untyped_msgpack(data: bytes) -> Any:
+    """Check the keys in ``data`` and decode it. For ordinary data, one pass does both."""
+    try:
+        return _plain_decoder()(data)
+    except msgspec.ValidationError:
+        _check_unusual_msgpack(data)
+    return msgspec.msgpack.decode(data)
+
+
+@cache
+def _plain_decoder() -> Callable[[bytes], Any]:
+    """Return a decoder for JSON's types with string or integer keys, nested up to ``_PLAIN_DEPTH`` levels.
+
+    It raises ``msgspec.ValidationError`` for anything else. msgspec allows no union of ``str`` and ``bytes``.
+    """
+    scalar: Any = str | int | float | bool | None
+    value = scalar
+    for _ in range(_PLAIN_DEPTH):
+        value = scalar | GenericAlias(list, value) | GenericAlias(dict, (str | int, value))
+    return msgspec.msgpack.Decoder(value).decode
+
+
+def _check_unusual_msgpack(data: bytes) -> None:
+    # This must come first: msgpack allocates each array at its declared length, even if the data ends before that.
+    _validate_msgpack(data)
+    try:
+        _unpack(data)
+    except TypeError:
+        # msgpack decodes arrays as lists, which are not hashable, so it has stopped at the first composite key.
+        _count_msgpack_keys(data)
+
+
+def _count_msgpack_keys(data: bytes) -> None:
+    budget = KeyBudget()
+
+    def charge_map(pairs: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+        if len(pairs) > FREE_COMPOSITE_KEYS and sum(type(key) is list for key, _ in pairs) > FREE_COMPOSITE_KEYS:
+            # Plain keys count too, because they can have the same hash as the composite ones.
+            for key, _ in pairs:
+                budget.charge(len(msgspec.msgpack.encode(key)))
+        return pairs
+
+    _unpack(data, object_pairs_hook=charge_map)
+
+
+def _unpack(data: bytes, **options: Any) -> None:
+    """Parse ``data`` with the msgpack library, which unlike msgspec never turns a key into a tuple."""
+    # Imported lazily: many processes never decode a large MessagePack body.
+    import msgpack
+
+    try:
+        # Timestamps become floats, because msgpack's own class for them is hashed as a tuple.
+        msgpack.unpackb(data, raw=True, strict_map_key=False, timestamp=1, ext_hook=lambda code, data: None, **options)
+    except msgspec.DecodeError:
+        raise
+    except ValueError as error:
+        raise msgspec.DecodeError(f"MessagePack data is malformed: {error!r}") from None
+
+
+def _check_json_integers(text: bytes) -> None:
+    """Refuse long integers with equal hashes, which a type such as ``dict[int, str]`` or ``set[int]`` would hash."""
+    if b"\\" in text:
+        # The digits of a key can be written as the escapes \u0030 to \u0039.
+        text = text.replace(b"\\u003", b"")
+    if b"0" * 20 not in text.translate(_DIGITS_TO_ZERO):
+        return
+
+    hashes = Counter(hash(int(digits)) for digits in set(_LONG_INTEGER.findall(text)))
+    if max(hashes.values()) > EQUAL_HASHES_MAX:
+        raise msgspec.DecodeError(
+            f"at most {EQUAL_HASHES_MAX} integers of 20 or more digits may have the same hash; send fewer at a time"
+        )
