@@ -4,8 +4,8 @@ See ``docs/guides/custom-protocols.md``.
 """
 
 from relay.compat.base import Integration
-from relay.http.message import Response
+from relay.http.message import Request, Response
 from relay.http.site import Route
-from relay.node.service import NodeService
+from relay.node.service import NodeService, NodeServices
 
-__all__ = ["Integration", "NodeService", "Response", "Route"]
+__all__ = ["Integration", "NodeService", "NodeServices", "Request", "Response", "Route"]

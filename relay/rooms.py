@@ -125,11 +125,18 @@ class Room:
     def left(self, player: Member, reason: str) -> None:
         """Called when a player's seat is freed. ``reason`` is "left", "kicked" or "expired" (disconnected too long)."""
 
-    def input(self, player: Member, value: Any) -> None:
-        """Handle a player's latest input. This is called before a step, if the player has sent new input.
+    if TYPE_CHECKING:  # relay passes the arguments by position, so an override may choose their names.
 
-        If you give ``value`` a type annotation, input of any other type is rejected with a ``$bad_input`` event.
-        """
+        def input(self, player: Member, value: Any, /) -> None:
+            """Handle a player's latest input."""
+
+    else:
+
+        def input(self, player: Member, value: Any) -> None:
+            """Handle a player's latest input. This is called before a step, if the player has sent new input.
+
+            If you give ``value`` a type annotation, input of any other type is rejected with a ``$bad_input`` event.
+            """
 
     def asked(self, member: Member, name: str, value: Any) -> Any:
         """Handle a member's request and return the reply. Use requests for actions that must not be lost.

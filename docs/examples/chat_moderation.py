@@ -14,11 +14,10 @@ import time
 from typing import Any, Final
 
 import msgspec
-from zope.interface import implementer
 
 from relay.app import Context
 from relay.errors import ApplicationError, Denied, Refused
-from relay.interfaces import IRelayPlugin
+from relay.interfaces import IRelayPlugin, implementer
 from relay.wire import kinds
 from relay.wire.message import Message
 

@@ -16,14 +16,12 @@ import hmac
 import os
 from collections.abc import AsyncIterator
 
-from zope.interface import implementer
-
 from relay.app import Context, Reply, call, route, unknown
 from relay.config_auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.errors import Unauthenticated
-from relay.interfaces import IPeer, IRelayPlugin
+from relay.interfaces import IPeer, IRelayPlugin, implementer
 from relay.wire.handshake import Hello
 
 PERMIT = Permit(publish=("**",), subscribe=("**",), call=("demo.**",))

@@ -25,7 +25,7 @@ SEEN_MAX = 100_000
 
 def genuine(secret: bytes, header: str, body: bytes, now: float) -> bool:
     """Return whether ``header``, the value of Relay-Signature, is a valid and recent signature of ``body``."""
-    parts = dict(part.partition("=")[::2] for part in header.split(","))
+    parts = {name: value for name, _, value in (part.partition("=") for part in header.split(","))}
     stamp = parts.get("t", "")
     if not stamp.isdecimal() or abs(now - int(stamp)) > TOLERANCE_S:
         return False

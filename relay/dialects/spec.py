@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 if TYPE_CHECKING:
-    from relay.dialects.base import ListenerSettings, PersistentSessionState
+    from relay.dialects.base import DialectProtocol, ListenerSettings, PersistentSessionState
     from relay.wire.contracts import BoundedDialect
 
 ANY: Final = (b"",)
@@ -45,7 +45,7 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
     protocol: str
     first: tuple[bytes, ...] = ()
     quiet: bool = False
-    stream: Callable[[ListenerSettings], BoundedDialect] | None = None
+    stream: Callable[[ListenerSettings], BoundedDialect | DialectProtocol] | None = None
     subprotocols: tuple[str, ...] = ()
     path: str = ""
     bare: bool = False
@@ -54,6 +54,6 @@ class DialectSpec(msgspec.Struct, frozen=True, kw_only=True):
     library_origin: str = ""
     queries: tuple[str, ...] = ()
     text: bool = False
-    messages: Callable[[ListenerSettings], BoundedDialect] | None = None
+    messages: Callable[[ListenerSettings], BoundedDialect | DialectProtocol] | None = None
     restored: Callable[[Mapping[str, bytes]], PersistentSessionState] | None = None
     """Loads session state from the result of ``PersistentSessionState.dump``. None if sessions are not persistent."""

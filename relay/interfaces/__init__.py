@@ -14,6 +14,7 @@ public interfaces of its submodules:
     capacity        the limits that all realms share, and when they become a problem
     problems        the conditions of a node that an operator should know about
     plugin          plugins, and the node API available to them
+    typed           makes an interface, and ``implementer``, understood by type checkers
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ from relay.interfaces.storage import ISharedHistory as ISharedHistory
 from relay.interfaces.transport import IAdmission as IAdmission
 from relay.interfaces.transport import IConnection as IConnection
 from relay.interfaces.transport import IPeer as IPeer
+from relay.interfaces.typed import implementer as implementer
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity

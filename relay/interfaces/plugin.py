@@ -5,33 +5,52 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, Protocol, TypedDict, Unpack, overload
 
 from zope.interface import Attribute, Interface
+
+from relay.interfaces.typed import ZopeInterface
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from relay.wire.events import History
+    from relay.client import Changed, Client, ClientOptions
+    from relay.config.auth import Permit
+    from relay.errors import RelayError
+    from relay.wire.events import Event, History
     from relay.wire.message import Message
 
 
-class INode(Interface):
+class ConnectSettings(TypedDict, total=False):
+    """The arguments of ``IConnectableNode.connect``."""
+
+    realm: str
+    user: str
+    permissions: Permit | Mapping[str, Any] | None
+    options: ClientOptions | None
+    on_state: Callable[[Changed], object] | None
+    on_gap: Callable[[int], object] | None
+    on_notice: Callable[[str, RelayError], object] | None
+    on_unclaimed: Callable[[Event], object] | None
+    on_recovered: Callable[[str, bool], object] | None
+
+
+class INode(Protocol, metaclass=ZopeInterface):
     """The node API for handlers and plugins. It acts like a client that has all permissions.
 
     Call all methods from the reactor thread. ``session`` is the core's ``Session``. You build the messages, and the
     node sets their ``sender`` and ``seq``.
     """
 
-    def push_session(session: Any, message: Message) -> None:
+    def push_session(self, session: Any, message: Message) -> None:
         """Send a one-way message to a session, even one that is disconnected and waiting to be resumed.
 
         Raises:
             NoReceiver: The session has ended.
         """
 
-    def call_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
+    def call_session(self, session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
         """Call a procedure on one session.
 
         Args:
@@ -42,10 +61,10 @@ class INode(Interface):
             ``DeadlineExceeded`` or with ``ConnectionClosed``. Cancelling it cancels the call.
         """
 
-    def pull_session(session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
+    def pull_session(self, session: Any, message: Message, deadline_s: float | None) -> Deferred[Message]:
         """Call a procedure on one session. This is an alias of ``call_session``."""
 
-    def push_user(realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
+    def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         """Send a one-way message to all of a user's sessions, or only to the session of ``device`` if that is given.
 
         This does not wait for other nodes and workers. To learn whether the user was reached, use
@@ -57,20 +76,44 @@ class INode(Interface):
             not known yet, so they are not counted.
         """
 
-    def publish(realm: str, message: Message) -> Any:
-        """Publish a message, and return the number of sessions it reached on this node.
+    if TYPE_CHECKING:
 
-        This method can be called in two ways.
+        @overload
+        def publish(self, realm: str, message: Message) -> int | Awaitable[int]: ...
 
-        ``publish(channel, value, realm="default", sender=None, codec=None, flags=(), **fields)`` publishes a value as a
-        client would, and returns a Deferred. ``fields`` are options such as ``ttl_ms``, ``conflation_key`` and
-        ``tags``. ``sender`` is the session to show as the sender.
+        @overload
+        def publish(
+            self,
+            channel: str,
+            value: Any = b"",
+            *,
+            realm: str = "default",
+            sender: Any = None,
+            codec: str | int | None = None,
+            flags: Iterable[str] = (),
+            **fields: Any,
+        ) -> Deferred[int]: ...
 
-        ``publish(realm, message)`` publishes on the channel ``message.name``. It returns the number directly, or an
-        awaitable if the publication must be stored first.
-        """
+        def publish(self, *args: Any, **options: Any) -> Any:
+            """Publish a value on a channel, or a message in a realm."""
+
+    else:
+        # Other implementations need to accept only this form.
+        def publish(self, realm: str, message: Message) -> Any:
+            """Publish a message, and return the number of sessions it reached on this node.
+
+            This method can be called in two ways.
+
+            ``publish(channel, value, realm="default", sender=None, codec=None, flags=(), **fields)`` publishes a value
+            as a client would, and returns a Deferred. ``fields`` are options such as ``ttl_ms``, ``conflation_key`` and
+            ``tags``. ``sender`` is the session to show as the sender.
+
+            ``publish(realm, message)`` publishes on the channel ``message.name``. It returns the number directly, or
+            an awaitable if the publication must be stored first.
+            """
 
     def history(
+        self,
         channel: str,
         after: int = 0,
         before: int = 0,
@@ -86,7 +129,7 @@ class INode(Interface):
             with ``Unsupported`` if the channel has no history.
         """
 
-    def operate(operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
+    def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
         """Run an admin operation, for example ``await node.operate("session.end", {"user": "ann"})``.
 
         The operation starts immediately, even if you do not await it.
@@ -101,7 +144,7 @@ class INode(Interface):
             A Deferred that fires with the response struct, or fails with ``RelayError``.
         """
 
-    def bind(session: Any, user: str) -> None:
+    def bind(self, session: Any, user: str) -> None:
         """Associate a session with ``user``, replacing its current user. Pass "" to remove the association.
 
         Raises:
@@ -110,13 +153,13 @@ class INode(Interface):
             NoReceiver: The session has ended.
         """
 
-    def subscribe(session: Any, channel: str, role: str = "") -> None:
+    def subscribe(self, session: Any, channel: str, role: str = "") -> None:
         """Subscribe a session to a channel or pattern. Raises ``BadName``, ``LimitExceeded`` or ``NoReceiver``."""
 
-    def unsubscribe(session: Any, channel: str) -> bool:
+    def unsubscribe(self, session: Any, channel: str) -> bool:
         """Unsubscribe a session. Return False if it was not subscribed."""
 
-    def subscribe_user(realm: str, user: str, channel: str, role: str = "") -> None:
+    def subscribe_user(self, realm: str, user: str, channel: str, role: str = "") -> None:
         """Subscribe all current and future sessions of a user to a channel or pattern.
 
         A cluster or the Redis store keeps the subscription. Otherwise it lasts until this node stops.
@@ -124,17 +167,17 @@ class INode(Interface):
         Raises ``BadName`` or ``LimitExceeded``.
         """
 
-    def unsubscribe_user(realm: str, user: str, channel: str) -> bool:
+    def unsubscribe_user(self, realm: str, user: str, channel: str) -> bool:
         """Undo ``subscribe_user``. Return False if the user was not subscribed."""
 
 
-class IConnectableNode(INode):
+class IConnectableNode(INode, Protocol, metaclass=ZopeInterface):
     """The node that relay passes to plugins, handlers and rooms: an ``INode`` that can also open clients.
 
     It is a separate interface, so that a test's own ``INode`` does not have to provide ``connect``.
     """
 
-    def connect(**settings: Any) -> Deferred[Any]:
+    def connect(self, **settings: Unpack[ConnectSettings]) -> Deferred[Client]:
         """Open the ordinary client, connected in process: ``client = await node.connect()``.
 
         The client works until you close it or the node has stopped its plugins. Hooks do not run for it.
@@ -149,6 +192,11 @@ class IConnectableNode(INode):
             A Deferred that fires with the ``Client``. It fails with ``ConfigError`` or ``BadName`` if a setting is
             invalid, and with ``Unavailable`` if the node is not running.
         """
+
+    if TYPE_CHECKING:  # Other implementations need not have it.
+
+        async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
+            """Like ``push_user``, but wait for the other nodes and workers to count the sessions that it reached."""
 
 
 class IRelayPlugin(Interface):

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
-from zope.interface import Attribute, Interface
+from zope.interface import Interface
+
+from relay.interfaces.typed import Attribute, ZopeInterface
 
 if TYPE_CHECKING:
     from relay.dialects.base import DialectProtocol
@@ -14,7 +16,7 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 
-class IPeer(Interface):
+class IPeer(Protocol, metaclass=ZopeInterface):
     """The core's handle on one live connection. It is a separate object from the Twisted protocol.
 
     Frames are written in the order of ``send``. Frames that are sent in the same reactor iteration are combined into a
@@ -41,7 +43,7 @@ class IPeer(Interface):
     )
     apart: int = Attribute("The flags that select unsequenced messages for ``loose``, both ways; 0 if it is None.")
 
-    def send(frame: Frame, key: str | None = None, flags: int = 0) -> None:
+    def send(self, frame: Frame, key: str | None = None, flags: int = 0) -> None:
         """Queue a frame produced by ``encode``.
 
         Some frames should be dropped if they wait too long for a slow client. These are frames that have a conflation
@@ -55,19 +57,19 @@ class IPeer(Interface):
             flags: Flags from ``relay.core.sessions.outbox``.
         """
 
-    def queued_bytes() -> int:
+    def queued_bytes(self) -> int:
         """Return the number of bytes waiting to be passed to the transport."""
 
-    def unsent() -> int:
+    def unsent(self) -> int:
         """Return how many of the session's frames never reached the transport.
 
         The result is 0 while the connection is open, because the frames may still be written.
         """
 
-    def hung_up() -> bool:
+    def hung_up(self) -> bool:
         """Return whether the client is known to have closed the connection, even if some of its data is unread."""
 
-    def watch(overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
+    def watch(self, overflowed: Callable[[], None], skip_frame: Callable[[int], Frame]) -> None:
         """Install the core's callbacks for the slow-consumer policy.
 
         Args:
@@ -75,23 +77,23 @@ class IPeer(Interface):
             skip_frame: Builds the frame that tells the client how many frames were dropped.
         """
 
-    def challenge(question: Any) -> Awaitable[Any]:
+    def challenge(self, question: Any) -> Awaitable[Any]:
         """Send an authentication challenge to the client, and return its response.
 
         Raises ``Unsupported`` if the client's protocol does not support challenges.
         """
 
-    def pause(why: str) -> None:
+    def pause(self, why: str) -> None:
         """Stop reading from the peer.
 
         ``why`` names the reason. Several reasons can apply at once, and reading stays paused until ``resume`` has been
         called for each of them.
         """
 
-    def resume(why: str) -> None:
+    def resume(self, why: str) -> None:
         """Remove one reason for pausing. Reading resumes when none is left."""
 
-    def close(reason: int, text: str = "") -> None:
+    def close(self, reason: int, text: str = "") -> None:
         """Flush and close the transport. Abort it if the peer does not read the remaining data within a few seconds.
 
         ``reason`` is a close reason from ``relay.wire.kinds``. The core has already sent the goodbye frame, if the

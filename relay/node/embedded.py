@@ -7,7 +7,7 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import msgspec
 from twisted.application.service import IService, MultiService
@@ -26,6 +26,7 @@ from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import protocols
 from relay.errors import ConfigError, Unavailable, Unsupported
 from relay.http.site import Route, rejecting_route
+from relay.interfaces.plugin import ConnectSettings
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
@@ -204,7 +205,7 @@ class RelayService(MultiService):
         reply = result if isinstance(result, Message) else await result
         return Event(core.hub.prepare_for_handler(reply))
 
-    def connect(self, **settings: Any) -> Deferred[Client]:
+    def connect(self, **settings: Unpack[ConnectSettings]) -> Deferred[Client]:
         """Open a client that is connected in process. ``settings`` are those of ``IConnectableNode.connect``.
 
         Returns:

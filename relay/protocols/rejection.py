@@ -15,6 +15,7 @@ from relay.protocols import sniff
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import PendingConnection, SetupProtocol
 from relay.wire import kinds
+from relay.wire.contracts import Dialect
 from relay.wire.handshake import Goodbye, write
 
 REJECTIONS_MAX: Final = 64
@@ -69,7 +70,8 @@ class RejectionProtocol(SetupProtocol):
         elif spec is not None and spec.protocol == RELAY and spec.stream is not None:
             name, reconnect = kinds.CLOSE_REASONS[self.reason]
             goodbye = Goodbye(self.reason, name, reconnect, text=self.text)
-            response = bytes(spec.stream(listener_context).encode(write(kinds.GOODBYE, goodbye)))
+            dialect: Dialect = spec.stream(listener_context)
+            response = bytes(dialect.encode(write(kinds.GOODBYE, goodbye)))
 
         if response:
             self.transport.write(response)

@@ -5,12 +5,11 @@ from typing import Annotated
 
 import httpx
 import msgspec
-from zope.interface import implementer
 
 from relay.app import Context, PluginSettings, singleton, use_asyncio
 from relay.client import Delivery
 from relay.errors import ApplicationError
-from relay.interfaces import IConnectableNode, IRelayPlugin
+from relay.interfaces import IConnectableNode, IRelayPlugin, implementer
 
 
 class Options(msgspec.Struct):
@@ -63,7 +62,7 @@ class Fleet:
 
     async def look_up_speed_max(self, device: str) -> int:
         response = await self.http.get(f"{self.options.registry_url}/{device}.json")
-        if response.status_code == httpx.codes.NOT_FOUND:
+        if response.status_code == 404:
             raise ApplicationError(f"there is no device {device}", outcome="not_done")
         return int(response.raise_for_status().json()["speed_max"])
 

@@ -24,7 +24,7 @@ from relay.admin.dispatcher import Caller
 from relay.config import Config
 from relay.config.listener import EXTERNAL
 from relay.config.loader.load import load
-from relay.config.loader.own_paths import PrivatePath, record_private_paths
+from relay.config.loader.own_paths import record_private_paths
 from relay.config.loader.parsers import read_file
 from relay.core.fastpath.check import WITHOUT_EXTENSION
 from relay.core.fastpath.route_cache import COMPILED
@@ -57,6 +57,7 @@ from relay.node.restart_wait import RestartWaitService
 from relay.node.service import POLL_S, NodeServices
 from relay.util.gil import shorten_switch_interval
 from relay.util.monotonic_clock import make_steady
+from relay.util.own_files import PrivatePath
 
 if TYPE_CHECKING:
     from relay.node.workers.identity import WorkerIdentity

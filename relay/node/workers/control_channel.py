@@ -21,9 +21,10 @@ from zope.interface import implementer
 
 from relay.config import Config
 from relay.config.loader.load import follow_secrets
-from relay.config.loader.own_paths import PrivatePath, record_private_paths
+from relay.config.loader.own_paths import record_private_paths
 from relay.config.loader.plugin_values import as_resolved
 from relay.errors import ConfigError
+from relay.util.own_files import PrivatePath
 
 MESSAGE_BYTES_MAX: Final = 65_536
 FILES_MAX: Final = 250

@@ -142,6 +142,7 @@ PACKAGES_WITH_CODE = (
 EXCEPTIONS = {
     "relay.bridges.brokers.redis imports relay.redis.connection": "a bus reuses the connection, but no store",
     "relay.dialects.registry imports relay.compat.registry": "for the specs; declaration_violations keeps it pure",
+    "relay.interfaces.plugin imports relay.client": "connect returns a Client; for type checking only",
     "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
     "relay.cluster.coordination.kv_client assigns machine.on_change": "the state machine is built before its group",
     "relay.cluster.coordination.lease_clock assigns machine.on_leadership": "the machine is built before its group",

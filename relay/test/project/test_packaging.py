@@ -15,6 +15,7 @@ import tempfile
 import urllib.request
 import venv
 import zipfile
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPException
 from pathlib import Path
 
@@ -24,6 +25,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.site import STATIC, without_doc_comments
 from relay.backend import Backend
 from relay.errors import RelayError
+from relay.test.support import type_checkers
 from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
 from relay.test.support.paths import ROOT
 from relay.test.support.polling import wait_until
@@ -193,6 +195,48 @@ class WheelTests(SynchronousTestCase):
                 if path.startswith("console/") and path.endswith(".js"):
                     content = without_doc_comments(content)
                 self.assertEqual(answer.read(), content, path)
+
+
+@functools.cache
+def type_errors() -> dict[str, list[tuple[str, int, str]]]:
+    """Check the samples and ``USAGE`` against the installed wheel. Return the errors of each checker."""
+    environment = scratch_directory()
+    venv.create(environment, symlinks=True)
+    python = environment / "bin" / "python"
+    run("-m", "pip", "--python", str(python), "install", "--no-deps", "--no-compile", str(build_wheel(CC="false")))
+    # The environment lacks mypy-zope, and thus its stubs.
+    requirements = [*project(ROOT)["dependencies"], *type_checkers.LIBRARIES_OF_SAMPLES]
+    packages = next(environment.glob("lib/*/site-packages"))
+    shutil.rmtree(packages / "twisted")  # It has only relay's twistd plugin, and is in the way of the link.
+    link_dependencies(requirements, packages)
+    (packages / "asyncpg-stubs").mkdir()
+    (packages / "asyncpg-stubs" / "__init__.pyi").write_text(type_checkers.ASYNCPG_STUB)
+
+    samples = scratch_directory()
+    shutil.copy(type_checkers.USAGE, samples / "usage.py")
+    names = type_checkers.copy_samples(samples)
+    assert {"usage.py", "fleet.py", "app/worker.py"} < set(names) and any("guides_plugins" in name for name in names)
+    with ThreadPoolExecutor() as pool:
+        mypy = pool.submit(type_checkers.mypy_errors, samples, names, python)
+        pyright = pool.submit(type_checkers.pyright_errors, samples, names, python)
+        return {"mypy": mypy.result(), "pyright": pyright.result()}
+
+
+class TypeCheckingTests(SynchronousTestCase):
+    """Plain mypy and pyright, in strict mode, on programs that use the installed wheel."""
+
+    def setUp(self):
+        require("npm")
+
+    def test_samples_have_no_errors(self):
+        for checker, errors in type_errors().items():
+            self.assertEqual([error for error in errors if error[0] != "usage.py"], [], checker)
+
+    def test_exactly_the_mistakes_are_reported(self):
+        lines = type_checkers.USAGE.read_text("utf-8").splitlines()
+        mistakes = {number for number, line in enumerate(lines, 1) if "# Wrong" in line}
+        for checker, errors in type_errors().items():
+            self.assertEqual({line for file, line, _ in errors if file == "usage.py"}, mistakes, (checker, errors))
 
 
 class DemoTests(SynchronousTestCase):

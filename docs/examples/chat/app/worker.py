@@ -24,7 +24,7 @@ async def notify(client: Client, job: Delivery) -> None:
 async def work(url: str, relay: Backend) -> None:
     """Handle jobs until the task is cancelled, or relay ends the consumer for good."""
     async with await connect(url, token=lambda: relay.token("chat.worker", permissions=PERMISSIONS)) as client:
-        ended = asyncio.Queue()
+        ended = asyncio.Queue[BaseException | None]()
         await client.consume(MENTIONS_QUEUE, lambda job: notify(client, job), on_end=ended.put_nowait)
         error = await ended.get()
         raise RuntimeError("relay has ended the consumer") from error

@@ -18,6 +18,7 @@ CENT: Final = {"cent.js": "6.1.0"}
 MQTT: Final = {"mqtt": "5.14.1"}
 NEXT: Final = {"next": "16.5.3"}
 OPENAPI_TYPESCRIPT: Final = {"openapi-typescript": "7.13.0"}
+PYRIGHT: Final = {"pyright": "1.1.414"}
 REACT: Final = {"react": "19.3.1", "react-dom": "19.3.1", "@types/react": "19.3.4", "@types/react-dom": "19.3.0"}
 TYPESCRIPT: Final = {"typescript": "5.9.3"}
 VITE: Final = {"vite": "8.4.6"}

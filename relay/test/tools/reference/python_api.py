@@ -232,6 +232,10 @@ class Members:
                 self.aliases.setdefault(ast.unparse(statement.targets[0]), statement.value.id)
             elif isinstance(statement, Function):
                 self._add_function(statement)
+            elif isinstance(statement, ast.If):  # ``if TYPE_CHECKING``. The other branch has the full description.
+                for function in (*statement.orelse, *statement.body):
+                    if isinstance(function, Function):
+                        self._add_function(function)
 
         _, descriptions = split_attributes(ast.get_docstring(node))
         for name, description in descriptions.items():
