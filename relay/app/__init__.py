@@ -26,6 +26,7 @@ Modules:
     results      reads the return annotation, and limits a result to its pydantic models
     type_checks  finds the annotations that relay cannot honour
     schemas      describes the annotations in JSON Schema
+    schema_examples  makes up a value that fits such a schema
     replies      sends the result, as one reply or as a stream
     context      the ``Context`` argument, which gives access to the caller and to other clients
     settings     a plugin's typed settings

@@ -84,7 +84,7 @@ class Event:
         return self._value
 
     def decode(self, type: type[T]) -> T:
-        """Return the body as ``type``: a generated Protobuf class, or any type that msgspec supports.
+        """Return the body as ``type``: a generated Protobuf class, or any type that msgspec or pydantic supports.
 
         Raises ``BadBody`` if the body does not fit, or ``FilterError`` if it is corrupt.
         """

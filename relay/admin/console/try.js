@@ -6,7 +6,6 @@ import { ask, may } from "./api.js";
 import { sampleRequest } from "./body.js";
 import { h, put, notify } from "./dom.js";
 import { BodyEditor, nameIn } from "./editor.js";
-import { proceduresOf } from "./examples.js";
 import { micros } from "./format.js";
 import { Subscription } from "./subscription.js";
 import { whole } from "./value.js";
@@ -20,6 +19,7 @@ const KINDS = {
 const TARGETS = { user: "User", session: "Session", queue: "Queue" };
 
 /** @typedef {keyof typeof KINDS} Kind */
+/** @typedef {{operationId: string, summary?: string, requestBody?: {content: Record<string, {example: unknown}>}}} Procedure */
 
 /** Quote text for a POSIX shell. @param {string} text */
 const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
@@ -61,7 +61,7 @@ export class Try {
     const changed = () => this.#written();
     this.name = h("input", { id: "try-name", value: state.get("name") ?? state.get("channel") ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", required: true, input: changed });
     this.nameLabel = h("label", { for: "try-name" });
-    /** The plugins' procedures, once the first call form has asked for them. @type {ReturnType<typeof proceduresOf> | undefined} */
+    /** The plugins' procedures, once the first call form has asked for them. @type {Map<string, Procedure> | undefined} */
     this.procedures = undefined;
     this.picker = h("select", { id: "try-procedures", "aria-label": "Procedures of the plugins", change: () => this.#choose(this.picker.value) });
     this.summary = h("p", { id: "try-summary", class: "about" });
@@ -115,12 +115,13 @@ export class Try {
   async #loadProcedures() {
     this.procedures = new Map();
     try {
-      this.procedures = proceduresOf(/** @type {Record<string, unknown>} */ ((await ask("application.openapi", {})).openapi));
+      /** @type {any} */
+      const { openapi } = await ask("application.openapi", {});
+      for (const { post } of Object.values(openapi.paths)) this.procedures.set(post.operationId, post);
     } catch (error) {
-      // A key that is limited to a realm may not see the application.
-      const { status, message } = /** @type {import("./api.js").Problem} */ (error);
-      if (status !== 403) notify(`The procedures cannot be listed: ${message}`, true);
-      return;
+      /** A key that is limited to a realm may not see the application. @type {any} */
+      const { status, message } = error;
+      if (status !== 403) notify(message, true);
     }
     const names = [...this.procedures.keys()];
     put(this.picker, h("option", { value: "" }, "Choose a procedure"), ...names.map((name) => h("option", { value: name }, name)));
@@ -134,7 +135,7 @@ export class Try {
     const procedure = this.procedures?.get(name);
     if (!procedure) return;
     this.name.value = name;
-    this.editor.fill(procedure.example);
+    this.editor.fill(JSON.stringify(procedure.requestBody?.content["application/json"]?.example, null, 2) ?? "");
     this.#written();
   }
 

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from relay.admin.rest.problems import Problem
 from relay.app import Method, Reply
+from relay.app.schema_examples import example_of
 from relay.app.schemas import Schema, SchemaCollection
 from relay.util.version import installed_version
 from relay.wire.type_hints import members_of
@@ -85,12 +86,13 @@ def _describe_request(method: Method, schemas: SchemaCollection) -> Schema | Non
     required = [parameter.name for parameter in parameters if parameter.default is parameter.empty]
     if len(parameters) > 1:
         properties = {parameter.name: schemas.describe(parameter.annotation) for parameter in parameters}
-        content = _as_json({"type": "object", "properties": properties, "required": required})
+        schema = {"type": "object", "properties": properties, "required": required}
     elif parameters[0].annotation is bytes:
-        content = {"application/octet-stream": {}}
+        return {"required": bool(required), "content": {"application/octet-stream": {}}}
     else:
-        content = _as_json(schemas.describe(parameters[0].annotation))
-    return {"required": bool(required), "content": content}
+        schema = schemas.describe(parameters[0].annotation)
+    media = {"schema": schema, "example": example_of(schema, schemas)}
+    return {"required": bool(required), "content": {"application/json": media}}
 
 
 def _describe_response(result_type: Any, is_body_required: bool, schemas: SchemaCollection) -> Schema:

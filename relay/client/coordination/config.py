@@ -42,7 +42,7 @@ class _WriteReply(msgspec.Struct):
 class ConfigStore:
     """The configuration documents of the client's realm, as ``client.config``.
 
-    To read a document as a msgspec struct, a dataclass or a similar type, pass that ``type``. A document that does not
+    To read a document as a msgspec struct, a pydantic model or the like, pass that ``type``. A document that does not
     match raises ``BadBody``.
     """
 

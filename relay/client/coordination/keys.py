@@ -49,7 +49,7 @@ class Keys:
     """The key-value store, as ``client.keys``.
 
     ``bytes`` are stored unchanged, a ``str`` as UTF-8, and anything else as JSON. To read a value, pass its ``type``:
-    ``str`` (the default), ``bytes``, or any type that msgspec can decode from JSON. A value that does not match raises
+    ``str`` (the default), ``bytes``, or a msgspec or pydantic type, read from JSON. A value that does not match raises
     ``BadBody``.
 
     Reads see every write that has finished. With ``stale``, they return the node's local copy, even without a majority.

@@ -1,4 +1,4 @@
-"""Tests that ``openapi-typescript`` and the JavaScript client check a page's calls, and the console's examples."""
+"""Tests that ``openapi-typescript`` and the JavaScript client check a page's calls."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-import jsonschema
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.rest.application_openapi import build_document
 from relay.app import Method
 from relay.app.routing import routes_of
 from relay.test.support.doc_samples import DOCS, samples
-from relay.test.support.paths import JS, PACKAGE
+from relay.test.support.paths import JS
 from relay.test.support.requirements import require
 from relay.test.support.samples.typed_shop import Counter
 from relay.test.support.servers import npm
@@ -34,11 +33,6 @@ WRONG_PAGES = {
     "misspelt_field.ts": 'await relay.call("shop.greet", { name: "Ann", lound: true });',
     "result.ts": '(await relay.call("shop.place", { itemName: "tea" })).cents.toUpperCase();',
 }
-PRINT_EXAMPLES = """\
-import { readFileSync } from "node:fs";
-import { proceduresOf } from "./examples.js";
-console.log(JSON.stringify([...proceduresOf(JSON.parse(readFileSync("procedures.json", "utf8")))]));
-"""
 
 
 class TypedCallTests(SynchronousTestCase):
@@ -52,8 +46,8 @@ class TypedCallTests(SynchronousTestCase):
         exec(next(sample.code for sample in self.guide if "class Tickets" in sample.code), guide_names)
         routes = [*routes_of(Counter(), ""), *routes_of(guide_names["Tickets"](), "")]
         specs = [spec for spec in routes if spec.pull and not spec.unknown]
-        self.document = build_document({name: Method(spec) for spec in specs for name in spec.names})
-        (self.folder / "procedures.json").write_text(json.dumps(self.document))
+        document = build_document({name: Method(spec) for spec in specs for name in spec.names})
+        (self.folder / "procedures.json").write_text(json.dumps(document))
 
     def node(self, *arguments):
         return subprocess.run(["node", *arguments], cwd=self.folder, capture_output=True, text=True, timeout=200)
@@ -72,16 +66,3 @@ class TypedCallTests(SynchronousTestCase):
 
         places = set(re.findall(r"^(\S+)\((\d+),\d+\): error", output, re.MULTILINE))
         self.assertEqual(places, {(name, "4") for name in WRONG_PAGES}, output)
-
-    def test_examples_of_the_console_fit_their_schemas(self):
-        shutil.copy(PACKAGE / "admin" / "console" / "examples.js", self.folder)
-        result = self.node("--input-type=module", "-e", PRINT_EXAMPLES)
-        self.assertEqual(result.returncode, 0, result.stderr)
-        examples = {name: procedure["example"] for name, procedure in json.loads(result.stdout)}
-
-        self.assertEqual([name for name, example in examples.items() if not example], ["shop.motto", "shop.reverse"])
-        self.assertEqual(json.loads(examples["shop.place"]), {"itemName": "tea", "count": 1, "coupon": "text"})
-        for name in filter(examples.get, examples):
-            content = self.document["paths"][f"/call/{name}"]["post"]["requestBody"]["content"]
-            schema = content["application/json"]["schema"] | {"components": self.document["components"]}
-            jsonschema.validate(json.loads(examples[name]), schema)

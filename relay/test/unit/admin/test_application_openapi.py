@@ -98,6 +98,15 @@ class DocumentTests(DescriptionCase):
             schema = schema_in(operation["responses"]["200"]) | {"additionalProperties": False}
             self.assertTrue(self.fits(reply, schema), (name, reply))
 
+    def test_each_example_is_accepted_by_its_handler(self):
+        for name in ARGUMENTS.keys() - {"shop.motto", "shop.reverse"}:
+            example = self.operation(name)["requestBody"]["content"]["application/json"]["example"]
+            self.json(f"call/{name}", json.dumps(example).encode(), **bearer("boss"))
+
+    def test_example_of_a_field_is_used(self):
+        example = self.operation("shop.place")["requestBody"]["content"]["application/json"]["example"]
+        self.assertEqual(example, {"itemName": "tea", "count": 1, "coupon": "text"})
+
     def test_constraint_is_described_and_enforced(self):
         order = {"itemName": "tea", "count": 0}
         operation = self.operation("shop.place")
