@@ -12,11 +12,12 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable
-from functools import cache
+from functools import cache, lru_cache
 from types import GenericAlias
 from typing import Any, Final
 
 import msgspec
+from msgspec import inspect
 
 from relay.wire import kinds
 
@@ -28,6 +29,10 @@ KEY_BYTES_MAX: Final = 16_384
 """The total size of the keys of all other maps in one message. Size matters because long keys are slow to compare."""
 EQUAL_HASHES_MAX: Final = 64
 """The number of different long integers in a JSON body that may have the same hash."""
+CACHED_TYPES_MAX: Final = 1024
+
+_OPEN_TYPES: Final = (inspect.AnyType, inspect.CustomType, inspect.RawType, inspect.SetType, inspect.FrozenSetType)
+"""The types whose values are hashed, or are decoded later in a way that is not known here."""
 
 # The size of the decoder's type doubles with each level.
 _PLAIN_DEPTH: Final = 6
@@ -55,10 +60,38 @@ class KeyBudget:
 
 def check_body_keys(body: bytes, codec: int, type_: Any) -> None:
     """Raise ``msgspec.DecodeError`` if the keys in ``body`` are too costly to decode as ``type_``."""
+    if not _hashes_chosen_keys(type_):
+        return
     if codec == kinds.MSGPACK:
         check_msgpack_keys(body)
     elif codec in (kinds.JSON, kinds.WAMP) and type_ is not Any:
         _check_json_integers(bytes(body))
+
+
+def _hashes_chosen_keys(type_: Any) -> bool:
+    """Return whether decoding as ``type_`` can hash anything but strings. A struct of plain fields cannot."""
+    try:
+        return _inspect_type(type_)
+    except TypeError:
+        return True  # The annotation is not hashable, or only pydantic supports it.
+
+
+@lru_cache(CACHED_TYPES_MAX)
+def _inspect_type(type_: Any) -> bool:
+    pending: list[Any] = [inspect.type_info(type_)]
+    seen = set()  # A struct can contain itself.
+    while pending:
+        part = pending.pop()
+        if isinstance(part, _OPEN_TYPES):
+            return True
+        if isinstance(part, inspect.DictType) and not isinstance(part.key_type, inspect.StrType):
+            return True
+        if isinstance(part, tuple):
+            pending += part
+        elif isinstance(part, inspect.Type | inspect.Field) and id(part) not in seen:
+            seen.add(id(part))
+            pending += msgspec.structs.astuple(part)
+    return False
 
 
 def check_msgpack_keys(data: bytes) -> None:

@@ -180,3 +180,23 @@ class EntryPointTests(SynchronousTestCase):
         for serializer in (MSGPACK, CBOR):
             original = serializer.encode([[grid(3000)]])
             self.assertIn(LIMIT, str(self.assertRaises(FAULTS, serializer.split, original)))
+
+
+class Note(msgspec.Struct):
+    text: str
+    tags: dict[str, int] = {}
+    replies: "list[Note]" = []
+
+
+class LooseNote(msgspec.Struct):
+    extras: list[dict]
+
+
+class DeclaredTypeTests(SynchronousTestCase):
+    def test_type_that_hashes_only_strings_is_not_checked(self):
+        body = pack({"text": "hello", "ignored": grid(3000)})
+        self.assertEqual(decode_body(body, kinds.MSGPACK, Note), Note("hello"))
+
+    def test_type_with_an_untyped_part_is_checked(self):
+        error = self.assertRaises(BadBody, decode_body, pack({"extras": [grid(3000)]}), kinds.MSGPACK, LooseNote)
+        self.assertIn(LIMIT, str(error))
