@@ -38,23 +38,27 @@ def result_type_of(function: Callable[..., Any]) -> Any:
 def choose_sender(result_type: Any) -> ReplySender:
     """Return the function that sends the results of a handler.
 
-    As in FastAPI, a model in the annotation decides which fields are sent. A subclass, or a row from a database, may
-    have others that are private.
+    As in FastAPI, a model in the annotation decides which fields are sent. A dictionary, a subclass or a row from a
+    database may have others that are private.
     """
     validator = find_validator(result_type)
     if validator is None or not validator.has_models:
         return send_reply
 
     def send_as_annotated(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:
-        if not isinstance(result, Reply) and not _is_plain(result):
-            result = validator.serialize(validator.narrow(result), keeps_bytes=codec == kinds.MSGPACK)
+        try:
+            if not isinstance(result, Reply):
+                result = validator.serialize(validator.narrow(result), keeps_bytes=codec == kinds.MSGPACK)
+        except TypeError:
+            if not _is_plain(result):
+                raise
         send_reply(answer, result, codec, more)
 
     return send_as_annotated
 
 
 def _is_plain(result: Any) -> bool:
-    """Return whether msgspec can encode ``result``. Such results have always been sent whatever the annotation says."""
+    """Return whether msgspec can encode ``result``. Earlier releases sent such a result even if it did not fit."""
     try:
         msgspec.to_builtins(result)
     except TypeError:

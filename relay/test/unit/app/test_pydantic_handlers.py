@@ -140,8 +140,8 @@ class Shop:
     def wrong_row(self) -> Order:
         return SimpleNamespace(count=SECRET)
 
-    def dictionary(self) -> Order:
-        return {"anything": 1}
+    def dictionary(self, row: dict) -> Order:
+        return row
 
     async def stream(self) -> AsyncIterator[Order]:
         yield PrivateOrder()
@@ -304,8 +304,11 @@ class ResultTests(ShopCase):
         [failure] = self.flushLoggedErrors(TypeError)
         self.assertEqual(str(failure.value), "the result does not fit the return annotation: count: int_parsing")
 
-    def test_dictionary_is_sent_unchanged(self):
-        self.assert_returns("dictionary", {}, {"anything": 1})
+    def test_other_keys_of_a_dictionary_are_left_out(self):
+        self.assert_returns("dictionary", {"count": 2, "password": SECRET}, {"itemName": "tea", "count": 2})
+
+    def test_dictionary_that_does_not_fit_is_sent_unchanged(self):
+        self.assert_returns("dictionary", {"count": "many"}, {"count": "many"})
 
     def test_messagepack_carries_bytes(self):
         answer = self.call("upload", msgspec.msgpack.encode({"data": b"\xff", "token": SECRET}), kinds.MSGPACK)
