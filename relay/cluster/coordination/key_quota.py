@@ -50,12 +50,12 @@ def application_limits(state: KeyValueState) -> tuple[int, int]:
 class KeyQuota:
     """Applies the leader's limits to the keys outside the shared tables, counting this node's writes in flight.
 
-    Attributes:
+    Args:
         documents_percent: Returns the share of those limits that the documents of one realm may take.
     """
 
-    def __init__(self) -> None:
-        self.documents_percent: Callable[[], int] = lambda: 100
+    def __init__(self, documents_percent: Callable[[], int]) -> None:
+        self._documents_percent = documents_percent
         self._reserved_keys = 0
         self._reserved_bytes = 0
         self._reserved_for_documents = DocumentUsage()
@@ -65,7 +65,7 @@ class KeyQuota:
         return self._refusal_for_realm(state, operation) or self._refusal_for_total(state, operation)
 
     def _refusal_for_realm(self, state: KeyValueState, operation: Operation) -> str:
-        percent = self.documents_percent()
+        percent = self._documents_percent()
         if percent == 100:
             return ""
         growth = _growth_of(state, operation)

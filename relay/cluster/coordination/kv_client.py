@@ -123,6 +123,7 @@ class KeyValueClient:
     Args:
         writes_max: The maximum number of writes in flight, of each ``_WriteKind``.
         watches_max: The maximum number of watches.
+        documents_percent: Returns the current share of the keys that one realm's documents may take.
 
     Attributes:
         watch_count: The number of open watches.
@@ -137,8 +138,9 @@ class KeyValueClient:
         write_timeout_s: float = 10.0,
         writes_max: int = 512,
         watches_max: int = 1000,
+        documents_percent: Callable[[], int] = lambda: 100,
     ) -> None:
-        self.quota = KeyQuota()
+        self._quota = KeyQuota(documents_percent)
         self.group = group
         self.clock = clock
         self.majority_check = MajorityCheck(group, clock)
@@ -231,12 +233,12 @@ class KeyValueClient:
 
     async def _reserve_space(self, operation: Operation, client: int = 0, seq: int = 0) -> AbstractContextManager[None]:
         """Return the context in which to propose ``operation``, or raise ``Full``."""
-        if self.quota.refusal(self.state, operation):
+        if self._quota.refusal(self.state, operation):
             await self.read_barrier()  # This node may not have seen a deletion yet, or the command's first attempt.
-            refusal = self.quota.refusal(self.state, operation)
+            refusal = self._quota.refusal(self.state, operation)
             if refusal and not self.state.sessions.has_applied(client, seq):
                 raise errors.Full(refusal, outcome="not_done")
-        return self.quota.reserve(self.state, operation)
+        return self._quota.reserve(self.state, operation)
 
     async def _propose_with_retries(
         self, operation: Operation, client: int, seq: int, ack: Callable[[], int], deadline_s: float

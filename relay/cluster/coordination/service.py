@@ -62,6 +62,7 @@ class CoordinationService:
             write_timeout_s=settings.write_timeout_s,
             writes_max=settings.writes_max,
             watches_max=settings.watches_max,
+            documents_percent=lambda: self._hub.config.limits.realm_documents_percent,
         )
         if self._shared_tables is not None:
             self._shared_tables.start(keys)

@@ -269,7 +269,6 @@ class ClusterNodeService(NodeService):
         """Start the features that depend on replicated state, now that the Raft groups are running."""
         self._coordination.start(groups, self._reactor, self._core.application, self.level)
         assert self._coordination.keys is not None
-        self._coordination.keys.quota.documents_percent = lambda: self._core.hub.config.limits.realm_documents_percent
         self._key_groups = RaftKeyGroups(
             self._config.key_groups,
             self._service.config,

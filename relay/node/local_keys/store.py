@@ -30,13 +30,18 @@ class LocalKeyValueStore:
         machine = KeyValueMachine()
         self._log = _open_log(node, machine, DEFAULT_GROUP)
 
+        core = node[CoreService]
         defaults = ClusterKeys()
-        client = KeyValueClient(machine, self._log, node.reactor, write_timeout_s=defaults.write_timeout_s)
+        client = KeyValueClient(
+            machine,
+            self._log,
+            node.reactor,
+            write_timeout_s=defaults.write_timeout_s,
+            documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
+        )
         self._lease_clock = LeaseClock(machine, client, node.reactor, defaults.limits())
         machine.leader_changed(self._log.node, TERM, True)
 
-        core = node[CoreService]
-        client.quota.documents_percent = lambda: core.hub.config.limits.realm_documents_percent
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
         in_thread = partial(PARSING.run, node.reactor)

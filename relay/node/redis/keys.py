@@ -52,8 +52,8 @@ class RedisKeyValueStore:
             write_timeout_s=config.keys.write_timeout_s,
             writes_max=config.keys.writes_max,
             watches_max=config.keys.watches_max,
+            documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
         )
-        self.client.quota.documents_percent = lambda: core.hub.config.limits.realm_documents_percent
         self._lease_clock = LeaseClock(machine, self.client, reactor, with_shared_space(config.keys.limits()))
         self.tables = ReplicatedTables(
             reactor,

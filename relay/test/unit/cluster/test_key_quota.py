@@ -102,8 +102,9 @@ class RealmShareTests(QuotaCase):
     limits = with_shared_space(Limits(keys_max=10, bytes_max=1000))
 
     def setUp(self):
+        self.percent = 20
+        self.options = {"documents_percent": lambda: self.percent}
         super().setUp()
-        self.keys.quota.documents_percent = lambda: 20
 
     def test_documents_are_limited_by_number(self):
         self.accept(document("eve", "a"))
@@ -126,7 +127,7 @@ class RealmShareTests(QuotaCase):
 
     def test_realm_above_its_share_can_shrink_a_document(self):
         self.accept(document("eve", "a", 180))
-        self.keys.quota.documents_percent = lambda: 1
+        self.percent = 1
         self.accept(document("eve", "a", 170))
 
     def test_writes_in_flight_count(self):
