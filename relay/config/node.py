@@ -68,6 +68,7 @@ DATA_ENTRIES: Final = (
     "relay-*.backup",
     "relay-*.db",
     "revoked.jsonl",
+    "schedules.json",
     "source-topics.json",
     "spill-*",
     "start-errors-*.json",

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import sys
 from pathlib import Path
 
@@ -28,6 +29,7 @@ from relay.node.nat.proxy import service as proxy_service
 from relay.node.workers.control_channel import config_from_fd, config_to_fd
 from relay.store.key_log import keys_file_name
 from relay.test.support.fixtures.in_process import InProcessCase
+from relay.test.support.source_tree import modules, within
 from relay.util.own_files import OwnFiles
 from relay.util.timer_wheel import TimerWheel
 
@@ -112,6 +114,18 @@ class SettingTests(ProjectCase):
             f"{files.DIRECTORY}/{UPLOAD}.json",
             f"{proxy_service.DIRECTORY}/tables.json",
         )
+        self.assert_private(*self.create(*(f"data/{name}" for name in names)))
+
+    def test_every_file_name_that_the_node_defines(self):
+        """If this fails for a new file in the data directory, add it to ``DATA_ENTRIES``."""
+        elsewhere = ("relay.bench", "relay.cli", "relay.client", "relay.cluster.identity", "relay.testing")
+        sources = [
+            each.path.read_text("utf-8")
+            for name, each in modules().items()
+            if not any(within(name, package) for package in elsewhere)
+        ]
+        names = re.findall(r'(?m)^(?:\w+_)?FILE(?:_NAME)?: Final = "([\w-]+\.\w+)"', "\n".join(sources))
+        self.assertIn("schedules.json", names)
         self.assert_private(*self.create(*(f"data/{name}" for name in names)))
 
     def test_site_below_the_data_directory_is_served(self):
@@ -212,6 +226,13 @@ class LinkTests(ProjectCase):
         self.write("live/a/fullchain.pem")
         (self.root / "live/a/privkey.pem").symlink_to(self.write("archive/a/privkey2.pem"))
         self.assert_private("archive/a/privkey2.pem")
+
+    def test_page_that_is_replaced_by_a_link_before_it_is_sent(self):
+        page = Path(self.write("page.html"))
+        pieces = static_directory._read_file(page, page.stat(), self.own_files)
+        page.unlink()
+        page.symlink_to(self.file)
+        self.assertRaises(PermissionError, anext(pieces).send, None)
 
     def test_rotated_key_and_its_predecessor(self):
         self.configure_tls()
