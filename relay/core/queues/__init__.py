@@ -5,6 +5,7 @@
 
     queues          the entry point for sessions and for the node's own services
     enqueue         chooses the queue for a push and builds the record to store
+    away_pushes     pushes with the rule ``inbox: away``, stored if no session receives them
     queue           one queue and its delivery loop
     consumers       client and in-process consumers, and their credits (prefetch)
     window          the part of a queue that is in memory

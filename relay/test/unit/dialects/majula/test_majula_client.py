@@ -33,6 +33,14 @@ class CallTests(WebCase):
             response = self.json_response(request)[1]
             self.assertEqual((response["success"], response["result"]), (True, result))
 
+    def test_call_that_names_relay_is_marked_so_that_other_nodes_decline_it(self):
+        provider = self.core.connect("calc")
+        provider.send(kinds.REGISTER, "calc.f")
+        self.bob.send({"method": "RPC", "fun": "f", "args": {"_target_node": "node1", "_provider": "calc"}})
+        self.begin("/majula/rpc?target_node=node1&provider=calc&fun=f")
+        marks = [call.get(kinds.METADATA) for call in provider.receive(kinds.PULL)]
+        self.assertEqual(marks, [{"majula.node": "node1"}] * 2)
+
     def test_error_key_fails_call_across_link(self):
         node = self.core.connect("majula:node2")
         self.call("node2")
