@@ -257,7 +257,9 @@ class LocalNode:
         if session is None:
             return 0, 0
 
-        if target.what == internode.OLDER:
+        if self._sessions.wills.is_placeholder(session):
+            keep_existing = False  # The device has been back since this node crashed, so its will is outdated.
+        elif target.what == internode.OLDER:
             if age_of(session) == target.age:
                 return 0, 0  # it is the same session, which is migrating
             if may_be_copy(session) and target.age in (POSSIBLE_COPY, POSSIBLE_COPY_REPLY):
@@ -348,7 +350,8 @@ class LocalNode:
         """
         for realm in list(self._hub.realms.values()):
             for (user, device), session in list(realm.devices.items()):
-                yield realm.name, user, device, *claim_of(session, is_in_use=_is_in_use(session))
+                if not self._sessions.wills.is_placeholder(session):  # It must never replace a real session.
+                    yield realm.name, user, device, *claim_of(session, is_in_use=_is_in_use(session))
 
     def pull(
         self, realm: str, target: Target, message: Message, reply: Callable[[Message], object]

@@ -19,6 +19,7 @@ undelivered                 removing the buffered events that a returning client
 internal_session            a session for requests made from inside the node
 in_process                  the connection of a client that runs inside the node
 wills                       messages published when a client is lost
+local_wills                 the wills that this node publishes after a crash
 stored_wills                the wills that another process publishes if this one is lost
 persistence, replication    sessions that survive a restart or a node failure
 change_batch                collecting their changes for one atomic write

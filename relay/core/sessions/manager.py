@@ -32,6 +32,7 @@ from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.permissions import OWN_NAME
 from relay.core.realm import Realm
 from relay.core.realm_limits import check_session_count
+from relay.core.sessions.local_wills import LocalWills
 from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.core.sessions.rights import SessionRights
@@ -85,6 +86,7 @@ class SessionManager:
         """The open connection of each attached session."""
         self.wills = Wills(hub, router, lambda session: self.persistence.will_changed(session))
         self.persistence = SessionPersistence(hub, self, router, self.wills)
+        self.local_wills = LocalWills(hub, self)
 
     # --- begin ----------------------------------------------------------------------------------------------------
 

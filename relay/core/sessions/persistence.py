@@ -85,6 +85,8 @@ INCOMPLETE_PART: Final = "incomplete"
 """The name of a part that is present only if messages for the session were dropped."""
 ADOPTABLE_PART: Final = "adoptable"
 """The name of a part that is sent in a migration, and never stored, if the cluster has a copy of the session."""
+WILLS_ONLY: Final = ""
+"""The protocol name that marks a stored record which contains only wills, rather than a whole session."""
 
 
 class PersistedState(msgspec.Struct, array_like=True):
@@ -539,6 +541,7 @@ class SessionPersistence:
 
     def will_changed(self, session: Session) -> None:
         """Report that a session's wills may have changed. A cluster stores the wills of all sessions."""
+        self._sessions.local_wills.will_changed(session)
         for observer in self.will_observers:
             observer(session)
 
@@ -546,7 +549,10 @@ class SessionPersistence:
         """Follow the wills that a third-party protocol supplies for a newly attached session."""
         assert session.peer is not None
         machine = session.peer.machine
-        if machine is None or not self.will_observers:
+        if machine is None:
+            return
+        self._sessions.local_wills.attached(session)
+        if not self.will_observers:
             return
         if machine.wills_change:
             output: Any = machine.line
@@ -703,16 +709,22 @@ class SessionPersistence:
 
     # --- start-up -------------------------------------------------------------------------------------------------
 
-    def load(self, store: ISessionStore, first: int = 0) -> None:
+    def load(self, store: ISessionStore, first: int = 0, *, has_other_nodes: bool = False) -> None:
         """Restore the sessions in ``store`` and use it from now on. New sessions get numbers above ``first``."""
         self._store = store
         self._hub.stored_subscriptions.writes = self._local_writes
         self._number = first
         records = store.take_one_by_one() if isinstance(store, StreamingSessionStore) else store.take()
+        will_records = []
         for stored in records:
             self._number = max(self._number, stored.number)
-            self.restore(stored)
+            if stored.dialect == WILLS_ONLY and self.replicated is None:
+                will_records.append(stored)
+            else:
+                self.restore(stored)
         self._forget_restored_messages()
+        if self.replicated is None:
+            self._sessions.local_wills.load(store, will_records, has_other_nodes=has_other_nodes)
 
     def restored_messages(self) -> RestoredMessages:
         """Return the messages of the sessions that were restored, or that migrated to this node, recently."""

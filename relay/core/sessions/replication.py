@@ -41,7 +41,7 @@ from relay.core.internode.peers import Hosts
 from relay.core.sessions.gap_fill import GapFill
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
-from relay.core.sessions.persistence import CORE_PART, PersistentSession
+from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY, PersistentSession
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
@@ -62,8 +62,6 @@ POLL_S: Final = 0.05
 """The poll interval while waiting for a session that is migrating between nodes."""
 GENERATIONS_PER_ADOPTION: Final = 1000
 """A migration adds one generation. An adoption adds more, to outrank any migrations that have not been stored yet."""
-WILLS_ONLY: Final = ""
-"""The protocol name that marks a stored record which contains only wills, rather than a whole session."""
 UNSTORED: Final = "the session cannot be stored, because this node cannot reach a majority of the cluster, or its Redis"
 
 Device = tuple[str, str, str]

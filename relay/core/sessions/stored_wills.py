@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
+WillCopy = tuple[str, str, str, bytes]
+"""A session's realm, user, device and encoded wills."""
+
 
 def encode_wills(sessions: SessionManager, session: Session) -> bytes:
     """Encode the wills of a non-persistent session, or return b"" if there is nothing to store."""
@@ -33,6 +36,9 @@ def encode_wills(sessions: SessionManager, session: Session) -> bytes:
     away_s = session.hub.config.timing.resume_window_s if session.unacked is not None else 0.0
     if peer is not None and peer.machine is not None and peer.machine.window_s is not None:
         away_s = peer.machine.window_s
+    tracked_window_s = sessions.local_wills.window_s(session)
+    if tracked_window_s is not None:
+        away_s = tracked_window_s  # A session that has lost its connection no longer knows its protocol's window.
     identity = session.identity
     state = PersistedState(
         identity.permissions.permit,

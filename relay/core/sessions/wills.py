@@ -81,6 +81,7 @@ class Wills:
         self._router = router
         self._waiting: dict[Session, list[Will]] = {}
         self._registered: dict[Session, TimedWill] = {}
+        self._placeholders: set[Session] = set()
         self.changed = changed
         router.handlers[kinds.WILL] = self.set_will
 
@@ -161,6 +162,20 @@ class Wills:
         else:
             self._schedule(session, message, max(delay_s, self._hub.config.timing.resume_window_s))
 
+    def restore_placeholder(self, session: Session, wills: Iterable[TimedWill]) -> None:
+        """Schedule the wills, as (delay, message), of a session that exists only to publish them after a crash.
+
+        The session is closed once they are published. If it ends sooner, they are discarded, because its client has
+        reconnected or has lost its rights.
+        """
+        self._placeholders.add(session)
+        for delay_s, message in wills:
+            self._schedule(session, message, delay_s)
+
+    def is_placeholder(self, session: Session) -> bool:
+        """Return whether ``session`` was passed to ``restore_placeholder``, and has not ended."""
+        return session in self._placeholders
+
     def cancel_waiting(self, session: Session) -> None:
         """Cancel the session's waiting wills, because its client has returned."""
         self.changed(session)
@@ -191,6 +206,9 @@ class Wills:
         """Publish all waiting wills, because the session is ending."""
         self.changed(session)
         self._registered.pop(session, None)
+        if session in self._placeholders:
+            self._placeholders.remove(session)
+            self.cancel_waiting(session)
         for will in self._waiting.pop(session, ()):
             will.cancel()
             self._publish(session, will.message)
@@ -218,11 +236,14 @@ class Wills:
         """
         hub = self._hub
         shared = MessageContext(session)
+        is_placeholder = session in self._placeholders
         try:
             for hook in (hub.hooks.before_message, hub.hooks.before_publish):
                 if hook is not None:
                     result = hub.hooks.host.call_for_message(shared, hook, session, message)
                     message = hub.check_size(result if isinstance(result, Message) else await result)
+            if is_placeholder and session.ended:
+                return  # Its client has reconnected while a hook was running.
             if session.ended:
                 session.realm = hub.realms.get(session.realm.name, session.realm)  # it may have been recreated
             self._router.channels.publish(session, message, is_will=True)
@@ -230,3 +251,5 @@ class Wills:
             self._hub.metrics.errors[error.label] += 1
         except Exception:  # noqa: BLE001 - a bug here must not prevent the session from ending
             log.failure("publishing the will of {session!r} failed", session=session)
+        if is_placeholder and not session.ended and session not in self._waiting:
+            session.close(kinds.NORMAL, "its will was due")

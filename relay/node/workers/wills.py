@@ -1,4 +1,7 @@
-"""Keeps a copy of the secondary workers' wills in worker 0, which publishes them if a worker crashes."""
+"""Keeps a copy of the secondary workers' wills in worker 0, which publishes them if a worker crashes.
+
+Worker 0 also stores those that must survive a crash of the whole node (``relay.core.sessions.local_wills``).
+"""
 
 from __future__ import annotations
 
@@ -6,17 +9,16 @@ from collections import defaultdict
 from typing import Final
 
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
-from relay.core.sessions.persistence import CORE_PART
-from relay.core.sessions.replication import WILLS_ONLY
+from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY
 from relay.core.sessions.session import Session
-from relay.core.sessions.stored_wills import create_placeholder, encode_wills
+from relay.core.sessions.stored_wills import WillCopy, create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
 from relay.node.core import CoreService
 
 COPY_WILLS: Final = "wills"
 
-WillCopy = tuple[str, str, str, bytes]
-"""A session's realm, user, device and encoded wills."""
+WillChange = tuple[str, WillCopy | None, float | None]
+"""A session's ID, its wills if it has any, and the result of ``LocalWills.window_s``."""
 
 
 class WillSender:
@@ -43,10 +45,10 @@ class WillSender:
             if wills:
                 self._copied.add(session)
                 copy = session.realm.name, session.user, session.device, wills
-                self._rpc.notify(0, COPY_WILLS, (session.id, copy))
+                self._rpc.notify(0, COPY_WILLS, (session.id, copy, self._sessions.local_wills.window_s(session)))
             elif session in self._copied:
                 self._copied.remove(session)
-                self._rpc.notify(0, COPY_WILLS, (session.id, None))
+                self._rpc.notify(0, COPY_WILLS, (session.id, None, None))
 
 
 class WillKeeper:
@@ -55,23 +57,33 @@ class WillKeeper:
     def __init__(self, core: CoreService, rpc: InternalRpc) -> None:
         self._hub = core.hub
         self._sessions = core.sessions
-        self._copies_by_worker: defaultdict[int, dict[str, WillCopy]] = defaultdict(dict)
-        rpc.register(COPY_WILLS, tuple[str, WillCopy | None], self._copy_received)
+        self._copies_by_worker: defaultdict[int, dict[str, tuple[WillCopy, float | None]]] = defaultdict(dict)
+        rpc.register(COPY_WILLS, WillChange, self._copy_received)
 
-    def _copy_received(self, worker: int, change: tuple[str, WillCopy | None], answer: Answer) -> None:
-        session_id, copy = change
+    def _copy_received(self, worker: int, change: WillChange, answer: Answer) -> None:
+        session_id, copy, window_s = change
+        self._sessions.local_wills.put(session_id, None if window_s is None else copy)
         if copy is None:
             self._copies_by_worker[worker].pop(session_id, None)
         else:
-            self._copies_by_worker[worker][session_id] = copy
+            self._copies_by_worker[worker][session_id] = copy, window_s
 
     def worker_exited(self, worker: int) -> None:
-        """Take over the wills that a worker has left, except those of devices that have reconnected here."""
-        for realm_name, user, device, wills in self._copies_by_worker.pop(worker, {}).values():
+        """Take over the wills that a worker has left, except those of devices that have reconnected."""
+        copies = self._copies_by_worker.pop(worker, {})
+        other_copies = (copy for by_id in self._copies_by_worker.values() for copy, _ in by_id.values())
+        devices_elsewhere = {(realm_name, user, device) for realm_name, user, device, _ in other_copies if device}
+        for session_id, (copy, window_s) in copies.items():
+            realm_name, user, device, wills = copy
+            self._sessions.local_wills.put(session_id, None)
             realm = self._hub.realms.get(realm_name)
-            if realm is not None and (user, device) in realm.devices:
+            is_here = realm is not None and (user, device) in realm.devices
+            if is_here or (realm_name, user, device) in devices_elsewhere:
                 continue
             record = StoredSession(
                 0, WILLS_ONLY, realm_name, user, device, ends_ms=0, parts={CORE_PART: wills}, messages=[]
             )
-            self._sessions.rights.review(create_placeholder(self._sessions, record))
+            placeholder = create_placeholder(self._sessions, record)
+            if window_s is not None:
+                self._sessions.local_wills.track(placeholder, window_s)
+            self._sessions.rights.review(placeholder)

@@ -33,6 +33,7 @@ from relay.test.campaigns.faults.retained import compare_values
 from relay.test.campaigns.faults.session_faults import revocation_problems
 from relay.test.campaigns.faults.settings import JOB_LEASE_S
 from relay.test.campaigns.faults.subscriptions import PatternSubscriber
+from relay.test.campaigns.faults.wills import check_statuses
 
 OPTIONS = LogOptions(
     segment_bytes=1 << 20,
@@ -506,3 +507,20 @@ class RolloutTests(SynchronousTestCase):
     def test_consecutive_steps(self):
         records = self.period("step", "a", 1, 0, 2) + self.period("step", "b", 2, 2, 3)
         self.assertEqual(rollouts.overlapping_steps(records), [])
+
+
+class WillCheckTests(SynchronousTestCase):
+    def count_problems(self, *statuses):
+        return len(check_statuses("pump", statuses))
+
+    def test_will_may_be_discarded_by_a_reconnection(self):
+        self.assertEqual(self.count_problems("online 1", "online 2", "offline 2"), 0)
+
+    def test_missing_will(self):
+        self.assertEqual(self.count_problems("online 1"), 1)
+
+    def test_repeated_will(self):
+        self.assertEqual(self.count_problems("online 1", "offline 1", "offline 1"), 1)
+
+    def test_will_after_a_reconnection(self):
+        self.assertEqual(self.count_problems("online 1", "online 2", "offline 1", "offline 2"), 1)

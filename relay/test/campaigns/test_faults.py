@@ -38,6 +38,12 @@ class SampleTests(SynchronousTestCase):
         for kind in ("rollout.plugin", "rollout.clients", "step"):
             self.assertGreater(counts[f"{kind} completed"], 0, kind)
 
+    def test_crash_of_all_workers_publishes_each_will_once(self):
+        counts = self.run_campaign("workers", "--how=kill-leader", "--rate=50")["wills"]
+
+        self.assertGreater(counts["lost_connections"], 0, "no fault had an effect")
+        self.assertGreater(counts["published"], 0)
+
     def test_redis_store_survives_a_pause_and_the_loss_of_a_node_and_a_primary(self):
         figures = self.run_campaign("redis-cluster", "--how=stop-leader,failover-replace", "--valkey")
 

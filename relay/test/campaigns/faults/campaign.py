@@ -141,6 +141,8 @@ class Campaign:
         names = [name for name in deployment.workloads if name != "holders" or not self._why_missing("plugin")]
         if not has_key_groups(self.options.nodes_python):  # Sources of configuration came with the same version.
             names = [name for name in names if name not in ("key_groups", "documents")]
+        if "wills" in names and self._why_missing("rollout"):  # Stored wills came with the same version.
+            names.remove("wills")
         if any(FAULTS[name].needs == "rollout" for name in self.options.how) and not self._why_missing("rollout"):
             names.append("rollouts")
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}

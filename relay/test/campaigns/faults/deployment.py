@@ -190,6 +190,7 @@ class SingleNode(Deployment):
     """One process with a SQLite store."""
 
     parts: ClassVar = {"node", "disk", "own clock"}
+    workloads = (*Deployment.workloads, "wills")
     size = 1
 
     async def prepare(self) -> None:

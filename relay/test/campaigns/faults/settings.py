@@ -24,7 +24,7 @@ RULES: Final = {
     "channels": [
         *(
             {"pattern": f"{prefix}.*", "history": {"kind": "durable", **_KEPT}}
-            for prefix in ("kept", "still", "devices", "fresh", "meters")
+            for prefix in ("kept", "still", "devices", "fresh", "meters", "status")
         ),
         {"pattern": "stream.*", "history": {"kind": "durable", **UNLIMITED}},
         {"pattern": "ballast.*", "history": {"kind": "durable", "messages_max": 1}},

@@ -1,0 +1,278 @@
+"""Tests that a node with a store publishes the wills of clean MQTT sessions after a crash."""
+
+import copy
+from types import SimpleNamespace
+
+import attrs
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.config import Config
+from relay.core.sessions import local_wills
+from relay.core.sessions.persistence import CORE_PART
+from relay.dialects.mqtt import codec
+from relay.node.workers.wills import WillKeeper, WillSender
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.mqtt import V5, MqttNode
+from relay.test.support.fixtures.session_store import FakeSessionStore
+from relay.wire import kinds
+
+WINDOW_S = Config().timing.resume_window_s
+DISCONNECT = b"\xe0\x00"
+
+
+class WillTestCase(SynchronousTestCase):
+    def setUp(self):
+        self.store = FakeSessionStore()
+        self.node = MqttNode(self.store)
+
+    def connect_pump(self, node=None, *, retain=True, delay_s=0, expiry_s=0):
+        node = node or self.node
+        pump = node.connected(
+            "pump",
+            V5,
+            will=("status/pump", b"offline", 1, retain),
+            properties={codec.SESSION_EXPIRY: expiry_s},
+            will_properties={codec.WILL_DELAY: delay_s},
+        )
+        node.turn()
+        return pump
+
+    def crash(self, core=None, at=0.0):
+        """Start a new node with what is in the store, and subscribe to the will."""
+        self.store = copy.deepcopy(self.store)
+        self.node = MqttNode(self.store, at, core)
+        self.subscribe()
+
+    def subscribe(self):
+        self.dashboard = self.node.core.connect("dashboard")
+        self.dashboard.send(kinds.SUBSCRIBE, "status.*")
+
+    def wills_within(self, seconds):
+        for _ in range(round(seconds * 2)):
+            self.node.core.clock.advance(0.5)
+            self.node.turn()
+        return [event.body for event in self.dashboard.receive(kinds.EVENT)]
+
+
+class SingleNodeTests(WillTestCase):
+    def test_retained_will_is_published_at_once(self):
+        self.connect_pump()
+        self.crash()
+        self.assertEqual(self.wills_within(1), [b"offline"])
+
+    def test_will_is_not_published_again_after_a_second_crash(self):
+        self.connect_pump()
+        self.crash()
+        self.wills_within(1)
+        self.assertEqual((self.store.sessions, len(self.node.core.hub.sessions)), ({}, 1))
+
+    def test_other_will_waits_for_subscribers_to_reconnect(self):
+        self.connect_pump(retain=False)
+        self.crash()
+        self.assertEqual((self.wills_within(WINDOW_S - 1), self.wills_within(2)), ([], [b"offline"]))
+
+    def test_waiting_will_survives_a_second_crash(self):
+        self.connect_pump(retain=False)
+        self.crash()
+        self.wills_within(5)
+        self.crash(at=5)
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [b"offline"])
+
+    def test_delay_starts_at_the_restart(self):
+        self.connect_pump(delay_s=45, expiry_s=50)
+        self.crash(at=1000)
+        self.assertEqual((self.wills_within(44), self.wills_within(2)), ([], [b"offline"]))
+
+    def test_delay_that_had_begun_continues(self):
+        self.connect_pump(delay_s=45, expiry_s=50).transport.lose()
+        self.node.turn()
+        self.crash(at=5)
+        self.assertEqual((self.wills_within(39), self.wills_within(2)), ([], [b"offline"]))
+
+    def test_end_of_the_session_cuts_the_delay_short(self):
+        self.connect_pump(delay_s=3600, expiry_s=10)
+        self.crash()
+        self.assertEqual((self.wills_within(9), self.wills_within(2)), ([], [b"offline"]))
+
+    def test_reconnection_discards_the_will(self):
+        self.connect_pump(retain=False)
+        self.crash()
+        self.node.connected("pump")
+        self.assertEqual((self.wills_within(2 * WINDOW_S), self.store.sessions), ([], {}))
+
+    def test_reconnection_during_a_hook_discards_the_will(self):
+        hook_result = Deferred()
+        held = []
+        self.connect_pump()
+        self.crash(Core(before_publish=lambda session, message: held.append(message) or hook_result))
+        self.wills_within(1)
+        self.node.connected("pump")
+        hook_result.callback(held[0])
+        self.assertEqual(self.wills_within(1), [])
+
+    def test_will_of_a_client_that_disconnected_normally_is_deleted(self):
+        self.connect_pump().exchange(DISCONNECT)
+        self.assertEqual(self.store.sessions, {})
+
+    def test_will_that_was_published_before_the_crash_is_deleted(self):
+        self.connect_pump().transport.lose()
+        self.node.turn()
+        self.assertEqual(self.store.sessions, {})
+
+    def test_persistent_session_has_no_second_record(self):
+        self.connect_pump(expiry_s=3600)
+        self.assertEqual([record.dialect for record in self.store.sessions.values()], ["mqtt"])
+
+    def test_login_without_a_will_writes_nothing(self):
+        self.store.at_once = False
+        self.node.connected("lamp")
+        self.assertEqual(self.store.waiting, [])
+
+    def test_will_of_the_native_protocol_is_not_stored(self):
+        self.node.core.connect("ann", device="phone").send(kinds.WILL, "status.ann", b"gone")
+        self.node.turn()
+        self.assertEqual(self.store.sessions, {})
+
+    def test_expired_token_discards_the_will(self):
+        identify = self.node.core.identify
+        expires_at = self.node.core.hub.unix_time() + 100
+        self.node.core.identify = lambda *arguments: attrs.evolve(identify(*arguments), expires_at=expires_at)
+        self.connect_pump()
+        self.crash(at=200)
+        self.assertEqual((self.wills_within(1), self.store.sessions), ([], {}))
+
+    def test_failed_write_is_repeated(self):
+        self.store.failing = errors.Full("the disk is full")
+        self.connect_pump()
+        self.store.failing = None
+        self.subscribe()
+        self.wills_within(local_wills.RETRY_S + 1)
+        self.assertEqual(len(self.store.sessions), 1)
+
+    def test_failed_write_is_not_repeated_after_its_deletion(self):
+        self.store.failing = errors.Full("the disk is full")
+        pump = self.connect_pump()
+        self.store.failing = None
+        pump.exchange(DISCONNECT)
+        self.subscribe()
+        self.wills_within(local_wills.RETRY_S + 1)
+        self.assertEqual(self.store.sessions, {})
+
+    def test_changes_for_a_failing_store_are_limited(self):
+        self.patch(local_wills, "UNCONFIRMED_MAX", 1)
+        self.store.at_once = False
+        self.connect_pump()
+        self.node.connected("lamp", will=("status/lamp", b"offline", 1, True))
+        self.assertEqual(len(self.store.waiting), 1)
+
+    def test_only_the_last_of_two_records_of_a_device_is_published(self):
+        self.connect_pump()
+        [record] = self.store.sessions.values()
+        self.store.sessions[9] = msgspec.structs.replace(record, number=9)
+        self.crash()
+        self.assertEqual((self.wills_within(1), self.store.sessions), ([b"offline"], {}))
+
+    def test_unreadable_record_is_logged_and_deleted(self):
+        self.connect_pump()
+        [record] = self.store.sessions.values()
+        record.parts[CORE_PART] = b"\x01"
+        self.crash()
+        self.assertEqual((len(self.flushLoggedErrors()), self.store.sessions), (1, {}))
+
+
+class WorkerTests(WillTestCase):
+    """The pump is on worker 1, and ``node`` is worker 0."""
+
+    def setUp(self):
+        super().setUp()
+        self.handlers = {}
+        self.keeper = WillKeeper(self.node.core, SimpleNamespace(register=self.register))
+        self.subscribe()
+
+    def register(self, method, content_type, handler):
+        self.handlers[method] = content_type, handler
+
+    def start_worker(self, number):
+        def notify(worker, method, content):
+            content_type, handler = self.handlers[method]
+            handler(number, msgspec.msgpack.decode(msgspec.msgpack.encode(content), type=content_type), None)
+            self.node.turn()
+
+        worker = MqttNode(core=Core(prefix=f"w{number}"))
+        WillSender(worker.core, SimpleNamespace(notify=notify))
+        return worker
+
+    def test_will_survives_a_crash_of_all_workers(self):
+        self.connect_pump(self.start_worker(1))
+        self.crash()
+        self.assertEqual(self.wills_within(1), [b"offline"])
+
+    def test_normal_disconnect_deletes_the_record(self):
+        self.connect_pump(self.start_worker(1)).exchange(DISCONNECT)
+        self.assertEqual(self.store.sessions, {})
+
+    def test_will_of_a_crashed_worker_is_published_once(self):
+        self.connect_pump(self.start_worker(1))
+        self.keeper.worker_exited(1)
+        self.assertEqual((self.wills_within(1), self.store.sessions), ([b"offline"], {}))
+
+    def test_delayed_will_of_a_crashed_worker_survives_a_crash_of_the_node(self):
+        self.connect_pump(self.start_worker(1), delay_s=20, expiry_s=50)
+        self.keeper.worker_exited(1)
+        self.node.turn()
+        self.crash(at=5)
+        self.assertEqual((self.wills_within(14), self.wills_within(2)), ([], [b"offline"]))
+
+    def test_will_of_a_crashed_worker_does_not_follow_a_reconnection_to_another(self):
+        self.connect_pump(self.start_worker(1))
+        self.connect_pump(self.start_worker(2))
+        self.keeper.worker_exited(1)
+        self.assertEqual((self.wills_within(1), len(self.store.sessions)), ([], 1))
+
+
+class SeveralNodesTests(WillTestCase):
+    """Node 1 has crashed with the pump's will in its own store, and is not linked to node 2 yet."""
+
+    def restart(self, config=None):
+        self.connect_pump()
+        self.cluster = MessageCluster(2, config)
+        self.cluster.partition(1)
+        self.cluster.settle(15)
+        self.store = copy.deepcopy(self.store)
+        self.cluster.cores[1].sessions.persistence.load(self.store, has_other_nodes=True)
+        self.node = MqttNode(core=self.cluster.cores[1])
+        self.other = MqttNode(core=self.cluster.cores[2])
+        self.subscribe()
+
+    def link(self):
+        self.cluster.join(1)
+        self.cluster.settle(1)
+
+    def test_will_of_an_absent_device_is_published_after_the_nodes_have_linked(self):
+        self.restart()
+        self.link()
+        self.assertEqual((self.wills_within(WINDOW_S - 3), self.wills_within(4)), ([], [b"offline"]))
+
+    def test_device_that_is_on_another_node_discards_the_will(self):
+        self.restart()
+        pump = self.connect_pump(self.other)
+        self.link()
+        self.assertEqual((self.wills_within(2 * WINDOW_S), pump.ended), ([], False))
+
+    def test_older_disconnected_session_on_another_node_is_kept(self):
+        self.restart()
+        [placeholder] = self.cluster.cores[1].hub.realms["default"].devices.values()
+        placeholder.started_at += 60
+        self.other.connected("pump", clean=False).exchange(DISCONNECT)
+        self.link()
+        self.assertEqual((self.wills_within(2 * WINDOW_S), len(self.cluster.cores[2].hub.sessions)), ([], 1))
+
+    def test_later_login_on_another_node_discards_the_will_even_if_duplicates_are_refused(self):
+        self.restart(msgspec.convert({"auth": {"duplicate_device": "refuse"}}, Config))
+        self.link()
+        self.other.client("pump")
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [])
