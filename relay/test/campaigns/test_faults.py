@@ -7,6 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.campaigns.faults.campaign import Campaign
 from relay.test.campaigns.faults.command import create_parser
+from relay.test.campaigns.faults.deployment import Workers
 
 
 class SampleTests(SynchronousTestCase):
@@ -39,7 +40,8 @@ class SampleTests(SynchronousTestCase):
             self.assertGreater(counts[f"{kind} completed"], 0, kind)
 
     def test_crash_of_all_workers_publishes_each_will_once(self):
-        counts = self.run_campaign("workers", "--how=kill-leader", "--rate=50")["wills"]
+        self.patch(Workers, "workloads", ("wills",))  # The others would wait for leases to expire.
+        counts = self.run_campaign("workers", "--how=kill-leader")["wills"]
 
         self.assertGreater(counts["lost_connections"], 0, "no fault had an effect")
         self.assertGreater(counts["published"], 0)

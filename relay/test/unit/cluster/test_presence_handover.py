@@ -189,6 +189,26 @@ class ReloadTests(HandoverTestCase):
         self.all.settle(3 * GRACE_S)
         self.assertEqual((self.events(), self.listed()), ([], [self.key]))
 
+    def test_id_is_not_taken_on_the_old_node_while_the_new_one_may_have_it(self):
+        self.start(device="")
+        self.close_page()
+        second = self.all.connect(1, "ann")
+        self.all.transports[3].held.add(2)
+        first = self.all.connect(2, "ann")
+        self.all.transports[2].held.add(1)
+        self.all.settle(2.5)
+        for page in (first, second):
+            page.send(kinds.SUBSCRIBE, "room")
+        ids = [page.connection.session.subscriptions["room"].id for page in (first, second)]
+        self.assertEqual(ids, [self.key, second.connection.session.id])
+
+    def test_member_of_a_session_that_can_still_return_stays_on_its_node(self):
+        self.start(device="")
+        self.ask(self.page, kinds.UNSUBSCRIBE, "room")
+        self.open_page(2, device="")
+        self.ask(self.page, kinds.SUBSCRIBE, "room")
+        self.assertEqual((self.events(), len(set(self.listed()))), (["joined"], 2))
+
 
 class LastMemberTests(MessageTestCase):
     """Ann is the only member of ``room.1``, and the only client of her node."""
