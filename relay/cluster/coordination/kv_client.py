@@ -27,6 +27,7 @@ from relay import errors
 from relay.cluster.coordination.key_quota import KeyQuota, application_limits
 from relay.cluster.coordination.majority_check import MajorityCheck
 from relay.cluster.kv.commands import (
+    CloseSession,
     Command,
     Delete,
     Event,
@@ -216,6 +217,10 @@ class KeyValueClient:
             finally:
                 session.mark_finished(seq)
             if result.error != "no_session":
+                return raise_for_error(result, repeated)
+            if isinstance(operation, CloseSession):
+                # The error may be about either session. A command without a session of its own tells them apart.
+                result, _ = await self._propose_with_retries(operation, 0, 0, lambda: 0, deadline_s)
                 return raise_for_error(result, repeated)
 
             # This node's session was evicted. This attempt was not applied, but an earlier one may have been.

@@ -628,6 +628,10 @@ class ProcedureTests(SynchronousTestCase):
         self.call("session_close", session=client)
         self.assertEqual(self.call("put", key="a", value="1", client=client, seq=3), "not_found")
 
+    def test_closing_an_unknown_session_opens_no_sessions(self) -> None:
+        self.assertEqual(self.call("session_close", session=10**9), "not_found")
+        self.assertEqual(len(self.cluster.keys[2].state.sessions.all()), 1)
+
     def test_clients_can_be_candidates(self) -> None:
         lease = self.call("lease_grant", ttl_s=10)["lease"]
         answer = self.call("campaign", election="job", candidate="me", lease=lease, value="here")
