@@ -18,7 +18,8 @@ attribute           meaning
 ``follows``         the operation streams replies: server-sent events over HTTP, progressive replies for clients
 ==================  ==================================================================================================
 
-If an operation ``has_secret_errors``, its errors can quote stored data, and the log shows only their kind.
+If an operation ``has_secret_errors``, its errors can quote stored data or the masked part of its request, and the log
+shows only their kind.
 
 Every field has a Protocol Buffers number, which must never change or be reused.
 """

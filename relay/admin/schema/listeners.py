@@ -95,6 +95,7 @@ START_LISTENER: Final = Operation(
     permission="admin",
     is_idempotent=True,
     nodes="one",
+    has_secret_errors=True,
 )
 STOP_LISTENER: Final = Operation(
     name="listener.stop",
