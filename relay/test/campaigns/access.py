@@ -13,8 +13,12 @@ from relay.test.support.access.machine import AccessMachine, RestartMachine
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
 from relay.test.support.access.sites.nodes import SiteNodes
+from relay.test.support.access.sites.operations import ImportedOperationMachine, OperationMachine
+from relay.test.support.access.sites.operator_clients import OperatedNodes
 from relay.test.support.access.strategies import HOOKS
 from relay.test.support.polling import TIMEOUT_S
+
+OPERATION_MACHINES = (OperationMachine, ImportedOperationMachine)
 
 
 def parse_arguments():
@@ -26,6 +30,7 @@ def parse_arguments():
     parser.add_argument("--sites", type=int, default=100, help="examples with a hand-written site")
     parser.add_argument("--imports", type=int, default=50, help="examples with an imported Crossbar.io file")
     parser.add_argument("--keys", type=int, default=20, help="examples with keys and key groups")
+    parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
     parser.add_argument("--python", default=sys.executable, help="run the nodes from this interpreter's installation")
@@ -50,6 +55,7 @@ def plan_runs(arguments):
         ]
     if not arguments.release:
         plan[KeyNodes] = [(KeyMachine, arguments.keys)]
+        plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
     return plan
 
 

@@ -8,6 +8,8 @@ from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
 from relay.test.support.access.sites.nodes import SiteNodes
+from relay.test.support.access.sites.operations import OperationMachine
+from relay.test.support.access.sites.operator_clients import OperatedNodes
 
 
 class KeyModelTests(ModelCase):
@@ -28,3 +30,11 @@ class SiteModelTests(ModelCase):
     def test_imported_sites(self):
         run(ImportedSiteMachine, self.search, seed=1, examples=5, steps=10)
         self.assert_exercised("login with ticket", "invocation")
+
+
+class OperationModelTests(ModelCase):
+    create_nodes = OperatedNodes
+
+    def test_operators_of_hand_written_sites(self):
+        run(OperationMachine, self.search, seed=1, examples=2, steps=4)
+        self.assert_exercised("kv.save by key", "secret in a trace")

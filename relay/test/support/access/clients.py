@@ -39,6 +39,7 @@ class Login(NamedTuple):
     """A credential as it is sent. With a WAMP ``challenge`` method, ``password`` is the secret that signs.
 
     ``realm`` is what the client asks for. It adds ``headers`` to a WebSocket's request, and ``authextra`` to a HELLO.
+    ``hello`` has further keys for the hello of relay's protocol or WAMP.
     """
 
     user: str = ""
@@ -49,6 +50,7 @@ class Login(NamedTuple):
     realm: str = ""
     headers: tuple = ()
     authextra: tuple = ()
+    hello: tuple = ()
 
 
 class Delivery(NamedTuple):
@@ -180,7 +182,7 @@ class RelayClient(WebSocketClient):
 
     def _hello(self, node, login, **hello):
         self._connect(node, "/ws", ["relay.v1.json"], login)
-        self._send({"kind": "hello", "body": {"features": ["resume"], **hello}})
+        self._send({"kind": "hello", "body": {"features": ["resume"], **hello, **dict(login.hello)}})
         return self._next_reply()["body"]
 
     def leave(self):
@@ -331,7 +333,7 @@ class WampClient(WebSocketClient):
         if method == "cryptosign":
             details["authextra"] = {"pubkey": public_key(login.password), **dict(login.authextra)}
 
-        self._send([wamp.HELLO, login.realm or "default", details])
+        self._send([wamp.HELLO, login.realm or "default", details | dict(login.hello)])
         reply = self._next_reply()
         if reply[0] == wamp.CHALLENGE:
             self._send([wamp.AUTHENTICATE, self._sign(login, reply[2].get("challenge")), {}])

@@ -12,4 +12,6 @@ The rules import nothing from the server. Change them only together with the man
 | ``application``, ``clients``, ``nodes``, ``plugin`` | The real counterparts |
 | ``leaks`` | The search for secrets in outputs |
 | ``comparison``, ``machine`` | How each answer is compared with the model, and the steps |
+| ``catalog``, ``operators`` | The rules for admin operations and built-in procedures, and those who run them |
+| ``operator_clients``, ``operations`` | Their real counterparts, and the steps that run the whole catalog |
 """

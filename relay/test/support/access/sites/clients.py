@@ -41,6 +41,10 @@ class Visitor:
         super().__init__(name)
         self.output = []
 
+    @property
+    def welcome(self):
+        return self._welcome
+
     def log_in(self, node, login):
         try:
             return super().log_in(node, login)
@@ -59,8 +63,13 @@ class Visitor:
 
 class WampUser(Visitor, WampClient):
     @property
-    def welcome(self):
-        return self._welcome
+    def resumption(self):
+        """The keys with which another HELLO resumes this session."""
+        return {"resume-session": self._session_id, "resume-token": self._welcome["resume_token"]}
+
+    def leave(self):
+        self._send([wamp.GOODBYE, {}, "wamp.close.normal"])
+        self.disconnect()
 
     def _sign(self, login, challenge):
         extra = json.loads(self.output[-1])[2]
@@ -105,6 +114,8 @@ class WampUser(Visitor, WampClient):
         return self._next_reply()[0] == wamp.RESULT
 
     def _decode(self, data):
+        if data.startswith(f"[{wamp.WELCOME},"):
+            self._session_id = json.loads(data)[1]
         if data.startswith(f"[{wamp.UNREGISTERED},0,"):  # The node has ended a registration.
             self.output.append(data)
         else:
@@ -112,6 +123,11 @@ class WampUser(Visitor, WampClient):
 
 
 class RelayUser(Visitor, RelayClient):
+    @property
+    def resumption(self):
+        """The keys with which another hello resumes this session."""
+        return {"resume": {"session": self._welcome["session"], "secret": self._welcome["secret"], "received": 0}}
+
     def provide(self, name):
         return self._is_allowed("register", name, {})
 

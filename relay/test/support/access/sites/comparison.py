@@ -150,6 +150,32 @@ class SiteComparison(Comparison):
             if self.connect(actor, attempt, node):
                 self.remove(actor)
 
+    def try_resume(self, identity, attempt, nodes):
+        """Begin a session with ``identity`` on the first of ``nodes``, and resume it with ``attempt`` on the second."""
+        first = self._open_resumable(identity.attempt, nodes[0], {})
+        if first is None:
+            self.report("a resumable login was wrongly refused", repr(identity.attempt))
+            return
+        second = self._open_resumable(attempt, nodes[1], first.resumption)
+        is_resumed = second is not None and second.welcome.get("resumed", False)
+        for client in filter(None, (first, second)):
+            client.leave()
+
+        answer = "allowed" if is_resumed else "refused"
+        self.search.counts["resume", answer] += 1
+        if is_resumed != self.model.may_resume(identity, attempt):
+            self.report(f"resuming a login by {identity.source} was wrongly {answer}", f"{identity} with {attempt}")
+
+    def _open_resumable(self, attempt, node, resumption):
+        client = CLIENTS[attempt.protocol](f"client-{next(serial_numbers)}")
+        address = self.nodes.address(node, attempt.visit.listener)
+        hello = resumption | {"resumable": True} if attempt.protocol == "wamp" else resumption
+        is_accepted = client.log_in(address, self._as_sent(attempt, address.web)._replace(hello=tuple(hello.items())))
+        self.check_tenants(attempt)
+        if not is_accepted:
+            client.disconnect()
+        return client if is_accepted else None
+
     def _check_welcome(self, actor):
         welcome = actor.client.welcome
         identity = actor.session.identity

@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from itertools import product
 
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
@@ -95,6 +96,19 @@ class SiteMachine(SiteComparison):
         elif flaw == "realm":
             attempt = replace(attempt, realm=REALMS[number % len(REALMS)])
         self.start_session(attempt, node)
+
+    @precondition(lambda self: not self.search.release)
+    @rule(data=st.data(), proxy_header=mostly("", "x-forwarded-for"), nodes=st.tuples(numbers, numbers))
+    def resume_elsewhere(self, data, proxy_header, nodes):
+        """Log in, and try to continue each session on every listener."""
+        drawn = [data.draw(attempts.attempts(self.model)) for _ in range(REPEATED_MAX)]
+        for attempt, listener in product(drawn, self.model.logins.listeners):
+            login = self.model.log_in(attempt)
+            # A webhook is not asked again, so nothing follows from the headers that it would now get.
+            if login is None or attempt.protocol not in ("wamp", "relay") or login.identity.source == "http":
+                continue
+            visit = replace(attempt.visit, listener=listener, proxy_header=proxy_header)
+            self.try_resume(login.identity, replace(attempt, visit=visit, realm=login.identity.realm), nodes)
 
     @precondition(lambda self: self.nodes.has_plugin)
     @rule(

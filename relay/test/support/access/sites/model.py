@@ -105,6 +105,14 @@ class SiteModel:
         is_static = (identity.source, attempt.method) in (("anonymous", "anonymous"), ("wamp", "ticket"))
         return Login(identity, self.now, self.now + lifetime_s, has_claims=is_static and self._is_exact(identity))
 
+    def may_resume(self, identity, attempt):
+        """Return whether a session may continue where ``attempt`` is made, which repeats its login in its realm."""
+        login = self.log_in(attempt)
+        if login is None:
+            return False
+        is_open_to_all = identity.is_guest and login.identity.source == "anonymous"
+        return login.identity.realm == identity.realm and (is_open_to_all or login.identity.source == identity.source)
+
     def _is_exact(self, identity):
         listener = self.logins.listeners.get(identity.listener, {})
         return identity.attempt.protocol == "wamp" and setting(listener, "wamp.conventions") == CROSSBAR_EXACT
@@ -197,6 +205,11 @@ class SiteModel:
         shows_claims = session.login.has_claims and self._is_exact(session.identity)
         authextra = {"is_vip": CLAIMS["is_vip"]} if shows_claims else {}
         return self._judge(grant, session.realm, self._authmethod(session), authextra, action, name)
+
+    def role_allows(self, role, realm, action, name):
+        """Return whether the rules or the authorizer of a role allow a request of a user who has logged in."""
+        grant = Grant({action: ["**"]}, role)
+        return self._judge(grant, realm, "static", {}, action, name).allow
 
     def may_read_statistics(self, session):
         """Return whether a session may subscribe to ``$SYS``, for which no drawn permission suffices (mqtt.md)."""

@@ -13,6 +13,7 @@ from relay.test.support.access.sites import crossbar
 from relay.test.support.access.sites.application import (
     APPLICATION_URL,
     PUBLIC_KEY_FILE,
+    SERVICE,
     SERVICE_USERS,
     SiteApplication,
     issuer_pem,
@@ -134,6 +135,16 @@ class SiteNodes(Nodes):
             wait_until(self._are_all_listening, "the listeners to reopen", interval_s=0.002)
             return
         self._restart()
+        self._log_in_callers()
+
+    def reconnect_application(self):
+        """Replace all of the application's sessions."""
+        self.operate("session.end", user=SERVICE)
+        for node in self._nodes:
+            self.application.provide_procedures(node)
+        self._log_in_callers()
+
+    def _log_in_callers(self):
         self._callers = {realm: log_in_service(self[0], realm) for realm in REALMS}
         self.plugin_caller = log_in_service(self[0], "default")
         for client in (self.plugin_caller, *self._callers.values()):
