@@ -52,6 +52,7 @@ class Identity:
         configured_subscriptions: Those of ``subscriptions`` that came only from a token issuer's or webhook's settings,
             and so change with them.
         has_listener_realm: Whether it has its realm from the listener, because its credential names none.
+        has_default_role: Whether its role is the ``default_role`` of an authenticator procedure, which named none.
         is_helper: Whether the node itself uses it, to act for an API caller or for its own work. Such a session has no
             role, so only its permissions apply. relay sets it, and clears it in the result of every authenticator.
     """
@@ -89,6 +90,7 @@ class Identity:
     configured_subscriptions: tuple[str, ...] = ()
     claimed_extra: str = attrs.field(default="", repr=False)
     has_listener_realm: bool = False
+    has_default_role: bool = False
     is_helper: bool = False
 
     @property

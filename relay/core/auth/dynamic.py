@@ -236,6 +236,7 @@ class ProcedureAuthenticator:
         principal = Principal(response) if isinstance(response, str) else response
         if wamp.realm_alias and principal.realm == wamp.realm_alias:
             principal.realm = wamp.listener_realm
+        has_default_role = entry is not None and not principal.role
         if entry is not None:
             principal.role = principal.role or entry.default_role
             # The client has chosen whose procedure is asked, so that procedure must not speak for other realms.
@@ -250,7 +251,10 @@ class ProcedureAuthenticator:
             identity = identity_of(grant, method=NAME, permit=permit)
         except errors.BadName as error:
             raise errors.Unauthenticated(f"{settings.authenticator}: {error}") from None
-        return principal, attrs.evolve(identity, authrole=principal.role, extra=principal.extra)
+        identity = attrs.evolve(
+            identity, authrole=principal.role, extra=principal.extra, has_default_role=has_default_role
+        )
+        return principal, identity
 
     def _permit_of(self, name: str, realm: str) -> Permit:
         if not self._settings.roles:
@@ -320,6 +324,12 @@ def has_same_authenticator(settings: Procedures | None, method: str, listener: s
     entries = [_find_entry(settings, method, label) for label in (listener, other_listener)]
     first, second = (entry and (entry.procedure, entry.realm) for entry in entries)
     return first == second
+
+
+def default_role_on(settings: Procedures | None, method: str, listener: str) -> str:
+    """Return the role of the logins by ``method`` on a listener for which the procedure names none."""
+    entry = None if settings is None else _find_entry(settings, method, listener)
+    return "" if entry is None else entry.default_role
 
 
 def is_authenticator(settings: Procedures | None, name: str) -> bool:

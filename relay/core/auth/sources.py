@@ -25,6 +25,7 @@ from relay.core.auth.callout import CallOutAuthenticator
 from relay.core.auth.dynamic import (
     GuestAuthenticator,
     ProcedureAuthenticator,
+    default_role_on,
     has_authenticator_for,
     has_same_authenticator,
 )
@@ -169,7 +170,7 @@ class CredentialSources:
         if identity.source_kind == KeyAuthenticator.name and not peer.key:
             raise Unauthenticated("it has logged in with a public key, and this connection has none (auth.keys)")
         if identity.source_kind == ANY_ROLE and identity.wamp_method:
-            self._check_same_authenticator(identity.wamp_method, identity.wamp_listener, peer.listener)
+            self._check_same_authenticator(identity, identity.wamp_method, identity.wamp_listener, peer.listener)
         if identity.source_kind in (ANONYMOUS, APPROVED_GUEST):
             identity = self._as_guest_on(identity, peer)
         return attrs.evolve(identity, wamp_listener=peer.listener) if identity.wamp_method else identity
@@ -177,17 +178,20 @@ class CredentialSources:
     def _as_guest_on(self, identity: Identity, peer: IPeer) -> Identity:
         kind, _, first_listener = identity.source.split(":", 2)
         if self._guest_kind(peer.listener) == APPROVED_GUEST:
-            self._check_same_authenticator(ANONYMOUS, first_listener, peer.listener)
+            self._check_same_authenticator(identity, ANONYMOUS, first_listener, peer.listener)
         elif kind == APPROVED_GUEST:
             # On this listener, no procedure would have assigned it a name, role or realm.
             identity = attrs.evolve(identity, user="", subject=None, dropped_user="", authrole="", has_guest_realm=True)
         return self.revalidate(attrs.evolve(identity, source=self._guest_source(peer)))
 
-    def _check_same_authenticator(self, method: str, first_listener: str, listener: str) -> None:
+    def _check_same_authenticator(self, identity: Identity, method: str, first_listener: str, listener: str) -> None:
         if not has_same_authenticator(self._procedures, method, first_listener, listener):
             raise Unauthenticated(
                 f"the listeners have different authenticators for {method} (auth.procedures.authenticators)"
             )
+        if identity.has_default_role and listener != first_listener:
+            if default_role_on(self._procedures, method, listener) != identity.authrole:
+                raise Unauthenticated("its role is the default_role of another listener's authenticator")
 
     def _resolve_unlisted_source(self, identity: Identity) -> Entry:
         """Return the entry for a source that is not in the table, or raise ``Unauthenticated``."""

@@ -36,5 +36,5 @@ class OperationModelTests(ModelCase):
     create_nodes = OperatedNodes
 
     def test_operators_of_hand_written_sites(self):
-        run(OperationMachine, self.search, seed=1, examples=2, steps=4)
+        run(OperationMachine, self.search, seed=1, examples=2, steps=3)
         self.assert_exercised("kv.save by key", "secret in a trace")

@@ -176,6 +176,20 @@ class WampTests(TwoListenersCase):
         self.start_with_procedures("ticket", internal="app.staff")
         self.assertFalse(self.resumes_in_public("ticket", "ann", "her ticket"))
 
+    def resumes_without_default_role(self, assigned_role):
+        """Return whether a login moves to a listener with the same procedure, but without its ``default_role``."""
+        entry = {"method": "ticket", "procedure": "app.staff"}
+        entries = [{**entry, "listeners": ["internal"], "default_role": "staff"}, {**entry, "listeners": ["public"]}]
+        self.start(wamp=service_in("default"), procedures={"authenticators": entries})
+        self.provide("app.staff", lambda *arguments: {"role": assigned_role} if self.is_first_login() else None)
+        return self.resumes_in_public("ticket", "ann", "her ticket")
+
+    def test_default_role_does_not_move_to_a_listener_without_it(self):
+        self.assertFalse(self.resumes_without_default_role(""))
+
+    def test_assigned_role_moves_whatever_the_default_role(self):
+        self.assertTrue(self.resumes_without_default_role("staff"))
+
     def test_guest_does_not_move_to_a_listener_whose_guests_need_approval(self):
         self.start_with_procedures("anonymous", public="app.guests")
         self.assertFalse(self.resumes_in_public("anonymous"))

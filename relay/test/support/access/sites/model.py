@@ -110,8 +110,10 @@ class SiteModel:
         login = self.log_in(attempt)
         if login is None:
             return False
-        is_open_to_all = identity.is_guest and login.identity.source == "anonymous"
-        return login.identity.realm == identity.realm and (is_open_to_all or login.identity.source == identity.source)
+        other = login.identity
+        is_open_to_all = identity.is_guest and other.source == "anonymous"
+        is_same_login = (other.source, other.role) == (identity.source, identity.role)
+        return other.realm == identity.realm and (is_open_to_all or is_same_login)
 
     def _is_exact(self, identity):
         listener = self.logins.listeners.get(identity.listener, {})

@@ -21,8 +21,9 @@ from relay.test.support.access.sites.world import secret_of
 from relay.test.support.access.strategies import choice, numbers
 
 ADMIN = Key("admin", "")
+READER = Key("read", "")
 WRITERS = [User(realm, ("**", "$admin.**", *STORES), ("**",), UNCHECKED_ROLE) for realm in REALMS]
-WATCHERS = [ADMIN, Key("read", ""), User("default", ("$admin.trace",), (), UNCHECKED_ROLE)]
+WATCHERS = [ADMIN, READER, User("default", ("$admin.trace",), (), UNCHECKED_ROLE)]
 """They trace on every site, in addition to the drawn operators."""
 PRIVILEGED = (*catalog.PRIVILEGED_PROCEDURES, *(f"$admin.{operation}" for operation in catalog.OPERATIONS))
 READS_THE_FILE = ("node.check", "node.reload", "node.restart")
@@ -81,7 +82,8 @@ class OperationMachine(SiteComparison):
         self.model = SiteModel(self.apply(configuration), self.nodes.application.ahead_s, public_key)
         self.outputs = Outputs(self.nodes)
         self.handle_secrets(*nodes)
-        self.walk(ADMIN, "staff.thing", nodes[0])
+        for operator in (ADMIN, READER):
+            self.walk(operator, "staff.thing", nodes[0])
 
     @contextlib.contextmanager
     def client_of(self, operator, node):
