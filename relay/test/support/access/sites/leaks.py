@@ -17,6 +17,7 @@ READING_OPERATIONS = (
     "user.list",
     "procedure.list",
     "application.errors",
+    "application.openapi",
     "listener.list",
     "node.charts",
     "node.config",
