@@ -17,6 +17,7 @@ from msgspec import structs
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.fanout.streams import FanoutStream
 from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
+from relay.admin.monitoring.trace_access import as_seen_by
 from relay.admin.monitoring.trace_assembly import TraceAssembler, TraceFragment
 from relay.admin.schema import traces as schema
 from relay.admin.schema.traces import Follow, TraceShown
@@ -70,7 +71,7 @@ class TraceOperations:
         if hub.remote_nodes is None or coordinator is None:
             async with aclosing(self._stream_fragments(subscriber)) as fragments:
                 async for fragment in fragments:
-                    yield self._assign_number(fragment.shown)
+                    yield self._prepare_for(caller, fragment.shown)
             return
 
         request = await coordinator.resolve_node_name(request)
@@ -94,7 +95,7 @@ class TraceOperations:
                     trace = assembler.ready.popleft()
                     skipped = trace.skipped + assembler.skipped
                     assembler.skipped = 0
-                    yield self._assign_number(structs.replace(trace, skipped=skipped, missing=streams.missing))
+                    yield self._prepare_for(caller, structs.replace(trace, skipped=skipped, missing=streams.missing))
                 await subscriber.wait_for_traces()
         finally:
             streams.stop()
@@ -110,6 +111,7 @@ class TraceOperations:
         finally:
             self._tracer.remove_subscriber(subscriber)
 
-    def _assign_number(self, trace: TraceShown) -> TraceShown:
+    def _prepare_for(self, caller: Caller, trace: TraceShown) -> TraceShown:
+        """Number a trace and mask it. The other nodes cannot mask theirs, as they are not told the caller's role."""
         self._last_number += 1
-        return structs.replace(trace, number=self._last_number)
+        return structs.replace(as_seen_by(caller, trace), number=self._last_number)

@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.bodies import describe_body
-from relay.admin.monitoring.trace_access import caller_may_read, has_credential_field, masked
+from relay.admin.monitoring.trace_access import has_credential_field
 from relay.admin.monitoring.trace_assembly import TraceFragment
 from relay.admin.schema.traces import Follow, ReplyShown, StepShown, TraceShown
 from relay.core.auth.dynamic import is_authenticator
@@ -143,13 +143,11 @@ class TraceSubscriber:
         self._filter = request
         self._realm = caller.realm or "default"
         self._permissions = caller.name_permissions
-        self.caller = caller
         self._hub = hub
         self._waiting: Deferred[None] | None = None
         self.traces: deque[MessageTrace] = deque()
         self.skipped = 0
         self.verbatim_bodies = caller.verbatim_bodies
-        self.is_operator = "operate" in caller.permissions
 
     def matches_sender(self, realm: str, message: Message, user: str, session: str) -> bool:
         """Return True if a message sent by this user and session matches the filter."""
@@ -564,7 +562,7 @@ class MessageTracer(MessageObserver):
 
         body_fields: dict[str, Any] = _body_fields(trace, subscriber)
         parent = read_parent(trace.fields[kinds.TRACEPARENT])
-        shown = TraceShown(
+        return TraceShown(
             number=0,
             at_ms=trace.at_ms,
             kind=LABELS.get(trace.kind, "message"),
@@ -583,7 +581,6 @@ class MessageTracer(MessageObserver):
             reply=None if trace.reply is None else _describe_reply(trace.reply, subscriber),
             **body_fields,
         )
-        return shown if caller_may_read(subscriber.caller, trace.name) else masked(shown)
 
 
 def _body_fields(trace: MessageTrace, subscriber: TraceSubscriber) -> dict[str, Any]:
@@ -597,11 +594,8 @@ def _body_fields(trace: MessageTrace, subscriber: TraceSubscriber) -> dict[str, 
 
 
 def _describe_reply(reply: Message, subscriber: TraceSubscriber) -> ReplyShown:
-    """Describe a reply without credentials. These cannot be found in a body that a filter has compressed.
-
-    A key with the role ``read`` gets only the size, because a reply may hold anything that its caller may know.
-    """
-    if not subscriber.is_operator or len(reply.body) > BODY_BYTES_MAX or reply.get(kinds.FILTERS):
+    """Describe a reply without credentials. These cannot be found in a body that a filter has compressed."""
+    if len(reply.body) > BODY_BYTES_MAX or reply.get(kinds.FILTERS):
         return ReplyShown(size=len(reply.body))
     body_fields = describe_body(redact_bytes(reply.body), reply.codec, subscriber.verbatim_bodies)
     return ReplyShown(size=len(reply.body), **body_fields)

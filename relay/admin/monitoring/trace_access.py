@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec import UNSET, structs
 
+from relay.admin.schema.traces import ReplyShown, TraceShown
 from relay.core.authorization import is_allowed
 from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import Caller
     from relay.admin.schema.base import SessionNeed
-    from relay.admin.schema.traces import TraceShown
 
 PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$keys.", "$raft.")
 DOCUMENT_PREFIXES: Final = ("$config.", "$admin.kv.document", "$admin.kv.save")
@@ -33,7 +33,17 @@ def has_credential_field(name: str, body: bytes) -> bool:
     return any(msgspec.json.encode(field) in body or msgspec.msgpack.encode(field) in body for field in fields)
 
 
-def caller_may_read(caller: Caller, name: str) -> bool:
+def as_seen_by(caller: Caller, trace: TraceShown) -> TraceShown:
+    """Remove from a trace what an API caller may not see.
+
+    A key with the role ``read`` gets only the size of a reply, which may hold anything that its receiver may know.
+    """
+    if trace.reply is not None and "operate" not in caller.permissions:
+        trace = structs.replace(trace, reply=ReplyShown(size=trace.reply.size))
+    return trace if _may_read(caller, trace.name) else masked(trace)
+
+
+def _may_read(caller: Caller, name: str) -> bool:
     """Return whether an API caller may see the arguments and errors of the messages named ``name``."""
     if not name.startswith(PRIVILEGED_PREFIXES):
         return True

@@ -27,7 +27,7 @@ from relay.admin.schema.channels import LIST_CHANNELS, ChannelPage, ChannelShown
 from relay.admin.schema.cluster import ClusterShown
 from relay.admin.schema.node import FiguresShown
 from relay.admin.schema.status import ClusterStatus, NodeHealth, View
-from relay.admin.schema.traces import TraceShown
+from relay.admin.schema.traces import ReplyShown, TraceShown
 from relay.admin.schema.users import UserSeen
 from relay.config.auth import Permit
 from relay.core.permissions import permissions_for
@@ -365,6 +365,31 @@ class TraceTests(ClusterCase):
 
     def steps(self, trace: TraceShown) -> list[tuple[str, str, int]]:
         return [(step.node, step.step, step.count) for step in trace.steps]
+
+    def trace_as_reader(self):
+        return self.follow(1, caller=Caller(name="viewer", permissions=frozenset(("read",))))
+
+    def test_reader_does_not_see_the_keys_that_another_node_is_sent(self):
+        ann = self.guest(2, "ann")
+        traces = self.trace_as_reader()
+        self.cluster.settle(0.1)
+        ann.send(kinds.PULL, "$raft.put", {"key": "database", "value": "its address"})
+        self.cluster.settle(2)
+        self.assertEqual([trace.name for trace in traces], ["$raft.put"])
+        self.assertNotIn("its address", repr(traces))
+
+    def test_reader_gets_only_the_size_of_a_reply_on_another_node(self):
+        ann = self.guest(2, "ann")
+        bob = self.guest(2, "bob")
+        bob.send(kinds.REGISTER, "salary")
+        traces = self.trace_as_reader()
+        self.cluster.settle(0.1)
+        ann.send(kinds.PULL, "salary")
+        self.cluster.settle(0.1)
+        (call,) = bob.receive(kinds.PULL)
+        bob.send(kinds.REPLY, "", b"1000", seq=call.seq)
+        self.cluster.settle(2)
+        self.assertEqual([trace.reply for trace in traces if trace.name == "salary"], [ReplyShown(size=4)])
 
     def test_other_node_returns_a_verbatim_body(self):
         body = b'{"a": 1.10, "a": 18446744073709551616}'
