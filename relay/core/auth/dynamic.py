@@ -244,6 +244,8 @@ class ProcedureAuthenticator:
                 raise errors.Unauthenticated(
                     f"{entry.procedure} may assign another realm only if it has a fixed `realm`"
                 )
+        if not (principal.role or principal.authid or principal.expects_credential):
+            raise errors.Unauthenticated("the authenticator has assigned no role")
         grant = Grant(principal.authid or user, principal.realm or hello.realm)
         listener_realm = wamp.listener_realm or self._listener_realms.get(peer.listener, "default")
         permit = self._permit_of(principal.role, grant.realm or listener_realm)

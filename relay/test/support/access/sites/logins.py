@@ -243,6 +243,8 @@ class Logins:
         role = PROCEDURE_ROLES[user][entry.get("realm", realm)] if user else GUEST_ROLE
         role = role or entry.get("default_role")
         source = "procedure" if user else "approved guest"
+        if not role and not self.procedures.get("roles"):
+            role = "user"  # The procedure's result has a credential.
         return Identity(source, attempt, realm, user, role=role) if role else None
 
     @property

@@ -51,6 +51,21 @@ class EmptyTicketTests(WampLoginCase):
         self.assertEqual(details["authmethod"], "anonymous")
 
 
+class ResultWithoutRoleTests(WampLoginCase):
+    def is_accepted(self, result):
+        self.start(wamp_users=service_in("default"), procedures={"authenticator": "app.decide"})
+        self.provide("app.decide", lambda *_: result)
+        return self.log_in("ticket", "ann", "her ticket") is not None
+
+    def test_empty_result_rejects_the_login(self):
+        for result in ("", {}, {"role": ""}):
+            self.assertFalse(self.is_accepted(result), result)
+
+    def test_result_with_a_name_or_a_credential_needs_no_role(self):
+        for result in ({"authid": "ann"}, {"ticket": "her ticket"}):
+            self.assertTrue(self.is_accepted(result), result)
+
+
 class RealmTests(WampLoginCase):
     def test_guest_does_not_reach_an_unlisted_realm_by_naming_none(self):
         self.start({"realms": ["public"]}, allow_anonymous=True)
