@@ -152,6 +152,8 @@ class MemoryQueues:
     def __init__(self, options: Store, quota: EvictingQuota, now_ms: Callable[[], int], age_clock: AgeClock) -> None:
         self._options = options
         self._quota = quota
+        self.bytes = 0
+        """The size of all queues. Unlike publications, their messages are never evicted."""
         self._now_ms = now_ms
         self._realms: dict[str, dict[str, MemoryQueue]] = {}
         self._queue_count = 0
@@ -190,7 +192,7 @@ class MemoryQueues:
             queue.waiting.add(
                 QueueItem(number, put.at_ms, put.due_ms, put.expires_ms, put.priority, 0, put.ordering_key, put.frame)
             )
-            quota.add(put.realm, size)
+            self._charge(put.realm, size)
             if put.expires_ms:
                 queue.has_expiring_messages = True
             if put.key:
@@ -245,7 +247,7 @@ class MemoryQueues:
             return
 
         items = stored_queue.dead if dead else stored_queue.waiting
-        self._quota.add(realm, -items.bytes)
+        self._charge(realm, -items.bytes)
         if dead:
             stored_queue.dead = MessagesByNumber()
         else:
@@ -290,7 +292,7 @@ class MemoryQueues:
             for item in expiring:
                 if item.expires_ms + EXPIRED_GRACE_MS <= now_ms:
                     queue.waiting.pop(item.number)
-                    self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
+                    self._charge(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
             if scan_budget <= 0:
                 return
 
@@ -326,7 +328,7 @@ class MemoryQueues:
         if action in (ACKED, REMOVED):
             messages = queue.waiting if action == ACKED else queue.dead
             item = messages.pop(number)
-            self._quota.add(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
+            self._charge(queue.realm, -len(item.frame) - OVERHEAD_BYTES)
         elif action == RETRY:
             item = queue.waiting.get(number)
             last_error = settlement.reason or item.last_error
@@ -347,3 +349,7 @@ class MemoryQueues:
             )
         else:
             raise AssertionError(f"no such action: {action}")
+
+    def _charge(self, realm: str, size: int) -> None:
+        self.bytes += size
+        self._quota.add(realm, size)

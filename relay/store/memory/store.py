@@ -72,11 +72,11 @@ class MemoryStore:
         self.presence = MemoryPresence(options.users_max)
 
     def capacities(self) -> Iterator[Capacity]:
-        """Yield the limits that all realms share."""
+        """Yield the limits that all realms share. Publications are not counted, because they make room when needed."""
         yield history_channels_capacity(self.history.channel_count, self._options.channels_max)
         yield Capacity(
             "in-memory store",
-            self.quota.bytes,
+            self.queues.bytes,
             self.quota.bytes_max,
             "raise store.memory_bytes_max, or set store.realm_bytes_max",
         )
