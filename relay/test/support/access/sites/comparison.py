@@ -152,6 +152,10 @@ class SiteComparison(Comparison):
 
     def try_resume(self, identity, attempt, nodes):
         """Begin a session with ``identity`` on the first of ``nodes``, and resume it with ``attempt`` on the second."""
+        if attempt.protocol == "wamp":  # Its sessions do not migrate.
+            if "workers" in self.nodes[0].config:
+                return
+            nodes = (nodes[0], nodes[0])
         first = self._open_resumable(identity.attempt, nodes[0], {})
         if first is None:
             self.report("a resumable login was wrongly refused", repr(identity.attempt))
