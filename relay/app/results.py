@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import typing
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine
+from types import NoneType
 from typing import Any, Final
 
-import msgspec
 from twisted.internet.defer import Deferred
 
 from relay.app.replies import Reply, ReplySender, send_reply
@@ -23,6 +23,8 @@ _WRAPPERS: Final[dict[object, int]] = {
     Coroutine: 2,
 }
 """The types through which a handler delivers its result, and which of their arguments is the result's type."""
+_WITHOUT_FIELDS: Final = (Reply, NoneType, bool, int, float, str, bytes)
+"""The results that have no fields to leave out, and are sent whatever the annotation says."""
 
 
 def result_type_of(function: Callable[..., Any]) -> Any:
@@ -46,21 +48,8 @@ def choose_sender(result_type: Any) -> ReplySender:
         return send_reply
 
     def send_as_annotated(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:
-        try:
-            if not isinstance(result, Reply):
-                result = validator.serialize(validator.narrow(result), keeps_bytes=codec == kinds.MSGPACK)
-        except TypeError:
-            if not _is_plain(result):
-                raise
+        if not isinstance(result, _WITHOUT_FIELDS):
+            result = validator.serialize_result(result, keeps_bytes=codec == kinds.MSGPACK)
         send_reply(answer, result, codec, more)
 
     return send_as_annotated
-
-
-def _is_plain(result: Any) -> bool:
-    """Return whether msgspec can encode ``result``. Earlier releases sent such a result even if it did not fit."""
-    try:
-        msgspec.to_builtins(result)
-    except TypeError:
-        return False
-    return True

@@ -61,9 +61,10 @@ def describe_refusal(error: ValidationError, schema: Any, data: Any, is_json: bo
     """
     value = _parse_leniently(data) if is_json else data
     declared = set(_field_names(schema))
+    choices = set(_declared_choices(schema))
     prefix = (name,) if name else ()
     details = error.errors(include_url=False, include_input=False)[:PROBLEMS_MAX]
-    problems = [((*prefix, *_safe_path(each, value, declared)), _safe_reason(each, value)) for each in details]
+    problems = [((*prefix, *_safe_path(each, value, declared)), _safe_reason(each, value, choices)) for each in details]
     if all(each["type"] == "needs_python_object" for each in details):
         path, _ = problems[0]
         raise NotImplementedError(f"no body can hold the type of {_format_path(path)}; give it a validator") from None
@@ -89,6 +90,14 @@ def _field_names(schema: Any) -> Iterator[str]:
         yield from (alias for alias in aliases if isinstance(alias, str))
 
 
+def _declared_choices(schema: Any) -> Iterator[str]:
+    """Yield the values of the literals and enumerations. They are in the application's code, so they are no secrets."""
+    for node in _walk(schema):
+        if isinstance(node, dict) and node.get("type") in ("literal", "enum"):
+            for choice in node.get("expected") or node.get("members") or ():
+                yield str(getattr(choice, "value", choice))
+
+
 def _safe_path(details: ErrorDetails, value: Any, declared: set[str]) -> Iterator[str | int]:
     """Follow an error's location through ``value``. Hide the caller's own keys, and skip the labels of unions."""
     location = details["loc"]
@@ -106,7 +115,7 @@ def _safe_path(details: ErrorDetails, value: Any, declared: set[str]) -> Iterato
             value = value[step]
 
 
-def _safe_reason(details: ErrorDetails, value: Any) -> str:
+def _safe_reason(details: ErrorDetails, value: Any, choices: set[str]) -> str:
     reason = details["msg"]
     if details["type"] in _OWN_MESSAGES:
         context = details.get("ctx", {})
@@ -121,7 +130,7 @@ def _safe_reason(details: ErrorDetails, value: Any) -> str:
         return "Invalid value"  # The time that masking takes grows with the length.
     lowered = reason.lower()
     quoted = {form for part in _walk(value) for form in _written_forms(part) if form.lower() in lowered}
-    for form in sorted(quoted, key=len, reverse=True):
+    for form in sorted(quoted - choices, key=len, reverse=True):
         pattern = re.escape(form) if len(form) > WHOLE_WORD_CHARACTERS_MAX else rf"(?<!\w){re.escape(form)}(?!\w)"
         reason = re.sub(pattern, MASK, reason, flags=re.IGNORECASE)
     return reason

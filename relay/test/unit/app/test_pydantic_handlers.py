@@ -34,6 +34,18 @@ class PrivateOrder(Order):
     cost: int = 3
 
 
+class Receipt(BaseModel):
+    order_id: int = Field(alias="orderId")
+
+
+class Delivery(BaseModel):
+    speed: Literal["express", "normal"]
+
+    @pydantic.model_validator(mode="after")
+    def is_available(self):
+        raise ValueError(f"{self.speed} delivery is not available")
+
+
 class Upload(BaseModel):
     data: bytes
     token: SecretStr | None = None
@@ -139,6 +151,15 @@ class Shop:
 
     def wrong_row(self) -> Order:
         return SimpleNamespace(count=SECRET)
+
+    def dumped(self) -> Receipt:
+        return Receipt(orderId=7).model_dump()
+
+    def missing(self) -> Receipt:
+        return None
+
+    def deliver(self, delivery: Delivery) -> None:
+        pass
 
     def dictionary(self, row: dict) -> Order:
         return row
@@ -261,6 +282,11 @@ class RefusalTests(ShopCase):
     def test_value_in_a_validators_message_is_masked(self):
         self.assertEqual(self.refusal("login", {"password": SECRET}), "password: Value error, '********' is too common")
 
+    def test_declared_choice_in_a_validators_message_is_not_masked(self):
+        self.assertEqual(
+            self.refusal("deliver", {"speed": "express"}), "Value error, express delivery is not available"
+        )
+
     def test_character_of_a_uuid_is_not_quoted(self):
         self.assertEqual(self.refusal("login", {"device": SECRET}), "device: Input should be a valid UUID")
 
@@ -307,8 +333,16 @@ class ResultTests(ShopCase):
     def test_other_keys_of_a_dictionary_are_left_out(self):
         self.assert_returns("dictionary", {"count": 2, "password": SECRET}, {"itemName": "tea", "count": 2})
 
-    def test_dictionary_that_does_not_fit_is_sent_unchanged(self):
-        self.assert_returns("dictionary", {"count": "many"}, {"count": "many"})
+    def test_dictionary_that_does_not_fit_is_not_sent(self):
+        answer = self.call("dictionary", json.dumps({"count": None, "password": SECRET}).encode())
+        self.assertIsInstance(answer.error, InternalError)
+        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
+
+    def test_dumped_model_keeps_the_names_of_its_fields(self):
+        self.assert_returns("dumped", {}, {"order_id": 7})
+
+    def test_none_is_sent_whatever_the_annotation_says(self):
+        self.assertIsNone(self.call("missing").error)
 
     def test_messagepack_carries_bytes(self):
         answer = self.call("upload", msgspec.msgpack.encode({"data": b"\xff", "token": SECRET}), kinds.MSGPACK)
