@@ -127,7 +127,8 @@ class Context:
             extras: Message options such as ``ttl_ms`` and ``conflation_key``.
 
         Returns:
-            The number of sessions addressed and the number reached, on all nodes that answer.
+            The number of sessions addressed and the number reached, on all nodes that answer. Both are 0 if the
+            message has gone to the user's inbox instead.
         """
         message = self._build_message(kinds.PUSH, name, value, metadata, extras)
         if not count:
