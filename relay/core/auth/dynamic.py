@@ -319,12 +319,14 @@ def has_authenticator_for(settings: Procedures | None, method: str, listener: st
     return method in settings.methods
 
 
-def has_same_authenticator(settings: Procedures | None, method: str, listener: str, other_listener: str) -> bool:
-    """Return whether the same procedure, if any, decides about the logins by ``method`` on two listeners."""
+def has_same_authenticator(
+    settings: Procedures | None, method: str, realm: str, listener: str, other_listener: str
+) -> bool:
+    """Return whether the same procedure, if any, decides about logins by ``method`` to ``realm`` on two listeners."""
     if settings is None:
         return True
     entries = [_find_entry(settings, method, label) for label in (listener, other_listener)]
-    first, second = (entry and (entry.procedure, entry.realm) for entry in entries)
+    first, second = (entry and (entry.procedure, entry.realm or realm) for entry in entries)
     return first == second
 
 

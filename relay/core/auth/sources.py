@@ -185,7 +185,7 @@ class CredentialSources:
         return self.revalidate(attrs.evolve(identity, source=self._guest_source(peer)))
 
     def _check_same_authenticator(self, identity: Identity, method: str, first_listener: str, listener: str) -> None:
-        if not has_same_authenticator(self._procedures, method, first_listener, listener):
+        if not has_same_authenticator(self._procedures, method, identity.realm, first_listener, listener):
             raise Unauthenticated(
                 f"the listeners have different authenticators for {method} (auth.procedures.authenticators)"
             )

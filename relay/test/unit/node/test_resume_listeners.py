@@ -176,6 +176,13 @@ class WampTests(TwoListenersCase):
         self.start_with_procedures("ticket", internal="app.staff")
         self.assertFalse(self.resumes_in_public("ticket", "ann", "her ticket"))
 
+    def test_procedure_is_the_same_whether_or_not_its_realm_is_fixed(self):
+        entry = {"method": "ticket", "procedure": "app.staff"}
+        entries = [{**entry, "listeners": ["internal"]}, {**entry, "listeners": ["public"], "realm": "default"}]
+        self.start(wamp=service_in("default"), procedures={"authenticators": entries})
+        self.provide("app.staff", lambda *arguments: "staff" if self.is_first_login() else None)
+        self.assertTrue(self.resumes_in_public("ticket", "ann", "her ticket"))
+
     def resumes_without_default_role(self, assigned_role):
         """Return whether a login moves to a listener with the same procedure, but without its ``default_role``."""
         entry = {"method": "ticket", "procedure": "app.staff"}
