@@ -20,7 +20,15 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from zope.interface import implementer
 
 from relay.config.auth import WampUser
-from relay.core.auth.grant import Grant, check_configured_patterns, check_permit, check_user, identity_of, secret_text
+from relay.core.auth.grant import (
+    Declined,
+    Grant,
+    check_configured_patterns,
+    check_permit,
+    check_user,
+    identity_of,
+    secret_text,
+)
 from relay.core.identity import Identity
 from relay.dialects import challenge_auth
 from relay.dialects.challenge_auth import CRYPTOSIGN, SCRAM, WAMPCRA, AuthChallenge, SaltedPassword, ScramPassword
@@ -29,6 +37,7 @@ from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
 from relay.wire.handshake import Hello, Login, WampHello
 
+WRONG_TICKET: Final = "wrong user or ticket"
 NAME: Final = "wamp"
 TICKET: Final = "ticket"
 PBKDF2_ITERATIONS: Final = 100_000
@@ -120,10 +129,12 @@ class WampAuthenticator:
     def _check_ticket(self, hello: Hello, user: str, peer: IPeer) -> Identity | None:
         account = _choose_account(self._users.get(user, []), hello, peer)
         if account is None or not account.ticket:
+            if hello.password and any(each.ticket for each in self._all_accounts()):
+                raise Declined(WRONG_TICKET)  # Another authenticator may know the user.
             return None
         ticket = hello.password or hello.token
         if not hmac.compare_digest(account.ticket.encode(), ticket.encode()):
-            raise Unauthenticated("wrong user or ticket")
+            raise Unauthenticated(WRONG_TICKET)
         return account.identity
 
     def challenge_client(

@@ -160,8 +160,9 @@ class Handshake:
             "authprovider": COOKIE if by_cookie else PROVIDER,
             "roles": roles(),
         }
-        if is_exact:
+        if is_exact or (welcome.resumed and not by_cookie):
             details["authmethod"] = identity.wamp_method or self.method
+        if is_exact:
             details["authprovider"] = crossbar.authprovider_of(identity)
             details |= crossbar.router_extra(address)
         return details

@@ -1,5 +1,6 @@
 """Tests that a listener's WAMP methods and realms apply to the identity that a login produces."""
 
+from relay.dialects.wamp.uris import wamp_id_of
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, WEBHOOK
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
@@ -49,6 +50,23 @@ class EmptyTicketTests(WampLoginCase):
         self.log_in("ticket")
         ((_, _, details),) = self.calls
         self.assertEqual(details["authmethod"], "anonymous")
+
+
+class TicketTests(WampLoginCase):
+    def test_refusal_does_not_show_whether_the_user_exists(self):
+        self.start(wamp_users=[ANN])
+        for user in ("ann", "eve"):
+            self.assertIsNone(self.log_in("ticket", user, "wrong", "staff"))
+            self.assertIn("wrong user or ticket", self.refusal)
+
+    def test_resumed_session_is_told_its_method(self):
+        self.start({"realms": ["staff"]}, wamp_users=[ANN])
+        client = self.log_in("ticket", "ann", "right", "staff", resumable=True)
+        client.transport.lose()
+        (session,) = self.node.core.hub.sessions.values()
+        position = {"resume-session": wamp_id_of(session.id), "resume-token": client.welcome["resume_token"]}
+        resumed = self.log_in("anonymous", realm="staff", resumable=True, **position)
+        self.assertEqual((resumed.welcome["resumed"], resumed.welcome["authmethod"]), (True, "ticket"))
 
 
 class ResultWithoutRoleTests(WampLoginCase):
