@@ -119,6 +119,10 @@ class ScheduleRecords:
         for record in self._removed.values():
             if record.name in self._shared and self._shared[record.name].digest == record.digest:
                 tables.want(TABLE, record.name, None)
+        self.forget_removed()
+
+    def forget_removed(self) -> None:
+        """Drop the records of removed schedules, which are kept only until the shared table has been updated."""
         self._removed.clear()
 
     def row_changed(self, value: bytes | None, before: bytes | None) -> None:

@@ -251,7 +251,10 @@ class Scheduler:
 
     def _share_records(self) -> None:
         tables = self._hub.shared_tables
-        if tables is not None and self.records.has_rows_to_share and not self._is_sharing:
+        if tables is None:
+            self._started_with = ()
+            self.records.forget_removed()
+        elif self.records.has_rows_to_share and not self._is_sharing:
             self._is_sharing = True
             sharing = Deferred.fromCoroutine(self._share(tables))
             sharing.addErrback(lambda failure: log.failure("sharing the schedules' records failed", failure))
@@ -268,6 +271,7 @@ class Scheduler:
         finally:
             self._is_sharing = False
         self._catch_up()
+        self._started_with = ()
 
     def _clock_set(self, by_s: float) -> None:
         for job in list(self._running.values()):
