@@ -48,6 +48,8 @@ class DirectorySource:
         self._directory = os.path.abspath(directory)
         self._reactor = reactor
         self._is_busy = False
+        self._deleted_files: dict[str, os.stat_result] = {}
+        """The last status of the files that this process has deleted, by their paths without the suffix."""
 
     async def read(self) -> list[Document]:
         """Return all documents."""
@@ -82,7 +84,18 @@ class DirectorySource:
     def _replace_unless_own(self, root: Path, path: str, data: bytes | None, previous: Document | None) -> bool:
         if self._own_files.includes(root / path):
             raise DocumentError(OWN_FILE)
-        return _replace(root, path, data, previous)
+        # A change of format deletes the file, and a later round writes one with another suffix.
+        name = os.path.splitext(path)[0]
+        permissions = _status_of(root / path) or self._deleted_files.get(name)
+        if not _replace(root, path, data, previous, permissions):
+            return False
+
+        self._deleted_files.pop(name, None)
+        if data is None and permissions is not None:
+            self._deleted_files[name] = permissions
+            if len(self._deleted_files) > DOCUMENTS_MAX:
+                del self._deleted_files[next(iter(self._deleted_files))]
+        return True
 
     async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call ``function`` with the directory's real path. A file system that hangs can hold only one thread."""
@@ -156,7 +169,16 @@ def _read_document(root: Path, path: str) -> Document:
     return Document(path, data)
 
 
-def _replace(root: Path, path: str, data: bytes | None, previous: Document | None) -> bool:
+def _status_of(path: Path) -> os.stat_result | None:
+    try:
+        return path.stat()
+    except OSError:
+        return None  # If the file exists, reading or writing it reports the error.
+
+
+def _replace(
+    root: Path, path: str, data: bytes | None, previous: Document | None, permissions: os.stat_result | None
+) -> bool:
     """Write ``data`` to a file, or delete the file if it is None. Return False if the file is not ``previous``."""
     location = root / path
     target = Path(os.path.realpath(location))
@@ -172,7 +194,7 @@ def _replace(root: Path, path: str, data: bytes | None, previous: Document | Non
             location.unlink()
             sync_directory(location.parent)
         else:
-            atomic_write(target, data, keeps_permissions=True)
+            atomic_write(target, data, permissions_of=permissions)
     except OSError as error:
         raise DocumentError(f"it cannot be written: {error.strerror}") from None
     return True

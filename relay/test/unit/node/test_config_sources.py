@@ -486,6 +486,12 @@ class WritingTests(SourceCase):
         self.wait_for_files({"prices.yaml": "tea: 3"})
         self.assertEqual((self.directory / "prices.yaml").stat().st_mode & 0o777, 0o600)
 
+    def test_file_keeps_its_permissions_when_its_format_changes(self):
+        (self.directory / "prices.yaml").chmod(0o600)
+        self.put("shop.prices", '{"tea": 3}', format="json")
+        self.wait_for_files({"prices.json": '{"tea": 3}'})
+        self.assertEqual((self.directory / "prices.json").stat().st_mode & 0o777, 0o600)
+
     def test_umask_does_not_narrow_the_permissions(self):
         self.addCleanup(os.umask, os.umask(0o077))
         (self.directory / "prices.yaml").chmod(0o664)
