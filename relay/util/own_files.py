@@ -111,6 +111,9 @@ def _shorten_pattern(private: PrivatePath) -> PrivatePath:
 def _originals(path: Path) -> Iterator[Path]:
     """Yield the files that ``path`` may be a companion of, such as ``relay.db`` for ``relay.db-wal``."""
     name = path.name
+    if name.startswith("#") and name.strip("#."):  # Emacs saves a modified buffer as #NAME#.
+        name = name.strip("#")
+        yield path.with_name(name)
     while (suffix := _COMPANION_SUFFIX.search(name)) and name[: suffix.start()].strip("."):
         name = name[: suffix.start()]
         yield path.with_name(name)

@@ -5,6 +5,7 @@ import os
 import re
 import sys
 from pathlib import Path
+from urllib.parse import quote
 
 from msgspec.structs import replace
 from twisted.internet.task import Clock
@@ -73,7 +74,7 @@ class ProjectCase(SynchronousTestCase):
 
     def status(self, name):
         self.assertTrue((self.root / name).exists())
-        return get(static_directory.routes(str(self.root), self.own_files), f"/{name}")
+        return get(static_directory.routes(str(self.root), self.own_files), f"/{quote(name)}")
 
     def assert_private(self, *names):
         self.assertEqual([name for name in names if self.status(name) != 404], [])
@@ -172,7 +173,7 @@ class SettingTests(ProjectCase):
 
     def test_log_and_its_rotated_copies(self):
         self.configure(log={"file": str(self.root / "app.log")})
-        self.assert_private(*self.create("app.log", "app.log.1", "app.log-20270101.gz"))
+        self.assert_private(*self.create("app.log", "app.log.1", "#app.log#", "app.log-20270101.gz"))
 
     def test_similar_names_are_served(self):
         self.configure(plugin_settings={"shop": {"token": {"file": self.write("token")}}})
