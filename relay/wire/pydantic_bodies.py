@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
+from relay.wire.pydantic_refusals import describe_refusal
 from relay.wire.type_hints import is_custom_class, parts_of
 
 CACHED_TYPES_MAX: Final = 1024
@@ -125,8 +126,6 @@ class Validator:
         try:
             return validate(data, **self._options)
         except ValidationError as error:
-            from relay.wire.pydantic_refusals import describe_refusal
-
             raise describe_refusal(error, self.adapter.core_schema, data, is_json, name) from None
 
     def serialize(self, value: Any, keeps_bytes: bool = False, by_alias: bool = True) -> Any:

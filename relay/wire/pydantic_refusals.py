@@ -3,8 +3,6 @@
 A refusal ends up in logs and traces, and the value may hold a password. pydantic quotes it in the text of its
 exception, in some of its messages, and in a location that leads through the key of a dictionary. A validator's own
 message can quote it too.
-
-This module imports pydantic, so import it only to handle one of its errors.
 """
 
 from __future__ import annotations
@@ -12,11 +10,12 @@ from __future__ import annotations
 import re
 import typing
 from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from pydantic_core import ErrorDetails, ValidationError, from_json
-from pydantic_core.core_schema import ErrorType
+
+if TYPE_CHECKING:
+    from pydantic_core import ErrorDetails, ValidationError
 
 Path = tuple[str | int, ...]
 
@@ -27,10 +26,8 @@ WHOLE_WORD_CHARACTERS_MAX: Final = 3
 MASK: Final = "********"
 HIDDEN_KEY: Final = "[...]"
 
-_OWN_MESSAGES: Final = frozenset(typing.get_args(ErrorType)) - {"value_error", "assertion_error"}
-"""The types of error whose messages pydantic writes itself."""
 _QUOTING_CONTEXT: Final = ("error", "tag", "encoding_error")
-"""The variables in those messages that are taken from the value."""
+"""The variables in pydantic's own messages that are taken from the value."""
 
 
 class Refusal(msgspec.ValidationError):
@@ -71,7 +68,16 @@ def describe_refusal(error: ValidationError, schema: Any, data: Any, is_json: bo
     return Refusal(problems, error.error_count() - len(problems))
 
 
+def _has_own_message(details: ErrorDetails) -> bool:
+    """Return whether pydantic, and not a validator, has written an error's message."""
+    from pydantic_core.core_schema import ErrorType
+
+    return details["type"] in typing.get_args(ErrorType) and details["type"] not in ("value_error", "assertion_error")
+
+
 def _parse_leniently(text: bytes) -> Any:
+    from pydantic_core import from_json
+
     try:
         return from_json(text)
     except ValueError:
@@ -117,7 +123,7 @@ def _safe_path(details: ErrorDetails, value: Any, declared: set[str]) -> Iterato
 
 def _safe_reason(details: ErrorDetails, value: Any, choices: set[str]) -> str:
     reason = details["msg"]
-    if details["type"] in _OWN_MESSAGES:
+    if _has_own_message(details):
         context = details.get("ctx", {})
         if "tag" in context:
             return f"The tag {context['discriminator']} should be one of {context['expected_tags']}"

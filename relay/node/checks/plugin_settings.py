@@ -27,6 +27,7 @@ from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.redaction import MASK
 from relay.wire import pydantic_bodies
 from relay.wire.pydantic_bodies import Validator, find_validator, is_model_class
+from relay.wire.pydantic_refusals import HIDDEN_KEY, Refusal
 
 WHOLE_WORD_CHARACTERS_MAX: Final = 3
 """Text up to this length is masked only as a whole word, since it would otherwise match everywhere."""
@@ -190,8 +191,6 @@ class _EntryConverter:
         return coerced
 
     def _validate(self, value: Any, validator: Validator, path: Path) -> Any:
-        from relay.wire.pydantic_refusals import HIDDEN_KEY, Refusal
-
         try:
             return validator.convert(value)
         except Refusal as refusal:
