@@ -232,7 +232,7 @@ def _print_reply(reply: Row) -> None:
         if name == "body":  # Its keys and lists are the application's, not fields of the reply.
             echo(f"body  {_format_value(name, value)}")
         elif name == "openapi":
-            echo(json.dumps(value, indent=2))
+            echo(json.dumps(value, indent=2), as_json=True)
         elif isinstance(value, list):
             _print_list(name, value)
         elif isinstance(value, dict):

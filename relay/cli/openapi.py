@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from contextlib import redirect_stdout
@@ -10,7 +9,7 @@ from contextlib import redirect_stdout
 import click
 
 from relay.cli.server import DEFAULT_CONFIG
-from relay.cli.terminal import echo
+from relay.cli.terminal import echo_json
 
 
 @click.command()
@@ -28,4 +27,4 @@ def openapi(file: str) -> None:
     # What the application prints must not end up in the document.
     with redirect_stdout(sys.stderr):
         document = build_document(load_handlers(file, os.environ))
-    echo(json.dumps(document, indent=2))
+    echo_json(document, indent=2, ensure_ascii=True)
