@@ -134,7 +134,8 @@ class Handlers(Section, frozen=True, kw_only=True):
     ] = 100
     running_max: Annotated[Positive, Meta(description="handlers that may run concurrently")] = 10_000
     running_per_client_max: Annotated[
-        Count, Meta(description="handlers that may run for one user, or for one session without a user; 0: no limit")
+        Count,
+        Meta(description="handlers that a process may run for one user, or one session without a user; 0: no limit"),
     ] = 0
     hook_timeout_s: Annotated[
         Seconds,

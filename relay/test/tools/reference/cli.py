@@ -28,7 +28,8 @@ OPERATION_COMMANDS: Final = """\
 Most commands that manage a node run an [API operation](http-api.md), usually of the same name, and link to it.
 They take the [connection options](#connection-options), and an option for each request field: `over_s` becomes
 `--over-s`. Because the connection uses `--user`, `--device` and `--token`, those fields become `--of-user`,
-`--of-device` and `--of-token`.
+`--of-device`, `--of-token` and so on. `--of-realm` chooses the realm to act on,
+whereas `--realm` is the connection's own.
 
 Commands that show `[--yes]` ask for confirmation on a terminal, unless you pass `--yes` or `-y`, or set `RELAY_YES`.
 """
@@ -52,7 +53,7 @@ SHARED_OPTIONS: Final = {
 CONFIRMED_COMMAND: Final = "queue purge"
 """A command with the usual ``--yes``. That of ``relay receive`` has another meaning."""
 ESCAPING = r"""On a terminal, control characters and characters that change the direction of text are shown as escapes.
-JSON keeps its value, and raw values that go to a pipe or a file are exact."""
+The output of `--json` keeps its value, and raw values that go to a pipe or a file are exact."""
 
 HelpRecord = tuple[str, str]
 """An option's syntax and its description."""
