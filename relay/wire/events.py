@@ -131,7 +131,8 @@ class Event:
     @property
     def fields(self) -> dict[str, Any]:
         """All fields, by name."""
-        return {kinds.FIELDS[number][0]: value for number, value in (self.message.fields or {}).items() if number}
+        fields = self.message.fields or {}
+        return {kinds.FIELDS[number][0]: value for number, value in fields.items() if number and number in kinds.FIELDS}
 
     @property
     def member(self) -> handshake.Member:

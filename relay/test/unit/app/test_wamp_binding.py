@@ -19,6 +19,9 @@ from relay.test.support.fixtures.app import Point
 from relay.test.support.fixtures.wamp import ERROR, WampNode
 from relay.test.support.samples.wamp_codes import CALL, RESULT
 from relay.wire import kinds
+from relay.wire._call_fields import FROM_WAMP
+from relay.wire.events import Event
+from relay.wire.message import Message
 
 TEXTS = st.text("abc é", max_size=3)
 VALUES = {
@@ -148,6 +151,10 @@ class BindingTests(SynchronousTestCase):
 
     def test_context_is_not_counted_as_a_position(self):
         self.assertEqual(self.result("with_context", "Ann"), ["Ann", "greeter.with_context"])
+
+    def test_internal_mark_of_a_wamp_call_is_not_among_its_fields(self):
+        message = Message(kinds.PULL, "greet", fields={FROM_WAMP: True, kinds.DEADLINE_MS: 5})
+        self.assertEqual(Event(message).fields, {"deadline_ms": 5})
 
     def test_lone_parameter_can_be_named(self):
         self.assertEqual(self.result("typed", name="Ann"), ["Ann"])
