@@ -24,6 +24,7 @@ Modules:
     routing      maps the methods of a handler object to route names
     arguments    decodes a body into a method's arguments, and encodes its result
     results      reads the return annotation, and limits a result to its pydantic models
+    declared_fields  does that for a result that is no model, such as a dictionary
     type_checks  finds the annotations that relay cannot honour
     schemas      describes the annotations in JSON Schema
     schema_examples  makes up a value that fits such a schema

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import typing
 from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Coroutine
-from types import NoneType
 from typing import Any, Final
 
+import msgspec
 from twisted.internet.defer import Deferred
 
+from relay.app.declared_fields import without_undeclared_fields
 from relay.app.replies import Reply, ReplySender, send_reply
 from relay.interfaces import IResponder
 from relay.wire import kinds
@@ -23,8 +24,6 @@ _WRAPPERS: Final[dict[object, int]] = {
     Coroutine: 2,
 }
 """The types through which a handler delivers its result, and which of their arguments is the result's type."""
-_WITHOUT_FIELDS: Final = (Reply, NoneType, bool, int, float, str, bytes)
-"""The results that have no fields to leave out, and are sent whatever the annotation says."""
 
 
 def result_type_of(function: Callable[..., Any]) -> Any:
@@ -47,9 +46,21 @@ def choose_sender(result_type: Any) -> ReplySender:
     if validator is None or not validator.has_models:
         return send_reply
 
+    def limit(result: Any, codec: int) -> Any:
+        if _is_plain(result):
+            return without_undeclared_fields(result, result_type)
+        return validator.serialize(validator.narrow(result), keeps_bytes=codec == kinds.MSGPACK)
+
     def send_as_annotated(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:
-        if not isinstance(result, _WITHOUT_FIELDS):
-            result = validator.serialize_result(result, keeps_bytes=codec == kinds.MSGPACK)
-        send_reply(answer, result, codec, more)
+        send_reply(answer, result if isinstance(result, Reply) else limit(result, codec), codec, more)
 
     return send_as_annotated
+
+
+def _is_plain(result: Any) -> bool:
+    """Return whether msgspec can encode ``result``. Such a result is not validated."""
+    try:
+        msgspec.to_builtins(result)
+    except TypeError:
+        return False
+    return True

@@ -128,47 +128,33 @@ class Validator:
         except ValidationError as error:
             raise describe_refusal(error, self.adapter.core_schema, data, is_json, name) from None
 
-    def serialize(self, value: Any, keeps_bytes: bool = False, by_alias: bool = True) -> Any:
+    def serialize(self, value: Any, keeps_bytes: bool = False) -> Any:
         """Return ``value`` as JSON types. Raises ``ValueError`` if that is not possible.
 
         Args:
             keeps_bytes: Whether the codec can represent bytes. JSON gets them as the model's configuration says.
-            by_alias: Whether fields are written with their aliases instead of their names.
         """
         from pydantic_core import PydanticSerializationError
 
         try:
             if keeps_bytes:
-                native = self.adapter.dump_python(value, by_alias=by_alias)
+                native = self.adapter.dump_python(value, by_alias=True)
                 if _contains_bytes(native):
                     return _to_json_types_and_bytes(native)
-            return self.adapter.dump_python(value, mode="json", by_alias=by_alias)
+            return self.adapter.dump_python(value, mode="json", by_alias=True)
         except PydanticSerializationError as error:
             raise ValueError(str(error)) from None
 
-    def serialize_result(self, value: Any, keeps_bytes: bool) -> Any:
-        """Convert an object to the annotated type by its keys or attributes, and serialize that.
-
-        A dictionary from ``model_dump()`` has the fields' names instead of their aliases, and keeps them.
-
-        Raises:
-            TypeError: If ``value`` does not fit.
-        """
+    def narrow(self, value: Any) -> Any:
+        """Convert an object to the annotated type by its attributes. Raises ``TypeError`` if it does not fit."""
         from pydantic import ValidationError
 
         try:
-            narrowed = self.adapter.validate_python(value, from_attributes=True)
+            return self.adapter.validate_python(value, from_attributes=True)
         except ValidationError as error:
             first = error.errors()[0]
-        else:
-            return self.serialize(narrowed, keeps_bytes)
-
-        try:
-            narrowed = self.adapter.validate_python(value, from_attributes=True, by_alias=False, by_name=True)
-        except ValidationError:
             place = ".".join(map(str, first["loc"])) or "the value"
             raise TypeError(f"the result does not fit the return annotation: {place}: {first['type']}") from None
-        return self.serialize(narrowed, keeps_bytes, by_alias=False)
 
 
 def from_builtins(validator: Validator, value: object) -> object:

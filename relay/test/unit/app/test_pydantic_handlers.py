@@ -331,12 +331,10 @@ class ResultTests(ShopCase):
         self.assertEqual(str(failure.value), "the result does not fit the return annotation: count: int_parsing")
 
     def test_other_keys_of_a_dictionary_are_left_out(self):
-        self.assert_returns("dictionary", {"count": 2, "password": SECRET}, {"itemName": "tea", "count": 2})
+        self.assert_returns("dictionary", {"count": 2, "password": SECRET}, {"count": 2})
 
-    def test_dictionary_that_does_not_fit_is_not_sent(self):
-        answer = self.call("dictionary", json.dumps({"count": None, "password": SECRET}).encode())
-        self.assertIsInstance(answer.error, InternalError)
-        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
+    def test_dictionary_that_does_not_fit_loses_them_too(self):
+        self.assert_returns("dictionary", {"count": None, "password": SECRET}, {"count": None})
 
     def test_dumped_model_keeps_the_names_of_its_fields(self):
         self.assert_returns("dumped", {}, {"order_id": 7})
