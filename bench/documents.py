@@ -8,6 +8,7 @@ bodies, and the cost of refusing keys. It has no target.
 from __future__ import annotations
 
 import gc
+import itertools
 import resource
 import sys
 import time
@@ -122,11 +123,15 @@ def print_key_costs() -> None:
                 after_ms = least_cpu_ms(partial(checked, body), size)
                 print(f"{name}, {keys} keys, {size // 1024} KiB: {before_ms:.2f} ms, {after_ms:.2f} ms with the check")
 
-    arrays = [dict.fromkeys(((number, number) for number in range(BODY_BYTES // 11)), 0)]
+    # The hashes of -1 and -2 are equal. A dictionary of these keys would take too long to build.
+    pairs = [item for key in itertools.islice(itertools.product((-1, -2), repeat=16), 58_000) for item in (key, 0)]
+    count = (len(pairs) // 2).to_bytes(2)
+    arrays_msgpack = b"\xde" + count + b"".join(map(msgspec.msgpack.encode, pairs))
+    arrays_cbor = b"\x81\xb9" + count + b"".join(map(cbor2.dumps, pairs))
     integers = {str(number * sys.hash_info.modulus): 0 for number in range(BODY_BYTES // 29)}
     for name, parse in (
-        ("MessagePack", partial(decode_body, msgspec.msgpack.encode(arrays), kinds.MSGPACK)),
-        ("CBOR", partial(CBOR.read, cbor2.dumps(arrays))),
+        ("MessagePack", partial(decode_body, arrays_msgpack, kinds.MSGPACK)),
+        ("CBOR", partial(CBOR.read, arrays_cbor)),
         ("typed JSON", partial(decode_body, msgspec.json.encode(integers), kinds.JSON, dict[int, int])),
     ):
         cpu_ms, _, error = measure(Case(name, parse, is_too_deep=False))

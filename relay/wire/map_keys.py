@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, lru_cache
 from types import GenericAlias
 from typing import Any, Final
@@ -24,9 +24,9 @@ from relay.wire import kinds
 UNCHECKED_BYTES_MAX: Final = 4096
 """Data of this size takes only milliseconds to decode, whatever its keys are."""
 FREE_COMPOSITE_KEYS: Final = 16
-"""A map with at most this many composite keys does not count towards ``KEY_BYTES_MAX``."""
+"""Up to this many keys of a map may have the same hash without counting towards ``KEY_BYTES_MAX``."""
 KEY_BYTES_MAX: Final = 16_384
-"""The total size of the keys of all other maps in one message. Size matters because long keys are slow to compare."""
+"""The total size of all other keys with equal hashes in one message. Long keys are slow to compare."""
 EQUAL_HASHES_MAX: Final = 64
 """The number of different long integers in a JSON body that may have the same hash."""
 CACHED_TYPES_MAX: Final = 1024
@@ -53,9 +53,16 @@ class KeyBudget:
         self._used_bytes += key_bytes
         if self._used_bytes > KEY_BYTES_MAX:
             raise msgspec.DecodeError(
-                f"maps with more than {FREE_COMPOSITE_KEYS} composite keys may have at most {KEY_BYTES_MAX} bytes of "
-                "keys in one message; use strings as keys, or send a list of pairs"
+                f"one message may have at most {KEY_BYTES_MAX} bytes of keys with equal hashes; use strings as keys, "
+                "or send a list of pairs"
             )
+
+    def charge_collisions(self, hashes: Sequence[int], size_of: Callable[[int], int]) -> None:
+        """Charge those keys of one map whose hash is not rare. ``size_of`` returns the size of the key at an index."""
+        counts = Counter(hashes)
+        for index, value in enumerate(hashes):
+            if counts[value] > FREE_COMPOSITE_KEYS:
+                self.charge(size_of(index))
 
 
 def check_body_keys(body: bytes, codec: int, type_: Any) -> None:
@@ -128,7 +135,8 @@ def _check_unusual_msgpack(data: bytes) -> None:
     # This must come first: msgpack allocates each array at its declared length, even if the data ends before that.
     _validate_msgpack(data)
     try:
-        _unpack(data)
+        # Timestamps become floats, because msgpack's own class for them is hashed as a tuple.
+        _unpack(data, timestamp=1)
     except TypeError:
         # msgpack decodes arrays as lists, which are not hashable, so it has stopped at the first composite key.
         _count_msgpack_keys(data)
@@ -137,27 +145,27 @@ def _check_unusual_msgpack(data: bytes) -> None:
 def _count_msgpack_keys(data: bytes) -> None:
     budget = KeyBudget()
 
-    def charge_map(pairs: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
-        if len(pairs) > FREE_COMPOSITE_KEYS and sum(type(key) is list for key, _ in pairs) > FREE_COMPOSITE_KEYS:
+    def charge_map(pairs: list[tuple[Any, Any]]) -> tuple[()]:
+        if len(pairs) > FREE_COMPOSITE_KEYS and sum(type(key) is tuple for key, _ in pairs) > FREE_COMPOSITE_KEYS:
             # Plain keys count too, because they can have the same hash as the composite ones.
-            for key, _ in pairs:
-                budget.charge(len(msgspec.msgpack.encode(key)))
-        return pairs
+            hashes = [hash(key) for key, _ in pairs]
+            budget.charge_collisions(hashes, lambda index: len(msgspec.msgpack.encode(pairs[index][0])))
+        return ()
 
-    _unpack(data, object_pairs_hook=charge_map)
+    # Arrays become tuples and timestamps datetimes, so that each key has the hash that it will have with msgspec.
+    _unpack(data, object_pairs_hook=charge_map, use_list=False, timestamp=3)
 
 
 def _unpack(data: bytes, **options: Any) -> None:
-    """Parse ``data`` with the msgpack library, which unlike msgspec never turns a key into a tuple."""
+    """Parse ``data`` with the msgpack library, which unlike msgspec can leave the keys of a map unhashed."""
     # Imported lazily: many processes never decode a large MessagePack body.
     import msgpack
 
     try:
-        # Timestamps become floats, because msgpack's own class for them is hashed as a tuple.
-        msgpack.unpackb(data, raw=True, strict_map_key=False, timestamp=1, ext_hook=lambda code, data: None, **options)
+        msgpack.unpackb(data, raw=True, strict_map_key=False, ext_hook=lambda code, data: None, **options)
     except msgspec.DecodeError:
         raise
-    except ValueError as error:
+    except (ValueError, OverflowError) as error:
         raise msgspec.DecodeError(f"MessagePack data is malformed: {error!r}") from None
 
 

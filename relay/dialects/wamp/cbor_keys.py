@@ -6,7 +6,7 @@ cbor2 has no hook that runs before it fills a dictionary, so this module walks t
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container
+from collections.abc import Callable, Container
 from typing import Final
 
 from relay.wire.map_keys import FREE_COMPOSITE_KEYS, KeyBudget
@@ -23,14 +23,15 @@ INDEFINITE: Final = 31
 BREAK: Final = 0xFF
 
 
-def check_cbor_keys(data: bytes, plain_tags: Container[int]) -> None:
-    """Raise ``msgspec.DecodeError`` if ``data`` has too many composite keys, or ``ValueError`` if it is malformed.
+def check_cbor_keys(data: bytes, plain_tags: Container[int], hash_key: Callable[[bytes], int]) -> None:
+    """Raise ``msgspec.DecodeError`` if too many keys have equal hashes, or ``ValueError`` if ``data`` is malformed.
 
     Args:
         plain_tags: The tags that do not make a key composite if their content is a scalar.
+        hash_key: Returns the hash that an encoded key will have.
     """
     try:
-        _KeyScanner(data, plain_tags).skip_item(0, is_in_key=False)
+        _KeyScanner(data, plain_tags, hash_key).skip_item(0, is_in_key=False)
     except IndexError:
         raise ValueError("premature end of CBOR data") from None
 
@@ -38,8 +39,9 @@ def check_cbor_keys(data: bytes, plain_tags: Container[int]) -> None:
 class _KeyScanner:
     """Walks one message. Each ``skip`` method returns the position after what it has skipped."""
 
-    def __init__(self, data: bytes, plain_tags: Container[int]) -> None:
+    def __init__(self, data: bytes, plain_tags: Container[int], hash_key: Callable[[bytes], int]) -> None:
         self._data = data
+        self._hash_key = hash_key
         self._plain_tags = plain_tags
         self._budget = KeyBudget()
 
@@ -62,19 +64,22 @@ class _KeyScanner:
 
     def _skip_pairs(self, position: int, count: int | None, is_in_key: bool) -> int:
         composite_keys = 0
-        uncharged_bytes = 0
+        keys: list[bytes] = []
         for _ in itertools.count() if count is None else range(count):
             if count is None and self._data[position] == BREAK:
-                return position + 1
+                position += 1
+                break
             if self._data[position] >> 5 >= ARRAY and self._is_composite(position):
                 composite_keys += 1
             key_end = self.skip_item(position, is_in_key=True)
-            uncharged_bytes += key_end - position
-            # A map inside a key has no free keys, because the comparisons would multiply with each level.
-            if composite_keys > FREE_COMPOSITE_KEYS or (is_in_key and composite_keys):
-                self._budget.charge(uncharged_bytes)
-                uncharged_bytes = 0
+            keys.append(self._data[position:key_end])
             position = self.skip_item(key_end, is_in_key)
+
+        if is_in_key and composite_keys:
+            # All keys of a map inside a key count, because the comparisons would multiply with each level.
+            self._budget.charge(sum(map(len, keys)))
+        elif composite_keys > FREE_COMPOSITE_KEYS:
+            self._budget.charge_collisions([self._hash_key(key) for key in keys], lambda index: len(keys[index]))
         return position
 
     def _is_composite(self, position: int) -> bool:

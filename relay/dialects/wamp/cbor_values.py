@@ -21,6 +21,8 @@ SCALAR_TAGS: Final = frozenset((0, 1, 2, 3, 37))
 """The tags for timestamps, large integers and UUIDs. They are cheap to interpret if their content is a short scalar."""
 SCALAR_BYTES_MAX: Final = 512
 DECIMAL: Final = 4
+_MAP_OF_ONE: Final = b"\xa1"
+_NULL: Final = b"\xf6"
 REFERENCE_TAGS: Final = frozenset((25, 29))
 """The tags that refer to an earlier string or value. Resolving them can make the data grow exponentially."""
 
@@ -44,8 +46,18 @@ def loads(data: bytes) -> Any:
             return cbor2.loads(data, semantic_decoders=_OPAQUE_TAGS, str_errors="replace", strict_hashable_types=True)
         except cbor2.CBORDecodeError:
             # Either a key is not a string, or the data is malformed, which is reported again below.
-            check_cbor_keys(data, SCALAR_TAGS)
+            check_cbor_keys(data, SCALAR_TAGS, _hash_key)
+    return _decode(data)
+
+
+def _decode(data: bytes) -> Any:
     return cbor2.loads(data, semantic_decoders=_OPAQUE_TAGS, str_errors="replace")
+
+
+def _hash_key(encoded: bytes) -> int:
+    """Return the hash of a key. It is decoded in a map of its own, because only keys are made hashable."""
+    (key,) = _decode(_MAP_OF_ONE + encoded + _NULL)
+    return hash(key)
 
 
 def decode_tagged(tagged: cbor2.CBORTag) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 
 import msgspec
@@ -133,10 +134,15 @@ class MessageTests(ApiCase):
         self.assertEqual(cancelled.seq, call.seq)
         self.assertEqual(self.flushLoggedErrors(), [])
 
-    def test_msgpack_request_with_too_many_array_keys_is_refused(self):
-        body = msgspec.msgpack.encode({"channel": "room.1", "body": {(number, 1000): 0 for number in range(3000)}})
+    def test_msgpack_request_with_too_many_equal_hashes_is_refused(self):
+        keys = ((0,) * 20 + key for key in itertools.product((-1, -2), repeat=10))
+        body = msgspec.msgpack.encode({"channel": "room.1", "body": dict.fromkeys(keys, 0)})
         problem = self.problem(400, "publish", body, Content_Type="application/msgpack")
         self.assertIn("at most 16384 bytes of keys", problem["detail"])
+
+    def test_msgpack_body_that_json_cannot_represent_is_refused(self):
+        body = msgspec.msgpack.encode({"channel": "room.1", "body": {(1, 2): 0}})
+        self.problem(422, "publish", body, Content_Type="application/msgpack")
 
     def test_msgpack_request_gets_msgpack_response(self):
         client = self.core.connect("ann")

@@ -1,6 +1,8 @@
 """Tests the limits on map keys whose hashes a sender can choose."""
 
+import itertools
 import sys
+from functools import cache
 from typing import Any
 from uuid import UUID
 
@@ -25,6 +27,13 @@ pack = msgspec.msgpack.encode
 def grid(count):
     """Return a map with ``count`` array keys."""
     return {(number, 1000): 0 for number in range(count)}
+
+
+@cache
+def colliding(count, prefix=()):
+    """Return a map with ``count`` array keys that have one hash, as -1 and -2 have."""
+    keys = itertools.islice(itertools.product((-1, -2), repeat=20), count)
+    return {prefix + key: 0 for key in keys}
 
 
 def equal_hashes(count):
@@ -52,22 +61,22 @@ class CompositeKeysMixin:
         self.assert_accepted({number * 2**40: [-number, "é", b"\xff", 1.5, True] for number in range(5000)})
 
     def test_many_small_maps_with_array_keys_are_accepted(self):
-        self.assert_accepted([grid(16)] * 500)
+        self.assert_accepted([colliding(16)] * 500)
 
-    def test_array_keys_within_the_limit_are_accepted(self):
-        self.assert_accepted(grid(2000))
+    def test_array_keys_with_different_hashes_are_accepted(self):
+        self.assert_accepted(dict.fromkeys(itertools.product(range(-40, 40), repeat=2), 0))
+
+    def test_equal_hashes_within_the_limit_are_accepted(self):
+        self.assert_accepted(colliding(700))
 
     def test_too_many_array_keys_are_refused(self):
-        self.assert_refused({"nested": [grid(3000)]})
+        self.assert_refused({"nested": [colliding(1000)]})
 
     def test_limit_is_for_the_whole_message(self):
-        self.assert_refused([grid(17)] * 500)
+        self.assert_refused([colliding(17)] * 500)
 
     def test_long_array_keys_are_refused(self):
-        self.assert_refused({(0,) * 1000 + (number,): 0 for number in range(17)})
-
-    def test_plain_keys_count_in_a_map_with_many_array_keys(self):
-        self.assert_refused(dict.fromkeys(range(10_000), 0) | grid(17))
+        self.assert_refused(colliding(17, (0,) * 1000))
 
     def test_truncated_data_is_refused(self):
         self.assertRaises(self.error, self.decode, self.encode([grid(16)] * 100)[:-3])
@@ -85,10 +94,10 @@ class MessagePackTests(CompositeKeysMixin, SynchronousTestCase):
         self.assertEqual(pack(self.decode(body)), body)
 
     def test_deeply_nested_array_keys_are_refused(self):
-        self.assert_refused([[[[[[[[grid(3000)]]]]]]]])
+        self.assert_refused([[[[[[[[colliding(1000)]]]]]]]])
 
     def test_typed_body_is_limited(self):
-        self.assertIn(LIMIT, str(self.assertRaises(BadBody, decode_body, pack(grid(3000)), kinds.MSGPACK, dict)))
+        self.assertIn(LIMIT, str(self.assertRaises(BadBody, decode_body, pack(colliding(1000)), kinds.MSGPACK, dict)))
 
     def test_extensions_are_accepted(self):
         self.assert_accepted([PADDING, msgspec.msgpack.Ext(5, b"a"), msgspec.msgpack.Ext(-5, b"a")])
@@ -111,10 +120,10 @@ class CborTests(CompositeKeysMixin, SynchronousTestCase):
         self.assertIsInstance(members, cbor2.CBORTag)
 
     def test_keys_with_other_tags_are_refused(self):
-        self.assert_refused({cbor2.CBORTag(1000 + number, 0): 0 for number in range(5000)})
+        self.assert_refused({cbor2.CBORTag(1000, key): 0 for key in colliding(1000)})
 
     def test_arrays_inside_a_scalar_tag_are_refused(self):
-        self.assert_refused({cbor2.CBORTag(1, key): 0 for key in grid(3000)})
+        self.assert_refused({cbor2.CBORTag(1, key): 0 for key in colliding(1000)})
 
     def test_maps_inside_keys_have_no_free_keys(self):
         item = b"\xa1" + self.encode(grid(16)) + b"\x00"
@@ -126,7 +135,7 @@ class CborTests(CompositeKeysMixin, SynchronousTestCase):
         self.assertEqual(self.decode(data), {1: [PADDING], 2: 3})
 
     def test_map_of_indefinite_length_is_limited(self):
-        data = self.encode(grid(3000), indefinite_containers=True)
+        data = self.encode(colliding(1000), indefinite_containers=True)
         self.assertIn(LIMIT, str(self.assertRaises(self.error, self.decode, data)))
 
 
@@ -158,7 +167,7 @@ class EntryPointTests(SynchronousTestCase):
         def handler(value: Any):
             return value
 
-        self.assertIn(LIMIT, str(self.assertRaises(BadBody, call, handler, pack(grid(3000)), kinds.MSGPACK)))
+        self.assertIn(LIMIT, str(self.assertRaises(BadBody, call, handler, pack(colliding(1000)), kinds.MSGPACK)))
 
     def test_wamp_call_that_is_bound_as_in_python(self):
         def handler(scores: dict[int, str], loud: bool = False):
@@ -168,17 +177,17 @@ class EntryPointTests(SynchronousTestCase):
         self.assertIn(JSON_LIMIT, str(self.assertRaises(BadBody, call, handler, body, kinds.WAMP)))
 
     def test_hello(self):
-        hello = Message(kinds.HELLO, body=pack({"info": grid(3000)}), codec=kinds.MSGPACK)
+        hello = Message(kinds.HELLO, body=pack({"info": colliding(1000)}), codec=kinds.MSGPACK)
         self.assertIn(LIMIT, str(self.assertRaises(BadBody, handshake.read, hello, handshake.Hello)))
 
     def test_wamp_hello(self):
         for serializer in (MSGPACK, CBOR):
-            hello = serializer.encode([codes.HELLO, "realm", {"authextra": {"a": grid(3000)}}])
+            hello = serializer.encode([codes.HELLO, "realm", {"authextra": {"a": colliding(1000)}}])
             self.assertIn(LIMIT, str(self.assertRaises(RemoteProtocolError, serializer.read, hello)))
 
     def test_wamp_original_in_metadata(self):
         for serializer in (MSGPACK, CBOR):
-            original = serializer.encode([[grid(3000)]])
+            original = serializer.encode([[colliding(1000)]])
             self.assertIn(LIMIT, str(self.assertRaises(FAULTS, serializer.split, original)))
 
 
@@ -194,9 +203,9 @@ class LooseNote(msgspec.Struct):
 
 class DeclaredTypeTests(SynchronousTestCase):
     def test_type_that_hashes_only_strings_is_not_checked(self):
-        body = pack({"text": "hello", "ignored": grid(3000)})
+        body = pack({"text": "hello", "ignored": colliding(1000)})
         self.assertEqual(decode_body(body, kinds.MSGPACK, Note), Note("hello"))
 
     def test_type_with_an_untyped_part_is_checked(self):
-        error = self.assertRaises(BadBody, decode_body, pack({"extras": [grid(3000)]}), kinds.MSGPACK, LooseNote)
+        error = self.assertRaises(BadBody, decode_body, pack({"extras": [colliding(1000)]}), kinds.MSGPACK, LooseNote)
         self.assertIn(LIMIT, str(error))
