@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from relay import errors
@@ -13,10 +14,20 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 
+def count_clients(sessions: Collection[Session], limit: int = 0) -> int:
+    """Return how many of ``sessions`` count towards a limit. One that holds only wills must not lock its client out.
+
+    Below ``limit``, the result may be too high, which saves looking at each session.
+    """
+    if len(sessions) < limit:
+        return len(sessions)
+    return sum(not session.holds_only_wills for session in sessions)
+
+
 def check_session_count(hub: Hub, realm: Realm) -> None:
     """Raise ``LimitExceeded`` if the realm may not start another session."""
     limit = hub.config.limits.realm_sessions_max
-    if limit and len(realm.sessions) >= limit:
+    if limit and count_clients(realm.sessions, limit) >= limit:
         raise errors.LimitExceeded(
             f"realm {realm.name} has reached its limit of {limit} sessions on this node (limits.realm_sessions_max)"
         )

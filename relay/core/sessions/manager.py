@@ -31,7 +31,7 @@ from relay.core.channels.presence_grace import away_s_for
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.permissions import OWN_NAME
 from relay.core.realm import Realm
-from relay.core.realm_limits import check_session_count
+from relay.core.realm_limits import check_session_count, count_clients
 from relay.core.sessions.local_wills import LocalWills
 from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.resume_window import ResumeWindow
@@ -195,13 +195,14 @@ class SessionManager:
         if not user and not has_unique_device:
             return
 
-        session_count = len(realm.users.get(user, ())) + remote_sessions
+        sessions_max = self._hub.config.limits.sessions_per_user_max
+        session_count = count_clients(realm.users.get(user, ()), sessions_max - remote_sessions) + remote_sessions
         same_device = realm.devices.get((user, device)) if device else None
         if same_device is not None:
             if self._hub.config.auth.duplicate_device == "refuse" and same_device.peer is not None:
                 raise errors.Conflict(f"device {device} of {user} is connected already")
             self.close(same_device, kinds.REPLACED, "the same device connected again")
-        elif user and session_count >= self._hub.config.limits.sessions_per_user_max:
+        elif user and session_count >= sessions_max:
             raise errors.LimitExceeded(
                 f"user {user} has {session_count} sessions, the limit (limits.sessions_per_user_max)"
             )

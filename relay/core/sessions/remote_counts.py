@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 import msgspec
 
+from relay.core.realm_limits import count_clients
 from relay.errors import RelayError
 from relay.util.node_ids import NodeId
 from relay.wire.internode import USER, Target
@@ -132,7 +133,7 @@ class RemoteSessionCounts:
         count = self._count_earlier_logins(login)
         realm = self._hub.realms.get(login.realm)
         if realm is not None:
-            count += len(realm.users.get(login.user, ()))
+            count += count_clients(realm.users.get(login.user, ()))
         if self._replaces_local_session(login):
             count -= 1
         return count

@@ -146,6 +146,7 @@ class Session:
         "filters",
         "grants",
         "has_unique_device",
+        "holds_only_wills",
         "http_headers",
         "hub",
         "id",
@@ -247,6 +248,8 @@ class Session:
         self.incoming_calls: dict[int, PendingCall] = {}
         self.expiry_timer: TimerEntry | None = None
         self.resume_timer: TimerEntry | None = None
+        self.holds_only_wills = False
+        """Whether the session exists only to publish the wills of a client whose process has crashed."""
         self.has_unique_device = False
         """Whether the device ID identifies the session even if the session has no user.
 
@@ -292,6 +295,8 @@ class Session:
         peer = self.peer
         if peer is not None:
             return peer.machine is None or peer.machine.can_receive(message)
+        if self.holds_only_wills:
+            return False
         can_receive = getattr(self.protocol_state, "can_receive", None)  # The method is optional.
         return can_receive is None or bool(can_receive(message))
 

@@ -168,6 +168,7 @@ class Wills:
         The session is closed once they are published. If it ends sooner, they are discarded, because its client has
         reconnected or has lost its rights.
         """
+        session.holds_only_wills = True
         self._placeholders.add(session)
         for delay_s, message in wills:
             self._schedule(session, message, delay_s)

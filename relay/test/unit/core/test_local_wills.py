@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.config import Config
+from relay.config import Config, Limits
 from relay.core.sessions import local_wills
 from relay.core.sessions.persistence import CORE_PART
 from relay.dialects.mqtt import codec
@@ -69,6 +69,21 @@ class SingleNodeTests(WillTestCase):
         self.crash()
         self.wills_within(1)
         self.assertEqual((self.store.sessions, len(self.node.core.hub.sessions)), ({}, 1))
+
+    def leave_will_of_ann(self):
+        self.node.connected("pump", V5, user="ann", password=b"x", will=("status/pump", b"offline", 1, False))
+        self.node.turn()
+
+    def test_waiting_will_does_not_count_as_a_session_of_its_user(self):
+        self.leave_will_of_ann()
+        self.crash(Core(Config(limits=Limits(sessions_per_user_max=1, realm_sessions_max=2))))
+        self.assertIsNotNone(self.node.core.connect("ann").connection.session)
+
+    def test_waiting_will_receives_no_direct_message(self):
+        self.leave_will_of_ann()
+        self.crash()
+        reply = self.dashboard.reply_to(self.dashboard.send(kinds.PUSH, "note", b"", user="ann"))
+        self.assertEqual(reply.get(kinds.ERROR_CODE), errors.NoReceiver.code)
 
     def test_other_will_waits_for_subscribers_to_reconnect(self):
         self.connect_pump(retain=False)
