@@ -47,8 +47,8 @@ PLANTS = (
     (
         "compared-and-not-kept",
         "cluster.routing.remote_presence",
-        "        self.replace_members(node, realm, name, reported)\n",
-        "",
+        "new_members[key])\n        self.replace_members(node, realm, name, reported)\n",
+        "new_members[key])\n",
     ),
     ("unknown-mover-leaves", "cluster.routing.remote_presence", "if moved and not is_listed:", "if False:"),
     (

@@ -130,20 +130,20 @@ PLANTS = (
     (
         "push-to-session-unmarked",
         "core.internode.inbound",
-        "    (internode.GROUP,",
-        "    (internode.SESSION, internode.GROUP,",
+        "        internode.GROUP,\n",
+        "        internode.SESSION, internode.GROUP,\n",
     ),
-    ("group-event-needs-mark", "core.internode.inbound", "    (internode.GROUP, ", "    ("),
+    ("group-event-needs-mark", "core.internode.inbound", "        internode.GROUP,\n", ""),
     (
         "push-to-procedure-needs-mark",
         "core.internode.inbound",
-        "internode.GROUP, internode.PROCEDURE, internode.OPERATE",
-        "internode.GROUP, internode.OPERATE",
+        "        internode.PROCEDURE,\n",
+        "",
     ),
     (
         "moved-here-not-asked",
         "core.rpc.remote_calls",
-        "        if self._is_local(session, target):\n",
+        "        if self._is_local(session, target, call.message):\n",
         "        if False:\n",
     ),
 )

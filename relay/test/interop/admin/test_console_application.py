@@ -130,7 +130,7 @@ class ApplicationPageTests(ConsoleCase):
 
 
 class Prices:
-    def total(self, item: Literal["tea", "rum"], count: Annotated[int, msgspec.Meta(ge=3)] = 3) -> str:
+    def total(self, item: Literal["rum", "tea"], count: Annotated[int, msgspec.Meta(ge=3)] = 3) -> str:
         """Add up an order."""
         return f"{count} of {item}"
 
@@ -151,9 +151,9 @@ class CallTests(ConsoleCase):
         self.wait_for("#try-summary", "Add up an order.")
         picker = Select(self.tab.one("#try-procedures"))
         self.assertEqual([option.text for option in picker.options[1:]], ["prices.currency", "prices.total"])
-        self.assertEqual(json.loads(self.tab.one("#try-value").get_property("value")), {"item": "tea", "count": 3})
+        self.assertEqual(json.loads(self.tab.one("#try-value").get_property("value")), {"item": "rum", "count": 3})
         self.tab.one("form button.main").click()
-        self.wait_for(".answer", "3 of tea")
+        self.wait_for(".answer", "3 of rum")
 
         picker.select_by_value("prices.currency")
         self.assertEqual(self.tab.one("#try-value").get_property("value"), "")

@@ -46,7 +46,9 @@ autobahn.Session.prototype[name] = async function () {
 class GuideTests(SynchronousTestCase):
     def setUp(self):
         require("checkout", "npm", "chromium")
-        *_, self.token_sample = samples(DOCS / "guides" / "autobahn.md")
+        (self.token_sample,) = (
+            each for each in samples(DOCS / "guides" / "autobahn.md") if "/relay-token" in each.code
+        )
         self.node = node_for(self.token_sample.setup)
         self.addCleanup(self.node.close)
 
