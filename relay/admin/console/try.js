@@ -186,7 +186,7 @@ export class Try {
     try {
       const reply = await ask(this.kind, /** @type {any} */ (this.#request()));
       const took = micros((performance.now() - began) * 1000);
-      put(this.answer, h("h3", {}, "Response"), this.kind === "call" ? whole(/** @type {import("./value.js").Content} */ (reply)) : whole({ body: reply }), h("p", { class: "about" }, `Round trip: ${took}`));
+      put(this.answer, h("h2", {}, "Response"), this.kind === "call" ? whole(/** @type {import("./value.js").Content} */ (reply)) : whole({ body: reply }), h("p", { class: "about" }, `Round trip: ${took}`));
     } catch (error) {
       put(this.answer, h("p", { class: "failed" }, /** @type {Error} */ (error).message));
     }

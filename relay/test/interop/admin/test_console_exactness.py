@@ -136,7 +136,7 @@ class ExactnessCase(SynchronousTestCase):
         queue = f"refunds.{next(self.numbers)}"
         self.open(f"try?what=push&name=refund&queue={queue}", "#try-value")
         self.tab.driver.execute_script(FILL, "try-value", *as_typed(codec, body))
-        self.tab.wait(lambda: self.tab.texts(".answer h3"))
+        self.tab.wait(lambda: self.tab.texts(".answer h2"))
         self.assertEqual(self.stored("queue.jobs", {"queue": queue}, "jobs"), [(codec, body)])
 
         self.open(f"queues/{queue}", ".jobs .line")
@@ -187,7 +187,7 @@ class ExactnessCase(SynchronousTestCase):
         operate(self.node, "channel.purge", {"channel": channel})
         self.open(again.removeprefix("#/"), "#try-value")
         self.tab.driver.execute_script("document.querySelector('#try-value').form.requestSubmit()")
-        self.tab.wait(lambda: self.tab.texts(".answer h3"))
+        self.tab.wait(lambda: self.tab.texts(".answer h2"))
         self.assertEqual(self.stored("channel.history", {"channel": channel}, "messages"), [(codec, body)])
 
     def check_pages(self, codec, body):
