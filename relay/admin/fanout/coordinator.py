@@ -92,7 +92,7 @@ class FanoutCoordinator:
     def is_local(self, operation: Operation[Any, Any], request: Request) -> bool:
         """Return True if this process can handle the request on its own."""
         if operation.nodes == PROCESS:
-            return not self._primary_worker and not getattr(request, "node", "")
+            return not self._primary_worker and not _requested_node(request)
         if operation.nodes == LEADER:
             remote_nodes = self._hub.remote_nodes
             return remote_nodes is None or self._leader() in (0, remote_nodes.node_id)
@@ -145,7 +145,7 @@ class FanoutCoordinator:
             NotFound: If no node that answers has the name.
             BadBody: If several nodes have it.
         """
-        name = str(getattr(request, "node", ""))
+        name = _requested_node(request)
         if name in ("", ALL) or name.isdecimal() or self._cluster_status is None:
             return request
 
@@ -174,7 +174,7 @@ class FanoutCoordinator:
         if remote_nodes is not None and operation.nodes == LEADER:
             return local_node, self._select_only(self._leader())
 
-        requested_node = getattr(request, "node", "") or self._default_node(operation)
+        requested_node = _requested_node(request) or self._default_node(operation)
         if not requested_node and operation.nodes in (HERE, ONE) and self._is_secondary_worker():
             return local_node, self._select_only(self._primary_worker)
 
@@ -213,6 +213,15 @@ class FanoutCoordinator:
             if peer.bit or not worker_of(peer.node):
                 targets[peer.node] = peer
         return targets
+
+
+def _requested_node(request: Request) -> str:
+    """Return the name or number of the node that should run a request, or "" if it names none.
+
+    An integer in the field ``node`` is something else: the member that an operation on the cluster is about.
+    """
+    node = getattr(request, "node", "")
+    return node if isinstance(node, str) else ""
 
 
 def _unreachable(node: NodeId) -> NodeInfo:

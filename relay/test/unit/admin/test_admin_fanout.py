@@ -24,7 +24,7 @@ from relay.admin.pagination import keys_to_scan, select_page
 from relay.admin.schema.base import FromNodes
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.channels import LIST_CHANNELS, ChannelPage, ChannelShown, ListChannels
-from relay.admin.schema.cluster import ClusterShown
+from relay.admin.schema.cluster import TRANSFER, ClusterShown, HandedOver
 from relay.admin.schema.node import FiguresShown
 from relay.admin.schema.status import ClusterStatus, NodeHealth, View
 from relay.admin.schema.traces import ReplyShown, TraceShown
@@ -115,6 +115,18 @@ class NodeNameTests(ClusterCase):
     def test_unknown_name_is_refused(self):
         with self.assertRaisesRegex(errors.NotFound, "there is no node mail"):
             self.desks.ask(1, "session.list", node="mail")
+
+
+class WorkerTests(ClusterCase):
+    def test_secondary_worker_passes_a_transfer_to_the_primary_worker(self):
+        """The ``node`` of a transfer is the new leader, and not where the request should run."""
+        primary, secondary = self.desks.by_node[1], self.desks.by_node[2]
+        primary.register(TRANSFER, lambda request, caller: HandedOver(leader=str(request.node)))
+        self.cluster.cores[1].add_collaborators(remote_admin=RemoteRequestHandler(primary, workers=True))
+        secondary.register(TRANSFER, lambda request, caller: self.fail("the secondary worker ran the transfer"))
+        secondary.set_remote_dispatcher(FanoutCoordinator(self.cluster.cores[2].hub, self.desks.config, tuple, first=1))
+
+        self.assertEqual(self.desks.ask(2, "cluster.transfer", node=3).leader, "3")
 
 
 class ListTests(ClusterCase):
