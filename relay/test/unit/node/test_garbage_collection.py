@@ -54,6 +54,17 @@ class CollectionSchedulerTests(SynchronousTestCase):
             young_objects.count_close()
         self.assertLess(len(gc.get_objects(0)) + len(gc.get_objects(1)), 2 * YOUNG_MAX)
 
+    def test_other_threads_never_run_while_the_young_objects_are_referenced(self):
+        """A thread can take over at any call, and a second reference would break a tuple that it is building."""
+        gc.collect(1)
+        young = []
+        counts = set()
+        self.addCleanup(sys.setprofile, sys.getprofile())
+        sys.setprofile(lambda frame, event, argument: counts.add(sys.getrefcount(young)))
+        young_objects.check()
+        sys.setprofile(None)
+        self.assertEqual(counts, {sys.getrefcount(young)})
+
     def test_full_collection_needs_growth(self):
         """When a full collection is due, it runs only once the heap has doubled."""
         self.patch(garbage_collection, "GC_THRESHOLDS", (YOUNG_MAX, 1, 0))
