@@ -1,16 +1,14 @@
-"""Removes from a plain result the fields that the pydantic models in its annotation do not declare.
+"""Finds the keys of a plain result that the pydantic models in its annotation do not declare.
 
-A handler may return a row with a password, and rely on its model to leave that out. It may also return the result of
-``model_dump()``, which must not be validated a second time. So this module only removes keys. It neither converts nor
-rejects a value.
+FastAPI leaves such keys out, so a handler may return a row with a password and rely on its model to hide that. relay
+sends a plain result as it is, and uses this module to warn the handler's author.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import typing
-from collections.abc import Iterable, Mapping
-from datetime import datetime
+from collections.abc import Iterable, Iterator, Mapping
 from types import NoneType
 from typing import Annotated, Any, Final
 
@@ -23,32 +21,36 @@ from relay.wire.type_hints import members_of
 _SCALARS: Final = (NoneType, bool, int, float, str, bytes)
 
 
-def without_undeclared_fields(value: Any, annotation: Any) -> Any:
-    """Return ``value`` without the keys that ``annotation`` has no field for, at any depth."""
+def undeclared_keys(value: Any, annotation: Any) -> Iterator[Any]:
+    """Yield the keys in ``value`` that ``annotation`` has no field for, at any depth."""
     members = [member for member in _unwrapped_members(annotation) if member not in _SCALARS]
     if isinstance(value, list | tuple):
         item_types = [typing.get_args(member)[0] for member in members if _is_collection(member)]
-        if len(item_types) != 1:
-            return value
-        return [without_undeclared_fields(item, item_types[0]) for item in value]
+        if len(item_types) == 1:
+            for item in value:
+                yield from undeclared_keys(item, item_types[0])
+        return
 
     record = _as_mapping(value)
     candidates = [member for member in members if not _is_collection(member)]
     if record is None or not candidates:
-        return value
+        return
     if len(candidates) == 1 and _is_mapping(candidates[0]):
-        value_type = typing.get_args(candidates[0])[1]
-        return {key: without_undeclared_fields(item, value_type) for key, item in record.items()}
+        for item in record.values():
+            yield from undeclared_keys(item, typing.get_args(candidates[0])[1])
+        return
     if not all(map(_has_fixed_fields, candidates)):
-        return value  # One of the types allows any key.
+        return  # One of the types allows any key.
 
     field_types: dict[str, Any] = {}
     for model in candidates:
         for key, field_type in _field_types(model):
             field_types[key] = typing.Union[field_types.get(key, field_type), field_type]  # noqa: UP007
-    return {
-        key: without_undeclared_fields(item, field_types[key]) for key, item in record.items() if key in field_types
-    }
+    for key, item in record.items():
+        if key in field_types:
+            yield from undeclared_keys(item, field_types[key])
+        else:
+            yield key
 
 
 def _unwrapped_members(annotation: Any) -> Iterable[Any]:
@@ -96,7 +98,6 @@ def _as_mapping(value: Any) -> Mapping[Any, Any] | None:
     if isinstance(value, dict):
         return value
     if isinstance(value, msgspec.Struct) or dataclasses.is_dataclass(value) or attrs.has(type(value)):
-        # These types stay as they are, so that each codec still writes them in its own way.
-        converted = msgspec.to_builtins(value, builtin_types=(bytes, datetime))
+        converted = msgspec.to_builtins(value)
         return converted if isinstance(converted, dict) else None
     return None

@@ -57,7 +57,7 @@ class Method:
         self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in)
         self.takes_context = bool(self.arguments.context)
         self.result_type = Any if built_in or not found.pull else result_type_of(found.function)
-        self.send_reply = choose_sender(self.result_type)
+        self.send_reply = choose_sender(self.result_type, found.where)
 
     def type_warnings(self) -> Iterator[str]:
         """Yield a warning for each annotation that relay cannot honour."""

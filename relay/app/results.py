@@ -1,4 +1,4 @@
-"""Reads a handler's return annotation, and limits a result to the fields of the pydantic models that it names."""
+"""Reads a handler's return annotation, and converts a result to the pydantic models that it names."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from typing import Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
-from relay.app.declared_fields import without_undeclared_fields
+from relay.app.declared_fields import undeclared_keys
 from relay.app.replies import Reply, ReplySender, send_reply
 from relay.interfaces import IResponder
 from relay.wire import kinds
 from relay.wire.pydantic_bodies import find_validator
+
+log = Logger(namespace="relay.app")
 
 _WRAPPERS: Final[dict[object, int]] = {
     AsyncGenerator: 0,
@@ -36,19 +39,35 @@ def result_type_of(function: Callable[..., Any]) -> Any:
     return arguments[position] if position < len(arguments) else Any
 
 
-def choose_sender(result_type: Any) -> ReplySender:
-    """Return the function that sends the results of a handler.
+def choose_sender(result_type: Any, where: str) -> ReplySender:
+    """Return the function that sends the results of the handler that ``where`` names.
 
-    As in FastAPI, a model in the annotation decides which fields are sent. A dictionary, a subclass or a row from a
-    database may have others that are private.
+    A model in the annotation decides which fields of a subclass or a database's row are sent, since others may be
+    private. A result that msgspec can encode is sent whole, because existing programs rely on that.
     """
     validator = find_validator(result_type)
     if validator is None or not validator.has_models:
         return send_reply
 
+    has_warned = False
+
+    def warn_of_undeclared_key(result: Any) -> None:
+        nonlocal has_warned
+        for key in undeclared_keys(result, result_type):
+            has_warned = True
+            log.warn(
+                "{where} has sent the key {key!r}, which its return annotation does not declare; "
+                "return an instance of the model to leave such keys out",
+                where=where,
+                key=key,
+            )
+            return
+
     def limit(result: Any, codec: int) -> Any:
         if _is_plain(result):
-            return without_undeclared_fields(result, result_type)
+            if not has_warned:
+                warn_of_undeclared_key(result)
+            return result
         return validator.serialize(validator.narrow(result), keeps_bytes=codec == kinds.MSGPACK)
 
     def send_as_annotated(answer: IResponder, result: Any, codec: int, more: bool = False) -> None:

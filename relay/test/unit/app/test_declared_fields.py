@@ -1,4 +1,4 @@
-"""A plain result loses the keys that its models do not declare, and is not changed in any other way."""
+"""Tests for finding the keys of a plain result that its models do not declare."""
 
 import dataclasses
 from typing import Annotated, Any
@@ -6,10 +6,9 @@ from typing import Annotated, Any
 from pydantic import BaseModel, ConfigDict, Field, RootModel, computed_field, field_validator
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.app.declared_fields import without_undeclared_fields
+from relay.app.declared_fields import undeclared_keys
 
 ROW = {"name": "ann", "password": "secret"}
-PUBLIC = {"name": "ann"}
 
 
 class User(BaseModel):
@@ -46,29 +45,31 @@ class Account:
 
 
 class DeclaredFieldTests(SynchronousTestCase):
-    def test_keys_are_removed_in_any_container(self):
-        for annotation, value, expected in (
-            (Annotated[User, "a note"] | None, ROW, PUBLIC),
-            (list[User], [ROW], [PUBLIC]),
-            (tuple[User, ...], (ROW,), [PUBLIC]),
-            (dict[str, User], {"a": ROW}, {"a": PUBLIC}),
-            (RootModel[list[User]], [ROW], [PUBLIC]),
-            (Team, {"members": [ROW], "lead": ROW, "token": "secret"}, {"members": [PUBLIC], "lead": PUBLIC}),
+    def test_keys_are_found_in_any_container(self):
+        for annotation, value in (
+            (Annotated[User, "a note"] | None, ROW),
+            (list[User], [ROW]),
+            (tuple[User, ...], (ROW,)),
+            (dict[str, User], {"a": ROW}),
+            (RootModel[list[User]], [ROW]),
         ):
-            self.assertEqual(without_undeclared_fields(value, annotation), expected, annotation)
+            self.assertEqual(list(undeclared_keys(value, annotation)), ["password"], annotation)
 
-    def test_fields_of_a_dataclass_are_removed(self):
-        self.assertEqual(without_undeclared_fields(Account(**ROW), User), PUBLIC)
+    def test_nested_and_excluded_keys_are_found(self):
+        team = {"members": [ROW], "lead": ROW, "token": "secret"}
+        self.assertEqual(list(undeclared_keys(team, Team)), ["password", "password", "token"])
 
-    def test_dumped_model_is_not_validated_again(self):
+    def test_fields_of_a_dataclass_are_found(self):
+        self.assertEqual(list(undeclared_keys(Account(**ROW), User)), ["password"])
+
+    def test_dumped_model_has_none(self):
         for by_alias in (False, True):
             dumped = Price(amount=5).model_dump(by_alias=by_alias)
-            self.assertEqual(without_undeclared_fields(dumped, Price), dumped)
+            self.assertEqual(list(undeclared_keys(dumped, Price)), [])
 
-    def test_union_of_models_keeps_the_fields_of_each(self):
-        value = {"name": "ann", "cents": 5}
-        self.assertEqual(without_undeclared_fields(value | ROW, User | Price), value)
+    def test_union_of_models_declares_the_fields_of_each(self):
+        self.assertEqual(list(undeclared_keys({"cents": 5} | ROW, User | Price)), ["password"])
 
-    def test_type_that_allows_any_key_keeps_them(self):
+    def test_type_that_allows_any_key_has_none(self):
         for annotation in (Open, User | dict, User | dict[str, Any]):
-            self.assertEqual(without_undeclared_fields(ROW, annotation), ROW, annotation)
+            self.assertEqual(list(undeclared_keys(ROW, annotation)), [], annotation)

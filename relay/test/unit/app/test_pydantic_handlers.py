@@ -17,6 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, PositiveInt, SecretStr
 from relay.app import route
 from relay.errors import ApplicationError, BadBody, InternalError
 from relay.test.support.fixtures.app import AppTestCase, Point
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.wire import kinds
 from relay.wire._handler_errors import encode_error
 from relay.wire.bodies import decode_body, encode_body
@@ -330,11 +331,21 @@ class ResultTests(ShopCase):
         [failure] = self.flushLoggedErrors(TypeError)
         self.assertEqual(str(failure.value), "the result does not fit the return annotation: count: int_parsing")
 
-    def test_other_keys_of_a_dictionary_are_left_out(self):
-        self.assert_returns("dictionary", {"count": 2, "password": SECRET}, {"count": 2})
+    def test_dictionary_is_sent_whole(self):
+        for row in ({"count": 2, "note": "extra"}, {"count": None, "note": "extra"}):
+            self.assert_returns("dictionary", row, row)
 
-    def test_dictionary_that_does_not_fit_loses_them_too(self):
-        self.assert_returns("dictionary", {"count": None, "password": SECRET}, {"count": None})
+    def test_undeclared_key_gets_one_warning_without_its_value(self):
+        lines = capture_log_lines(self)
+        self.assert_returns("dictionary", {"count": 2}, {"count": 2})
+        self.assertEqual(lines, [])
+
+        row = {"count": 2, "password": SECRET}
+        for _ in range(2):
+            self.assert_returns("dictionary", row, row)
+        [warning] = lines
+        self.assertIn("dictionary has sent the key 'password'", warning)
+        self.assertNotIn(SECRET, warning)
 
     def test_dumped_model_keeps_the_names_of_its_fields(self):
         self.assert_returns("dumped", {}, {"order_id": 7})
