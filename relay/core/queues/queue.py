@@ -85,9 +85,9 @@ class Queue:
         self.name = name
         self.rule = rule
         self.counts = registry.counts.of(realm, name)
-        self.waiting = 0
+        self.waiting: int = 0
         self.dead = 0
-        self.bytes = 0
+        self.bytes: int = 0
         self.paused = False
         self.occupied_until_ms = UNKNOWN_MS
         """While there is no window, a time until which at least one message stays unexpired."""
