@@ -22,7 +22,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.13", "3.14"]  # The oldest, the Docker image's and the newest.
+        python: ["3.11", "3.13", "3.15"]  # The oldest, the Docker image's and the newest.
     # .ci/run installs Debian's packages, and its fault tests create network namespaces and mounts.
     container:
       image: python:${{ matrix.python }}-bookworm
