@@ -42,6 +42,7 @@ INCLUDED = (
     "relay/util/platforms.py",
     "relay/util/socket_watcher.py",
     "relay/util/stdlib_tls.py",
+    "relay/util/system_trust.py",
     "relay/util/unix_records.py",
     "relay/wire/**/*.py",
 )

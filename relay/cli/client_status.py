@@ -17,6 +17,7 @@ from relay.cli.exit_codes import FAILED, exit_status, show_error
 from relay.cli.terminal import echo, echo_json
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
+from relay.util.stdlib_tls import create_tls_context
 
 HTTP_PORT: Final = 8080
 SCHEMES: Final = {
@@ -93,7 +94,8 @@ def _get(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
         request = urllib.request.Request(url)
         if token:
             request.add_unredirected_header("Authorization", f"Bearer {token}")
-        with urllib.request.urlopen(request, timeout=timeout_s) as response:
+        tls = create_tls_context() if request.type == "https" else None
+        with urllib.request.urlopen(request, timeout=timeout_s, context=tls) as response:
             return response.status, response.read(RESPONSE_BYTES_MAX).decode(errors="replace"), response.url
     except urllib.error.HTTPError as error:
         with error:

@@ -24,6 +24,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.config._server_address import TlsParameters
+from relay.util.system_trust import find_system_authorities
 
 END_OF_CERTIFICATE: Final = b"-----END CERTIFICATE-----"
 
@@ -40,10 +41,12 @@ class TlsContext:
 
     def __init__(self, parameters: TlsParameters) -> None:
         self._parameters = parameters
+        options_class = ssl.CertificateOptions
         trust_root = None
         if parameters.ca:
             trust_root = ssl.trustRootFromCertificates(_load_authorities(Path(parameters.ca)))
         elif parameters.verifies_name:
+            options_class = _SystemTrustOptions
             trust_root = ssl.platformTrust()
 
         own = None
@@ -51,7 +54,7 @@ class TlsContext:
         if parameters.certificate:
             own = _load_own_certificate(parameters)
             intermediates = _load_intermediates(Path(parameters.certificate))
-        self._options = ssl.CertificateOptions(
+        self._options = options_class(
             privateKey=None if own is None else own.privateKey.original,
             certificate=None if own is None else own.original,
             extraCertChain=intermediates,
@@ -64,6 +67,30 @@ class TlsContext:
         if not self._parameters.verifies_name:
             return self._options
         return _VerifyingCreator(self._options, self._parameters.names or (host,))
+
+
+class _SystemTrustOptions(ssl.CertificateOptions):
+    """Adds the system's authorities that ``platformTrust`` misses. Loading is slow, so it waits for a connection."""
+
+    _has_authorities = False
+
+    def getContext(self) -> SSL.Context:  # noqa: N802 - Twisted's name
+        context = super().getContext()
+        if not self._has_authorities:
+            _add_system_authorities(context)
+            self._has_authorities = True
+        return context
+
+
+def _add_system_authorities(context: SSL.Context) -> None:
+    authorities = find_system_authorities()
+    store = context.get_cert_store()
+    assert store is not None
+    if authorities.file:
+        with suppress(crypto.Error):  # OpenSSL ignores an unusable SSL_CERT_FILE too, and goes on to SSL_CERT_DIR.
+            store.load_locations(authorities.file)
+    for certificate in authorities.certificates:
+        store.add_cert(crypto.load_certificate(crypto.FILETYPE_ASN1, certificate))
 
 
 @implementer(IOpenSSLClientConnectionCreator)

@@ -3,7 +3,10 @@
 This module must not import Twisted, because the asyncio client and ``relay.backend`` use it.
 """
 
+import os
 import ssl
+
+from relay.util.system_trust import find_system_authorities
 
 
 def create_tls_context(ca: str = "", certificate: str = "", key: str = "") -> ssl.SSLContext:
@@ -14,6 +17,10 @@ def create_tls_context(ca: str = "", certificate: str = "", key: str = "") -> ss
         key: The PEM file with the key of ``certificate``. Empty: the key is in that file.
     """
     context = ssl.create_default_context(cafile=ca or None)
+    if not ca:
+        bundle = find_system_authorities().file
+        if bundle and bundle != os.environ.get("SSL_CERT_FILE"):  # Python has loaded that one already.
+            context.load_verify_locations(bundle)
     if certificate:
         context.load_cert_chain(certificate, key or None)
     return context

@@ -6,20 +6,14 @@ The OpenSSL that comes with ``psycopg[binary]`` looks for them in the directory 
 from __future__ import annotations
 
 import os
-import ssl
 import sys
 from collections.abc import Mapping
 from typing import Final
 
+from relay.util.system_trust import find_system_authorities
+
 SYSTEM: Final = "system"
 """The value of ``sslrootcert`` that stands for the system's CA certificates."""
-DISTRIBUTION_BUNDLES: Final = (
-    "/etc/ssl/certs/ca-certificates.crt",  # Debian, Ubuntu, Alpine and Arch
-    "/etc/pki/tls/certs/ca-bundle.crt",  # Fedora and Red Hat
-    "/etc/ssl/ca-bundle.pem",  # SUSE
-    "/etc/ssl/cert.pem",  # macOS and the BSDs
-)
-"""Python may bring an OpenSSL of its own too, so these are tried after the file that it names."""
 
 
 def trust_parameters(parameters: Mapping[str, str], environment: Mapping[str, str] = os.environ) -> dict[str, str]:
@@ -52,5 +46,4 @@ def _default_root_file(environment: Mapping[str, str]) -> str:
 def _system_bundle(environment: Mapping[str, str]) -> str:
     if "SSL_CERT_FILE" in environment or "SSL_CERT_DIR" in environment:
         return SYSTEM  # Every OpenSSL follows these.
-    candidates = (ssl.get_default_verify_paths().openssl_cafile, *DISTRIBUTION_BUNDLES)
-    return next(filter(os.path.isfile, candidates), SYSTEM)
+    return find_system_authorities(environment, has_defaults=False).file or SYSTEM

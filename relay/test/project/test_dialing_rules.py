@@ -7,7 +7,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.source_tree import modules, within
 
-DIALER = ("relay.util.dialer", "relay.util.client_tls", "relay.util.http_agent", "relay.util.stdlib_tls")
+DIALER = (
+    "relay.util.dialer",
+    "relay.util.client_tls",
+    "relay.util.http_agent",
+    "relay.util.stdlib_tls",
+    "relay.util.system_trust",
+)
 EXEMPT_PACKAGES = ("relay.reactor", "relay.bench", "relay.testing")
 """The reactor is below the dialer, and the other two connect to the nodes that they have started."""
 

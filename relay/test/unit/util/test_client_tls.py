@@ -1,7 +1,11 @@
 """Tests which certificates an outgoing Twisted connection accepts, with real handshakes in memory."""
 
+import os
+import ssl
 from pathlib import Path
+from unittest import mock
 
+import certifi
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.ssl import PrivateCertificate
 from twisted.internet.task import Clock
@@ -9,11 +13,14 @@ from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.test.iosim import connectedServerAndClient
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.bridges.brokers.postgres_trust import trust_parameters
 from relay.client.options import TlsFiles
 from relay.client.tx import tls_options
 from relay.config._server_address import TlsParameters
 from relay.test.support.fixtures.tls import Authority
+from relay.util import system_trust
 from relay.util.client_tls import TlsContext
+from relay.util.stdlib_tls import create_tls_context
 
 
 class Recorder(Protocol):
@@ -27,7 +34,7 @@ class Recorder(Protocol):
         self.reason = reason.getErrorMessage()
 
 
-class CertificateTests(SynchronousTestCase):
+class HandshakeCase(SynchronousTestCase):
     def setUp(self):
         self.directory = Path(self.mktemp())
         self.directory.mkdir()
@@ -62,6 +69,8 @@ class CertificateTests(SynchronousTestCase):
         self.assertEqual(received, b"")
         self.assertIn(text, reason)
 
+
+class CertificateTests(HandshakeCase):
     def test_name_with_an_underscore(self):
         self.assert_accepted(self.creator("shop_api"), "shop_api")
 
@@ -126,3 +135,58 @@ class CertificateTests(SynchronousTestCase):
     def test_file_without_certificates_is_named(self):
         self.ca.write_text("-----BEGIN CERTIFICATE-----\nbroken\n")
         self.assertIn("bundle.pem", str(self.assertRaises(ValueError, self.creator)))
+
+
+class SystemTrustTests(HandshakeCase):
+    """Simulates Windows and macOS, with the test's authority in place of certifi's."""
+
+    def setUp(self):
+        super().setUp()
+        self.enterContext(mock.patch.dict(os.environ, clear=True))
+        self.patch(system_trust, "NEEDS_CERTIFI", True)
+        self.patch(certifi, "where", lambda: str(self.ca))
+        self.other_ca = self.directory / "other.pem"
+        self.other_ca.write_bytes(Authority("other").certificate)
+
+    def is_trusted_by_stdlib(self, ca=""):
+        certificate = ssl.PEM_cert_to_DER_cert(self.authority.certificate.decode())
+        return certificate in create_tls_context(ca).get_ca_certs(binary_form=True)
+
+    def assert_not_trusted(self, ca=""):
+        self.assert_refused(self.creator(ca=ca), self.authority.issue("db", address="db"), "cannot be verified")
+        self.assertFalse(self.is_trusted_by_stdlib(ca))
+
+    def test_twisted_trusts_certifi(self):
+        self.assert_accepted(self.creator(ca=""), "db")
+
+    def test_stdlib_trusts_certifi(self):
+        self.assertTrue(self.is_trusted_by_stdlib())
+
+    def test_libpq_trusts_certifi_if_the_system_has_no_bundle(self):
+        with mock.patch("os.path.isfile", return_value=False):
+            parameters = trust_parameters({"sslrootcert": "system"})
+        self.assertEqual(parameters["sslrootcert"], str(self.ca))
+
+    def test_twisted_trusts_the_store_that_python_reads(self):
+        self.patch(certifi, "where", lambda: str(self.other_ca))
+        self.patch(ssl.SSLContext, "load_default_certs", lambda context, _: context.load_verify_locations(self.ca))
+        self.assert_accepted(self.creator(ca=""), "db")
+
+    def test_nothing_is_added_on_linux(self):
+        self.patch(system_trust, "NEEDS_CERTIFI", False)
+        self.assert_not_trusted()
+
+    def test_nothing_is_added_to_a_configured_file(self):
+        self.assert_not_trusted(str(self.other_ca))
+
+    def test_nothing_is_added_to_ssl_cert_file(self):
+        os.environ["SSL_CERT_FILE"] = str(self.other_ca)
+        self.assert_not_trusted()
+
+    def test_nothing_is_added_to_ssl_cert_dir(self):
+        os.environ["SSL_CERT_DIR"] = str(self.directory)
+        self.assert_not_trusted()
+
+    def test_missing_ssl_cert_file_counts_as_empty(self):
+        os.environ["SSL_CERT_FILE"] = str(self.directory / "missing.pem")
+        self.assert_not_trusted()
