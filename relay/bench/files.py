@@ -17,11 +17,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 from relay.bench.measurement import Measurement
 from relay.bench.server import Server, benchmark_node, cpu_s, temp_directory
 from relay.bench.tunnel import RELAY
 from relay.config import Slow
 from relay.errors import ConfigError
+from relay.util import platforms
 from relay.wire.files import CHUNK_BYTES, WINDOW_BYTES
 
 SIZE: Final = 2 * 2**30
@@ -93,11 +96,12 @@ def measure(reactor: str, report: Callable[[str], object], size: int = SIZE) -> 
         resent_mib = (_read_bytes(server.pid) - before - size) / KILLS / 2**20
         corrupt_after_kills = _hash(directory / "in" / NAME) != digest
 
+    resent = Measurement(f"data resent per kill ({KILLS} kills, alternating sides)", resent_mib, "MiB", most=RESENT_MAX)
     return [
         Measurement(f"{size_label}, from offer to disk", size / (ended - hashed) / 1e6, "MB/s", least=RATE_MIN),
         Measurement("including the sender's start-up and hashing", size / (ended - started_at) / 1e6, "MB/s"),
         Measurement("node throughput per core, by CPU time", size / max(spent, 0.01) / 1e6, "MB/s"),
-        Measurement(f"data resent per kill ({KILLS} kills, alternating sides)", resent_mib, "MiB", most=RESENT_MAX),
+        *([resent] if platforms.HAS_PROCFS else []),
         Measurement("files with a wrong SHA-256 (out of 2)", corrupt + corrupt_after_kills, "", most=0),
     ]
 
@@ -143,4 +147,5 @@ def _hash(path: Path) -> str:
 
 
 def _read_bytes(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/io").read_text().split()[1])
+    """Return how much a process has read, including from sockets. Only Linux counts that; elsewhere this is 0."""
+    return int(psutil.Process(pid).io_counters().read_chars) if platforms.HAS_PROCFS else 0

@@ -1,4 +1,4 @@
-"""Starts the servers under test, pins them to a core, and reads their CPU time and memory from ``/proc``."""
+"""Starts the servers under test, pins them to a core, and reads their CPU time and memory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
+
 from relay.errors import ConfigError
+from relay.util import platforms
 from relay.util.ports import free_port
 
 START_S: Final = 30.0
@@ -48,14 +51,30 @@ def pin_to_cores(to: set[int]) -> None:
 
 def cpu_s(pid: int) -> float:
     """Return the CPU time of a process and its live children. Raises ``OSError`` if it has ended."""
-    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    # This is Linux's clock ID for a process, as from clock_getcpuclockid(3). /proc has only 10 ms of resolution.
-    return time.clock_gettime(~pid << 3 | 2) + sum(cpu_s(int(child)) for child in children)
+    with _inspecting(pid) as process:
+        return _own_cpu_s(process) + sum(map(_own_cpu_s, process.children(recursive=True)))
+
+
+def _own_cpu_s(process: psutil.Process) -> float:
+    if platforms.HAS_PROCFS:
+        # This is the process's clock, as from clock_getcpuclockid(3). On Linux, psutil has only 10 ms of resolution.
+        return time.clock_gettime(~process.pid << 3 | 2)
+    times = process.cpu_times()
+    return float(times.user + times.system)
 
 
 def resident_bytes(pid: int) -> int:
-    """Return the resident memory of a process."""
-    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+    """Return the resident memory of a process. Raises ``OSError`` if it has ended."""
+    with _inspecting(pid) as process:
+        return int(process.memory_info().rss)
+
+
+@contextlib.contextmanager
+def _inspecting(pid: int) -> Iterator[psutil.Process]:
+    try:
+        yield psutil.Process(pid)
+    except psutil.Error as error:
+        raise OSError(f"cannot measure process {pid}: {error}") from error
 
 
 def is_open(address: str) -> bool:

@@ -23,6 +23,8 @@ from math import ceil
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import psutil
+
 from relay.bench.measurement import Measurement
 from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, temp_directory
 from relay.bench.wrk import LARGE_BYTES, running_nginx, start_wrk, wait_for_wrk
@@ -107,8 +109,8 @@ def _client(argv: list[str], port: int) -> Iterator[Server]:
         Server(argv, {"tunnel": f"tcp://127.0.0.1:{port}"}, directory, pinned=False) as client,
     ):
         if divide_cores()[1]:
-            for thread in os.listdir(f"/proc/{client.pid}/task"):
-                os.sched_setaffinity(int(thread), divide_cores()[1])
+            for thread in psutil.Process(client.pid).threads():
+                os.sched_setaffinity(thread.id, divide_cores()[1])
         yield client
 
 

@@ -55,6 +55,8 @@ SELECT_SOCKETS_MAX: Final = 512
 """The most sockets that ``select`` accepts in the standard build of Python for Windows."""
 BALANCES_REUSED_PORTS: Final = sys.platform == "linux"
 """Whether ``SO_REUSEPORT`` spreads the clients over all the sockets of a port."""
+HAS_PROCFS: Final = sys.platform == "linux"
+"""Whether the system describes processes as Linux does, in ``/proc`` and with a CPU clock for each."""
 HAS_LINUX_PKTINFO: Final = sys.platform == "linux"
 """Whether ``IP_PKTINFO`` has the number and the layout that it has on Linux."""
 HAS_LINUX_SOCKET_OPTIONS: Final = sys.platform == "linux"

@@ -10,15 +10,13 @@ import os
 import sys
 from typing import Any, Final
 
-from relay.util.platforms import IS_POSIX, SELECT_SOCKETS_MAX
+from relay.util.platforms import HAS_PROCFS, IS_POSIX, SELECT_SOCKETS_MAX
 
 if IS_POSIX:
     import resource
 
 _MAXRSS_UNIT_BYTES: Final = 1 if sys.platform == "darwin" else 1024
 """The unit in which ``getrusage`` reports the peak resident memory."""
-_CURRENT_PROCESS: Final = ctypes.c_void_p(-1)
-"""The handle by which a process refers to itself on Windows."""
 
 
 def c_function(name: str) -> Any:
@@ -50,65 +48,34 @@ def raise_open_files_limit() -> int | None:
 
 
 def resident_bytes() -> int:
-    """Return the process's resident memory. On macOS, which has no ``/proc``, return its peak resident memory."""
-    if not IS_POSIX:
-        return int(_windows_process_memory().working_set)
+    """Return the process's resident memory."""
+    if not HAS_PROCFS:
+        return int(_psutil().Process().memory_info().rss)
     try:
         with open("/proc/self/statm", "rb") as file:
             return int(file.read().split()[1]) * resource.getpagesize()
-    except OSError:
+    except OSError:  # /proc is not mounted, or the process has no file descriptor left.
         return peak_resident_bytes()
 
 
 def peak_resident_bytes() -> int:
     """Return the process's peak resident memory."""
     if not IS_POSIX:
-        return int(_windows_process_memory().peak_working_set)
+        return int(_psutil().Process().memory_info().peak_wset)
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * _MAXRSS_UNIT_BYTES
 
 
 def usable_memory_bytes() -> int:
     """Return the host's memory, or the limit that ``ulimit -d`` has set if that is lower."""
     if not IS_POSIX:
-        status = _MemoryStatus(length=ctypes.sizeof(_MemoryStatus))
-        _call_windows("GlobalMemoryStatusEx", ctypes.byref(status))
-        return int(status.total_physical)
+        return int(_psutil().virtual_memory().total)
 
     host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     data_limit, _ = resource.getrlimit(resource.RLIMIT_DATA)
     return host_bytes if data_limit == resource.RLIM_INFINITY else min(host_bytes, data_limit)
 
 
-class _MemoryStatus(ctypes.Structure):
-    """The Windows structure MEMORYSTATUSEX."""
+def _psutil() -> Any:
+    import psutil  # Imported lazily: it costs each process time and memory, and a node on Linux never needs it.
 
-    _fields_ = (
-        ("length", ctypes.c_uint32),
-        ("load", ctypes.c_uint32),
-        ("total_physical", ctypes.c_uint64),
-        ("other_sizes", ctypes.c_uint64 * 6),
-    )
-
-
-class _ProcessMemory(ctypes.Structure):
-    """The Windows structure PROCESS_MEMORY_COUNTERS."""
-
-    _fields_ = (
-        ("length", ctypes.c_uint32),
-        ("page_faults", ctypes.c_uint32),
-        ("peak_working_set", ctypes.c_size_t),
-        ("working_set", ctypes.c_size_t),
-        ("other_sizes", ctypes.c_size_t * 6),
-    )
-
-
-def _windows_process_memory() -> _ProcessMemory:
-    counters = _ProcessMemory(length=ctypes.sizeof(_ProcessMemory))
-    _call_windows("K32GetProcessMemoryInfo", _CURRENT_PROCESS, ctypes.byref(counters), counters.length)
-    return counters
-
-
-def _call_windows(name: str, *arguments: object) -> None:
-    """Call a function of kernel32.dll that returns zero on failure. Raises ``OSError``."""
-    if sys.platform == "win32" and not getattr(ctypes.windll.kernel32, name)(*arguments):
-        raise ctypes.WinError()
+    return psutil

@@ -105,6 +105,11 @@ class PortabilityTests(SynchronousTestCase):
         found = {module.name: names for module in portable_modules() if (names := posix_names(module.tree))}
         self.assertEqual(found, {name: names for name, (names, _) in EXCEPTIONS.items()})
 
+    def test_procfs_is_read_only_where_macos_has_a_fallback(self):
+        """This includes the features that Windows refuses, because macOS has them."""
+        found = {name for name, module in modules().items() if '"/proc/' in module.path.read_text("utf-8")}
+        self.assertEqual(found - set(PLATFORM_LAYER), {"relay.node.checks.listeners"})
+
     def test_files_are_opened_as_binary_or_with_an_encoding(self):
         found = [
             f"{module.name}: {ast.unparse(node)}"

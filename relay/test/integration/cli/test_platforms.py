@@ -2,8 +2,11 @@
 
 import errno
 import fcntl
+import mmap
 import os
+import subprocess
 import sys
+import time
 from pathlib import Path
 
 from twisted.internet import reactor
@@ -11,8 +14,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
+from relay.bench import server
 from relay.store.filesystem import OsFileSystem
 from relay.test.support.servers.client_node import ClientNode
+from relay.util import platforms, process_limits
 
 F_FULLFSYNC = 51
 WINDOWS = """
@@ -89,6 +94,28 @@ class MacOsTests(SynchronousTestCase):
     def test_disk_error_is_not_hidden_by_a_second_sync(self):
         self.full_sync_errno = errno.EIO
         self.assertRaises(OSError, self.file.sync_data)
+
+
+class MacOsProcessTests(SynchronousTestCase):
+    def setUp(self):
+        self.patch(platforms, "HAS_PROCFS", False)
+        self.patch(process_limits, "HAS_PROCFS", False)
+
+    def test_memory_falls_after_a_peak(self):
+        size = 32 << 20
+        with mmap.mmap(-1, size, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE):
+            peak = process_limits.resident_bytes()
+        self.assertLess(process_limits.resident_bytes(), peak - size / 2)
+
+    def test_benchmark_reads_cpu_time_without_the_clocks_of_linux(self):
+        self.patch(time, "clock_gettime", None)
+        user_s = os.times().user
+        self.assertGreaterEqual(server.cpu_s(os.getpid()), user_s)
+
+    def test_benchmark_notices_a_process_that_has_ended(self):
+        with subprocess.Popen(["true"]) as process:
+            pass
+        self.assertRaises(OSError, server.cpu_s, process.pid)
 
 
 class WindowsTests(TestCase):
