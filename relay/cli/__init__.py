@@ -11,7 +11,7 @@ Commands:
     init, raft_init, _config_generator  ``relay init`` and ``relay cluster init``
     config, config_check, config_docs   ``relay config``, and the configuration reference
     openapi                             ``relay openapi``
-    key, tokens                         ``relay key`` and ``relay token``
+    key, key_insertion, tokens          ``relay key`` and ``relay token``
     client, client_run                  the messaging commands, such as ``relay publish``
     client_status, attention            ``relay status``
     queue, queue_run                    ``relay queue``

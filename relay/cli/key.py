@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 
 from relay.cli.terminal import echo, echo_json
+from relay.errors import ConfigError
 
 
 @click.group()
@@ -60,25 +61,43 @@ def make(file: str, as_json: bool) -> int:
 @click.option(
     "--role", type=click.Choice(["read", "publish", "operate", "admin"]), default="publish", help="Role of the key."
 )
+@click.option("--add-to", "file", type=click.Path(dir_okay=False), help="Add the hash to this configuration file.")
 @click.option("--json", "as_json", is_flag=True, help='Print {"key": …, "hash": …}.')
-def api(name: str, role: str, as_json: bool) -> None:
+def api(name: str, role: str, file: str | None, as_json: bool) -> None:
     """Create an HTTP API key for the application NAME, and print the configuration to add to the node.
 
-    The key is printed only once and is not stored.
+    The key is printed only once and is not stored. A running node accepts it once it has reloaded its configuration.
     """
     import secrets
 
     from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
+    from relay.cli.key_insertion import add_api_key
 
     new_key = PREFIX + secrets.token_urlsafe(KEY_BYTES)
+    key_hash = hash_of(new_key)
+    if file is not None:
+        try:
+            add_api_key(file, {"name": name, "role": role, "hash": key_hash})
+        except (ConfigError, OSError) as error:
+            if not as_json:
+                _print_key_with_section(new_key, name, role, key_hash)
+            raise click.ClickException(f"{error}; add the key by hand, and reload or restart the node") from None
+
     if as_json:
-        echo_json({"key": new_key, "hash": hash_of(new_key)}, ensure_ascii=True)
-        return
-    section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {hash_of(new_key)}}}"
+        echo_json({"key": new_key, "hash": key_hash}, ensure_ascii=True)
+    elif file is not None:
+        echo(f"{new_key}\n\nSave this key now. {file} has only its hash, which a reload applies.", multiline=True)
+    else:
+        _print_key_with_section(new_key, name, role, key_hash)
+
+
+def _print_key_with_section(new_key: str, name: str, role: str, key_hash: str) -> None:
+    section = f"api:\n  keys:\n    - {{name: {json.dumps(name)}, role: {role}, hash: {key_hash}}}"
     echo(
         f"{new_key}\n\nSend it as `Authorization: Bearer KEY`. Add this to the configuration:\n\n{section}",
         multiline=True,
     )
+    echo("\n# If the file already has api or keys, put the rest below that line.", multiline=True)
     if role != "publish":
         echo(
             "\n# To use it as --token too, add session_listeners: [NAME], with the listener that commands use.",

@@ -102,9 +102,14 @@ def _sign_in_hint(config: Config, path: str) -> str:
     names = [key.name for key in config.api.keys if key.role != "publish"]
     if names:
         return f"sign in with the API key of {' or '.join(names[:3])}"
-    if path:
-        return f"needs an API key: {_relay_command()} key api operator --role admin"
-    return f"needs an API key: {_relay_command()} init writes a configuration file with one"
+    command = _relay_command()
+    if not path:
+        return f"needs an API key: {command} init writes a configuration file with one; start again with that file"
+
+    add_key = f"{command} key api operator --role admin --add-to {shlex.quote(os.path.abspath(path))}"
+    if not IS_POSIX:
+        return f"needs an API key: {add_key}  # and then start the node again"
+    return f"needs an API key: {add_key} && kill -HUP {os.getpid()}"
 
 
 def _reachability(config: Config) -> str:

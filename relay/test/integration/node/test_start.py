@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import os
 import pwd
@@ -13,6 +15,7 @@ import sys
 import tempfile
 import urllib.error
 import urllib.request
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +29,7 @@ from relay.config.auth import Auth, Jwt
 from relay.core.sessions.admission import GOODBYES_S_MAX
 from relay.node.process.banner import banner
 from relay.test.support.fixtures.tls import Authority
+from relay.test.support.paths import ROOT
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
@@ -192,6 +196,25 @@ class FirstStartTests(StartCase):
         self.assertEqual({entry["level"] for entry in entries}, {"info"})
         self.assertIn("sign in with the API key of operator", str(entries))
         self.assertNotIn("SQLite", str(entries))
+
+    def test_hint_opens_the_console_as_printed(self) -> None:
+        require("checkout")
+        shutil.copy(ROOT / "relay.yaml", self.folder / "my node.yaml")
+        ports = [f"--port={self.web}", f"--port=stream={self.stream}"]
+        process = self.twistd("-n", "relay", "--banner", "--config=my node.yaml", *ports)
+        self.wait_until_ready(self.web)
+        console_and_hint = itertools.dropwhile(lambda line: not line.startswith("  console"), process.stdout)
+        _, hint = itertools.islice(console_and_hint, 2)
+
+        command = hint.partition("needs an API key: ")[2]
+        key = subprocess.check_output(command, shell=True, text=True, timeout=WAIT_S).split()[0]
+
+        def signs_in() -> bool:
+            with contextlib.closing(HTTPConnection("127.0.0.1", self.web, timeout=WAIT_S)) as connection:
+                connection.request("POST", "/api/v1/login", headers={"Authorization": f"Bearer {key}"})
+                return connection.getresponse().status == 200
+
+        wait_until(signs_in, "the node to accept the key", interval_s=0.5)
 
 
 class RunningTests(StartCase):

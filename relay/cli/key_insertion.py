@@ -1,0 +1,98 @@
+"""Adds an API key to a configuration file, for ``relay key api --add-to``.
+
+The entry is inserted into the text, which keeps the file's comments and layout. The file is replaced only if the new
+text parses to the old settings plus that entry, so an unusual layout is refused instead of being damaged.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Final
+
+import yaml
+
+from relay.config.loader.parsers import Tree, parse_json, parse_toml, parse_yaml, read_file
+from relay.errors import ConfigError
+from relay.util.atomic_write import atomic_write
+
+PARSERS: Final = {".yaml": parse_yaml, ".yml": parse_yaml, ".json": parse_json, ".toml": parse_toml}
+UNUSUAL_LAYOUT: Final = "its layout does not allow an automatic change"
+
+
+def add_api_key(file: str, entry: dict[str, str]) -> None:
+    """Add ``entry`` to ``api.keys`` in a file. Raises ``ConfigError`` or ``OSError``, and then changes nothing."""
+    parse = PARSERS.get(Path(file).suffix.lower())
+    if parse is None:
+        raise ConfigError(f"{file}: only YAML, JSON and TOML files can be changed automatically")
+    settings, _ = read_file(file)
+    api = _value_of(settings, "api") or {}
+    keys = _value_of(api, "keys") or []
+    if not (isinstance(settings, dict) and isinstance(api, dict) and isinstance(keys, list)):
+        raise ConfigError(f"{file}: api.keys must be a list")
+
+    path = Path(file).resolve()  # A symbolic link must stay one.
+    try:
+        text = path.read_bytes().decode()
+        if parse is parse_toml:
+            changed = _append_to_toml(text, entry)
+            keys = [*keys, entry]
+        else:
+            changed = _insert_into_yaml(text, entry)
+            keys = [entry, *keys]
+        changed_settings = parse(changed)
+    except (ValueError, yaml.YAMLError) as error:
+        raise ConfigError(f"{file}: {UNUSUAL_LAYOUT}") from error
+    if changed_settings != settings | {"api": api | {"keys": keys}}:
+        raise ConfigError(f"{file}: {UNUSUAL_LAYOUT}")
+
+    atomic_write(path, changed.encode(), permissions_of=path.stat())
+
+
+def _value_of(section: Tree, name: str) -> Tree:
+    return section.get(name) if isinstance(section, dict) else None
+
+
+def _append_to_toml(text: str, entry: dict[str, str]) -> str:
+    lines = [f"{name} = {json.dumps(value)}\n" for name, value in entry.items()]
+    return f"{text}\n[[api.keys]]\n{''.join(lines)}"
+
+
+def _insert_into_yaml(text: str, entry: dict[str, str]) -> str:
+    """Return YAML or JSON text with ``entry`` as the first of ``api.keys``."""
+    root = yaml.compose(text, yaml.SafeLoader)
+    api = _child_node(root, "api")
+    keys = _child_node(api, "keys")
+    if keys is not None:
+        return _prepend(text, keys, [entry])
+    if api is not None:
+        return _prepend(text, api, {"keys": [entry]})
+
+    section = {"api": {"keys": [entry]}}
+    if isinstance(root, yaml.MappingNode) and root.flow_style:
+        return _prepend(text, root, section)
+    return f"{text}\n{_to_block(section)}"
+
+
+def _child_node(node: yaml.Node | None, name: str) -> yaml.Node | None:
+    pairs = node.value if isinstance(node, yaml.MappingNode) else []
+    return next((value for key, value in pairs if key.value == name), None)
+
+
+def _prepend(text: str, node: yaml.Node, items: Tree) -> str:
+    """Return ``text`` with ``items`` at the start of the list or mapping ``node``, in that node's style."""
+    start = node.start_mark.index
+    if not isinstance(node, yaml.CollectionNode):  # The setting has no value yet.
+        return f"{text[:start]} {json.dumps(items)}{text[node.end_mark.index :]}"
+    if node.flow_style:
+        unclosed = json.dumps(items)[:-1]
+        separator = ", " if node.value else ""
+        return text[:start] + unclosed + separator + text[start + 1 :]
+
+    indented = _to_block(items).replace("\n", "\n" + " " * node.start_mark.column)
+    return text[:start] + indented + text[start:]
+
+
+def _to_block(items: Tree) -> str:
+    return yaml.safe_dump(items, default_flow_style=None, sort_keys=False, width=sys.maxsize)
