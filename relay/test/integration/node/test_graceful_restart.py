@@ -61,9 +61,8 @@ WELCOME = b'{"kind":"welcome"'
 
 def call(url, name):
     async def run():
-        async with await connect(
-            url, options=ClientOptions(close_timeout_s=0.1, kcp=KcpSettings(key=KCP_KEY))
-        ) as client:
+        options = ClientOptions(connect_timeout_s=60, close_timeout_s=0.1, kcp=KcpSettings(key=KCP_KEY))
+        async with await connect(url, options=options) as client:
             return (await client.call(name, {} if name.startswith("$") else b"", timeout_s=60)).value
 
     return asyncio.run(run())

@@ -208,6 +208,20 @@ class ErrorSourceTests(ApplicationCase):
         self.call("orders.fail_later")
         self.assertIn('raise KeyError("later")', self.errors()[0].traceback)
 
+    def test_refusal_whose_data_cannot_be_encoded(self):
+        """The caller gets the error without its data, which is a bug that only this list reveals."""
+
+        class Coupons:
+            def redeem(self):
+                raise errors.ApplicationError("expired", data=object())
+
+        shop = Shop()
+        shop.routes = lambda: [Coupons()]
+        self.start(shop)
+        self.call("coupons.redeem")
+        [error] = self.errors()
+        self.assertEqual((error.name, error.kind, error.source), ("shop", "handler", "coupons.redeem"))
+
     def test_refusals_are_no_errors(self):
         self.start(Shop(), components=[{"classname": BACKEND}])
         self.call("orders.refuse")

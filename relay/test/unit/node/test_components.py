@@ -4,6 +4,7 @@ import json
 import sys
 from pathlib import Path
 
+import attrs
 import yaml
 from autobahn.twisted.wamp import ApplicationSession
 from autobahn.wamp import ApplicationError, register
@@ -15,6 +16,8 @@ from relay import errors
 from relay.cli import config_check
 from relay.cli.config import import_
 from relay.cli.config_check import examine
+from relay.config.auth import Permit
+from relay.core.permissions import permissions_for
 from relay.node.config_view import list_settings
 from relay.node.health import HealthService
 from relay.node.in_process import component_session, components
@@ -212,6 +215,22 @@ class RoleTests(ComponentCase):
         client = self.connect()
         self.assertRaises(errors.NoProvider, self.wait, client.call("app.greet", "ann"))
         self.wait(client.call("app.echo", "ann"))
+
+    def test_change_of_rights_between_connection_and_hello_applies(self):
+        self.start_component(auth=auth_with(), role="backend")
+        [runner] = self.service.parts[components.ComponentService].runners
+        without_calls = permissions_for(Permit(register=("app.**",), subscribe=("app.**",)), "")
+        restricted = attrs.evolve(runner.session.identity, permissions=without_calls)
+        runner.stop()
+        self.pass_time(1)
+        runner.start()
+        self.assertIsNone(runner.session)
+
+        runner.connection.node_side.change_identity(restricted)
+        self.pass_time(1)
+
+        self.component = instances[-1]
+        self.assert_may_not_call("app.greet")
 
     def test_reload_cannot_remove_its_role(self):
         self.start_component(auth=auth_with(), role="backend")
