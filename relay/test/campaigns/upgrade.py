@@ -129,14 +129,19 @@ async def _write_ballast(node: FaultNode) -> None:
             await asyncio.gather(*map(patiently, writes))
 
 
+def extract(revision: str, folder: Path) -> None:
+    """Create ``folder`` with the files of a revision of this repository."""
+    folder.mkdir()
+    archive = subprocess.check_output(["git", "archive", revision], cwd=Path(relay.__file__).parents[1])
+    subprocess.run(["tar", "-x"], cwd=folder, input=archive, check=True)
+
+
 def install(revision: str, folder: Path, extras: str = "") -> str:
     """Install a revision of this repository into ``folder``, and return its interpreter."""
     source = folder / "source"
     python = folder / "venv" / "bin" / "python"
-    source.mkdir()
+    extract(revision, source)
     run = partial(subprocess.run, check=True)
-    archive = run(["git", "archive", revision], cwd=Path(relay.__file__).parents[1], stdout=subprocess.PIPE).stdout
-    run(["tar", "-x"], cwd=source, input=archive)
     run([sys.executable, "-m", "venv", str(folder / "venv")])
     run([str(python), "-m", "pip", "install", "--quiet", f"{source}{extras}"], stdout=sys.stderr)
     return str(python)

@@ -323,6 +323,14 @@ class ConfigurationTests(WindowsTestCase):
         self.run_relay("init")
         self.run_relay("config", "check", "relay.yaml")
 
+    def test_public_authorities_are_found(self):
+        program = (
+            "from relay.util.system_trust import find_system_authorities as find; "
+            "found = find({}); print(found.file.endswith('cacert.pem'), bool(found.certificates))"
+        )
+        status, output = run_python(self.directory, "-c", program)
+        self.assertEqual((status, output.split()), (0, ["True", "True"]))
+
     def test_port_in_use_is_reported(self):
         node = WindowsNode(self.directory)
         with socket.create_server(("127.0.0.1", node.port)):

@@ -145,6 +145,12 @@ def _is_checkout():
     return (ROOT / "docs").is_dir() and (ROOT / "setup.py").is_file()
 
 
+def _has_history():
+    from relay.test.support.paths import ROOT
+
+    return (ROOT / ".git").exists() and not (ROOT / ".git" / "shallow").exists()
+
+
 REQUIREMENTS = {
     # Compilers and language runtimes.
     "cc": _program("cc", "gcc libc6-dev", label="a C compiler"),
@@ -216,6 +222,7 @@ REQUIREMENTS = {
     "ca-certificates": _file("Debian's CA certificates", "/etc/ssl/certs/ca-certificates.crt", "ca-certificates"),
     "procfs": _file("/proc", "/proc/self/stat", hint="run on Linux"),
     "dev-full": _file("/dev/full", "/dev/full", hint="run on Linux"),
+    "history": Requirement("relay's Git history", _has_history, hint="use a clone that is not shallow", after=("git",)),
     "checkout": Requirement("relay's repository", _is_checkout, hint="in a clone, use bin/test or pip install -e ."),
 }
 

@@ -1,0 +1,178 @@
+"""Runs the code of earlier releases, from the repository's history, together with today's.
+
+These are the combinations that ``docs/reference/compatibility.md`` promises. That a stopped node may skip releases is
+shown by ``test_data_formats``.
+"""
+
+import functools
+import shutil
+import subprocess
+import sys
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.test.campaigns import redis_upgrade, upgrade
+from relay.test.support.doc_samples import with_ports
+from relay.test.support.installing import scratch_directory
+from relay.test.support.paths import DATA, ROOT
+from relay.test.support.requirements import require
+from relay.test.support.servers.node_process import NodeProcess, inherited, twistd_command
+
+RELEASES = ("5983718", "f7e17f4", "74fe0f7d", "d7422b0b", "021dae59", "0ee5e3be")
+"""The commit of each release, oldest first. The Go client came with the third."""
+TIMEOUT_S = 900
+
+PYTHON_PROGRAM = """
+import asyncio, os, sys
+from relay.client import aio
+
+assert aio.__file__.startswith(os.getcwd()), aio.__file__
+
+async def main(url):
+    async with await aio.connect(url, user="ann") as client:
+        events = aiter(await client.subscribe("room.*"))
+        await client.publish("room.1", "event")
+        print((await anext(events)).value)
+
+        await client.register("add", lambda call: sum(call.value))
+        print((await client.pull("add", [1, 2])).value)
+
+        await client.enqueue("mails", "job")
+        async for delivery in await client.consume("mails"):
+            async with delivery:
+                print(delivery.value)
+            break
+
+asyncio.run(asyncio.wait_for(main(sys.argv[1]), 60))
+"""
+JAVASCRIPT_PROGRAM = """
+import { connect } from "./relay.js";
+import { Queues } from "./relay-queues.js";
+
+const relay = await connect(process.argv[2], { user: "ann" });
+let receive;
+const event = new Promise((resolve) => { receive = resolve; });
+await relay.subscribe("room.*", receive);
+await relay.publish("room.1", "event");
+console.log((await event).value);
+
+await relay.register("three", () => 3);
+console.log(await relay.pull("three", ""));
+
+const queues = new Queues(relay);
+await queues.enqueue("mails", "job");
+const job = await new Promise((resolve) => queues.consume("mails", resolve));
+console.log(job.value);
+await relay.close();
+"""
+EXPECTED_OUTPUT = "event\n3\njob\n"
+
+
+def output_of(*command, cwd=ROOT):
+    environment = inherited() | {"GOWORK": "off"}
+    result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert result.returncode == 0, f"in {cwd}:\n{result.stdout}{result.stderr}"
+    return result.stdout
+
+
+@functools.cache
+def sources_of(commit):
+    directory = scratch_directory() / commit
+    upgrade.extract(commit, directory)
+    return directory
+
+
+@functools.cache
+def previous_python():
+    """Install the last release, and return its interpreter."""
+    return upgrade.install(RELEASES[-1], scratch_directory(), "[redis]")
+
+
+class ClientCase(SynchronousTestCase):
+    def setUp(self):
+        require("history")
+        self.node = NodeProcess()
+        self.addCleanup(self.node.close)
+
+    def sample(self, release_number, name):
+        [path] = (DATA / f"manual{release_number}").glob(f"{name}*")
+        return with_ports(path.read_text("utf-8"), self.node)
+
+    def check_python_client(self, sources):
+        for url in (self.node.tcp, self.node.websocket):
+            self.assertEqual(output_of(sys.executable, "-c", PYTHON_PROGRAM, url, cwd=sources), EXPECTED_OUTPUT)
+
+    def check_javascript_client(self, sources):
+        directory = scratch_directory()
+        [module] = {path.resolve() for path in sources.glob("relay/*/*/relay.js")}  # It has moved, and left a link.
+        shutil.copytree(module.parent, directory, dirs_exist_ok=True)
+        (directory / "package.json").write_text('{"type": "module"}')
+        (directory / "main.js").write_text(JAVASCRIPT_PROGRAM)
+        command = [require("node"), "--experimental-websocket", directory / "main.js", self.node.websocket]
+        self.assertEqual(output_of(*command, cwd=sources), EXPECTED_OUTPUT)
+
+    def check_go_client(self, sources):
+        program = self.node.folder / "main.go"
+        program.write_text(self.sample(3, "main.go"))
+        output = output_of(require("go-1.23"), "run", program, cwd=sources / "clients/go")
+        self.assertEqual(output, "ann in room.1: hello\n")
+
+
+class EarlierClientTests(ClientCase):
+    """The clients of every release, with today's node."""
+
+    def setUp(self):
+        super().setUp()
+        self.node.start()
+
+    def test_python(self):
+        for commit in RELEASES:
+            self.check_python_client(sources_of(commit))
+
+    def test_javascript(self):
+        for commit in RELEASES:
+            self.check_javascript_client(sources_of(commit))
+
+    def test_go(self):
+        for commit in RELEASES[2:]:
+            self.check_go_client(sources_of(commit))
+
+
+class PreviousNodeTests(ClientCase):
+    """Today's clients, with a node of the last release."""
+
+    def setUp(self):
+        super().setUp()
+        self.node.inside = lambda _: twistd_command(self.node.file, previous_python())
+        self.node.start()
+
+    def test_python(self):
+        self.check_python_client(ROOT)
+
+    def test_python_keys_and_locks(self):
+        output = output_of(sys.executable, "-c", self.sample(6, "keys.py"))
+        self.assertEqual(output, "80\nno other process is in this block\n")
+
+    def test_javascript(self):
+        self.check_javascript_client(ROOT)
+
+    def test_go(self):
+        self.check_go_client(ROOT)
+
+
+class RollingUpgradeTests(SynchronousTestCase):
+    """The upgrade campaigns, from the last release."""
+
+    def setUp(self):
+        require("history")
+
+    def test_every_recorded_release_is_listed(self):
+        self.assertEqual(len(RELEASES), len(list(DATA.glob("public*.json"))))
+
+    def test_cluster_loses_nothing(self):
+        output_of(sys.executable, "-m", upgrade.__name__, "--python", previous_python(), "--rate=50")
+
+    def test_nodes_on_redis_lose_nothing(self):
+        require("redis-server")
+        figures = redis_upgrade.campaign(previous_python(), hold_s=2, store_kind="redis")
+        self.assertTrue(figures["ok"], figures)
