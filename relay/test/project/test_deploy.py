@@ -340,6 +340,9 @@ class ChartTests(ChartCase):
         for grace_s, deadline_s in ((60, 55), (300, 295), (10, 9)):
             self.assertEqual(self.stop_deadline_s(terminationGracePeriodSeconds=grace_s), (str(deadline_s), None))
 
+    def test_image_that_may_be_older_gets_no_stop_deadline(self):
+        self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "0.6.0"}), (None, None))
+
     def test_configured_stop_deadline_is_kept(self):
         self.assertEqual(self.stop_deadline_s(config={"timing": {"stop_max_s": 20}}), (None, 20))
 
