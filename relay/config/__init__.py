@@ -9,6 +9,30 @@ and the JSON Schema are generated from the structs.
 
 The modules of this package do not use ``from __future__ import annotations``. With that import, msgspec would compile
 and evaluate each setting's annotation several times, and a node would take 10% longer to start.
+
+Sections:
+    listener, tls, udp, kcp, quic              a listener and its transport
+    wamp, mqtt, grpc                           standard protocols
+    centrifuge, _centrifuge_namespace          Centrifuge
+    cable, due, fabrica, majula, teleport      the protocols of other systems
+    auth, api, _credentials, _procedures       logins and API keys
+    _permit_sections, _permission_lists        permissions, and their flat form
+    limits, timing                             resource limits and timeouts
+    store, history, last_values, sessions      what is stored
+    queues, schedules                          jobs
+    key_groups, config_sources, _local_access  keys and documents
+    components, rooms                          code inside the node
+    cluster, mesh, redis, registry             several nodes
+    bridges, webhooks, _http_hooks             brokers, and the application's endpoints
+    egress_proxy, _client_tls                  outgoing connections
+    direct, tunnels, file_store, proxy         direct paths, tunnels, files and the reverse proxy
+    log_export, tracing                        telemetry
+
+Values:
+    _markers                                   declare how a setting reloads, and whether it is a path or an address
+    quantities                                 numbers with units
+    addresses, endpoints, _server_address      addresses to listen on or to dial
+    _broker_url, _redis_url                    the URLs that hosting providers hand out
 """
 
 from relay.config.api import Api

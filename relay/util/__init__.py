@@ -1,1 +1,34 @@
-"""General-purpose helpers: timers, clocks, rate limits, log throttling and HTTP requests."""
+"""General-purpose helpers: timers, clocks, rate limits, log throttling and HTTP requests.
+
+Time and scheduling:
+    monotonic_clock, clock_watch       steady time, and jumps of the system clock
+    timer_wheel                        many deadlines on one timer
+    iteration_end, scheduler           work at the end of a reactor iteration, or spread over several
+    backoff, token_bucket              retry delays and rate limits
+    coroutines, blocking               start a coroutine eagerly, or wait for one in a command
+    threads, gil                       relay's own thread pools, and the GIL's switch interval
+    reactor_interface                  the type of a complete reactor
+
+Connections:
+    dialer                             opens outgoing stream connections
+    name_resolution, address_families  look up a host, and order its addresses
+    client_tls, stdlib_tls             outgoing TLS, with and without Twisted
+    http_agent, http_fetch             HTTP requests
+    egress_hosts, http_tunnel          which hosts go through the egress proxy, and how
+    unix_packet_dialer, unix_records   Unix sockets of the type SOCK_SEQPACKET
+    socket_watcher, ports              watch sockets on any asyncio loop, and reserve ports
+    addresses, header_filter           clients' addresses, and their forwarded headers
+    node_ids, request_table            references to other nodes, and unanswered requests to them
+
+The host:
+    platforms                          what differs between Linux, macOS and Windows
+    cgroups, cpu_limit, memory_limit   the resources that the process may use
+    process_limits                     its present memory, and its limit on open files
+    proportional_size, young_objects   the size of shared buffers, and quick garbage collections
+    atomic_write, own_files            replace a file, and recognize the node's private ones
+    extras, version                    optional libraries, and the installed version
+
+Text for operators:
+    log_text, log_throttle             format log events, and limit their rate
+    escaping, redaction                escape control characters, and mask credentials
+"""

@@ -1,1 +1,26 @@
-"""Configuration checks, and the preflight checks that run before a node starts."""
+"""Configuration checks, and the preflight checks that run before a node starts.
+
+Entry points:
+    config, common                   run the checks that span several settings, with shared helpers
+    preflight                        tries the host's ports and directories
+    connections, findings            try outside systems, for ``relay config check --connect``
+
+The sections of the configuration:
+    listeners, auth, limits          admitting clients
+    channels, queues                 messages and jobs
+    key_groups, config_sources       keys and documents
+    cluster, redis                   several nodes
+    brokers, webhooks, egress_proxy  outside systems
+    log_export, tracing              telemetry
+    windows                          settings that Windows cannot honour
+
+The application:
+    plugin_settings, model_shapes    a plugin's settings, as a struct or a pydantic model
+    components, singletons           the ``components`` section, and whether elections can be held
+    declarations                     declarations that relay will not use
+
+Valid settings with surprising effects:
+    warnings, per_node               general warnings, and features that nodes do not share
+    guards, wide_access              access rules that have no effect, or grant more than they seem to
+    secrets, published_directories   badly copied secrets, and the node's files among published ones
+"""

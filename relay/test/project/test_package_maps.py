@@ -7,13 +7,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.paths import PACKAGE, TESTS
 
-WITHOUT_MAP = {
-    "admin/schema": "it has one module per subject of the API",
-    "compat/due": "its docstring only refers to the manual",
-    "config": "it has one module per section of the configuration",
-    "wire/kcp": "its docstring only states a rule",
-}
-"""The packages that have no map although their docstring is more than a summary."""
+MODULES_MIN = 8
+"""A package of this size needs a map. A smaller one needs it if its docstring is more than a summary."""
 QUOTED = re.compile(r"``(\w+)[\w.]*``")
 ROW_LABEL = re.compile(r"^ *((?:[\w./]+, )*[\w./]+,?)(?::|  |$)", re.MULTILINE)
 DIAGRAM_LINE = re.compile(r"^.*[─▶].*$", re.MULTILINE)
@@ -32,12 +27,12 @@ def modules_of(directory):
 
 
 def package_maps():
-    """Yield the directory and the docstring of each package that has a map."""
+    """Yield the directory and the docstring of each package of the product that needs a map."""
     for path in PACKAGE.rglob("__init__.py"):
-        if TESTS in path.parents or path.parent.relative_to(PACKAGE).as_posix() in WITHOUT_MAP:
+        if TESTS in path.parents:
             continue
         docstring = ast.get_docstring(ast.parse(path.read_text("utf-8"))) or ""
-        if "\n" in docstring:
+        if "\n" in docstring or len(modules_of(path.parent)) >= MODULES_MIN:
             yield path.parent, docstring
 
 
@@ -49,9 +44,6 @@ class PackageMapTests(SynchronousTestCase):
             for name in modules_of(directory) - mapped_names(docstring)
         ]
         self.assertEqual(sorted(missing), [], "add these to the docstring of their package's __init__.py")
-
-    def test_packages_without_a_map_exist(self):
-        self.assertEqual([name for name in WITHOUT_MAP if not (PACKAGE / name / "__init__.py").exists()], [])
 
     def test_rows_quotations_and_diagrams_name_modules(self):
         docstring = "A summary.\n\n  a, b/   rows\n  c: A row.\nSee ``d``.\n  e ─▶ f"
