@@ -17,7 +17,8 @@ class FeatureMapTests(SynchronousTestCase):
         self.assertNotEqual(rows, [])
 
         for row in rows:
-            match = re.search(r"`(test_\w+)`: `(test_\w+)` \|$", row)
-            self.assertIsNotNone(match, row)
-            module, name = match.groups()
-            self.assertTrue(f"def {name}(" in modules[module].read_text("utf-8"), f"{module} has no {name}")
+            for reference in row.removesuffix(" |").rpartition(" | ")[2].split("; "):
+                match = re.fullmatch(r"`(test_\w+)`: `(test_\w+)`", reference)
+                self.assertIsNotNone(match, row)
+                module, name = match.groups()
+                self.assertTrue(f"def {name}(" in modules[module].read_text("utf-8"), f"{module} has no {name}")

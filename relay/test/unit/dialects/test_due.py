@@ -130,6 +130,13 @@ class DueTests(FramedCase):
             call = self.reply(body)
             self.assertEqual((call.name, call.body, self.exchange(client)), (name, body, frame))
 
+    def test_payload_has_the_configured_codec(self) -> None:
+        for name, codec in (("json", kinds.JSON), ("msgpack", kinds.MSGPACK), ("protobuf", kinds.PROTOBUF)):
+            self.use(due=Due(codec=name))
+            self.provide("due.1")
+            self.door.connect().feed(HELLO)
+            self.assertEqual(self.reply().codec, codec)
+
     def test_repeated_seq_gets_two_replies(self) -> None:
         self.provide("due.1")
         client = self.door.connect()
