@@ -108,6 +108,7 @@ PLUGIN_SECTIONS: Final = {
         "relay.app:alias",
         "relay.app:Context",
         "relay.app:Reply",
+        "relay.app:run_in_thread",
     ),
     "Settings and asyncio": ("relay.app:PluginSettings", "relay.app:Secret", "relay.app:use_asyncio"),
     "Tasks": ("relay.app:singleton",),
