@@ -13,6 +13,7 @@ Connections:
     dialer                             opens outgoing stream connections
     name_resolution, address_families  look up a host, and order its addresses
     client_tls, stdlib_tls             outgoing TLS, with and without Twisted
+    system_trust                       the certificate authorities that the system trusts
     http_agent, http_fetch             HTTP requests
     egress_hosts, http_tunnel          which hosts go through the egress proxy, and how
     unix_packet_dialer, unix_records   Unix sockets of the type SOCK_SEQPACKET

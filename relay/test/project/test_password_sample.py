@@ -18,7 +18,7 @@ from relay.wire.handshake import Hello
 
 
 class ReactorWithPool(ThreadlessReactor):
-    def getThreadPool(self):
+    def getThreadPool(self):  # noqa: N802
         return self
 
 
