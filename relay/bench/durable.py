@@ -142,6 +142,7 @@ def one_round(server: Server, bare: BaselineStore, transport: str, seconds: floa
     address = server.addresses[transport]
     (load,) = loads_for_workload("durable", address, **{**options, "seconds": seconds, "warmup": 0.3})  # type: ignore[arg-type]  # by name
     many = run(load, server.pid, marked=lambda _: counts.append(read_commit_counts(server)))
+    many.raise_if_failed()
     (commits, messages), (commits_after, messages_after) = counts
     batch = (messages_after - messages) / max(1, commits_after - commits)
     baseline = bare.commits(max(1, round(batch)), BARE_S)
@@ -149,6 +150,7 @@ def one_round(server: Server, bare: BaselineStore, transport: str, seconds: floa
     single_options = {**options, "seconds": ONE_S, "warmup": 0.1, "connections": 1, "window": 1, "channels": 1}
     (load,) = loads_for_workload("durable", address, **single_options)  # type: ignore[arg-type]  # by name, as above
     one = run(load, server.pid)
+    one.raise_if_failed()
     return Round(many, batch, baseline, one, bare.commits(1, BARE_S))
 
 

@@ -68,6 +68,7 @@ class Result:
     """The result of one run of a load generator.
 
     ``cpu_s`` and ``resident_bytes`` are the server's CPU time and memory. They are None if its PID was not given.
+    ``total_failure`` is the first error of a generator whose requests all failed, or "" if there is none.
     """
 
     load: Load
@@ -82,6 +83,13 @@ class Result:
     cpu_s: float | None = None
     resident_bytes: int | None = None
     first_error: str = ""
+    total_failure: str = ""
+
+    def raise_if_failed(self, advice: str = "") -> None:
+        """Raise ``LoadFailed``, with ``advice`` at the end of its message, if all requests of a generator failed."""
+        if self.total_failure:
+            message = f"every request of a load generator failed: {self.total_failure}"
+            raise LoadFailed(f"{message}; {advice}" if advice else message)
 
     @property
     def cpu_us(self) -> float | None:
@@ -244,6 +252,11 @@ def _combine_results(
     if len(results) > 1:
         latency = {name: percentile_us(histogram, part) for name, part in QUANTILES.items()}
 
+    total_failures = (
+        result["first_error"]
+        for load, result in zip(loads, results, strict=True)
+        if result["errors"] and not result["count"] and load.workload != "idle"  # Idle connections count nothing.
+    )
     return Result(
         loads[0],
         sum(result["rate"] for result in results),
@@ -257,6 +270,7 @@ def _combine_results(
         cpu,
         resident,
         next((result["first_error"] for result in results if result.get("first_error")), ""),
+        next(total_failures, ""),
     )
 
 

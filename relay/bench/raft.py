@@ -82,6 +82,7 @@ class ExternalLoad(Target):
             warmup=warmup,
         )
         result = run_all([load], self.pids)
+        result.raise_if_failed()
         return {
             "rate": result.rate,
             "p50_ms": result.latency_us["p50"] / 1000,

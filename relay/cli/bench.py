@@ -48,6 +48,11 @@ IN_PROCESS_WORKLOADS = (
 
 The ``durable`` workload is also measured in this process if no ``--url`` is given.
 """
+ECHO_ADVICE = 'the node needs "relay.bench.echo_server:plugin" in handlers.plugins (the workload rpc needs no plugin)'
+DURABLE_NOTE = (
+    "relay: these publications are stored only if the node has a rule such as "
+    '{pattern: "durable.**", history: {kind: durable}} under channels'
+)
 WORKLOADS = """\b
 echo             calls to a handler in the node
 fan-out[-paced]  one publisher, many subscribers (paced: 20 messages/s)
@@ -113,6 +118,11 @@ def bench(
     "secure" and "udps" are TCP and UDP with the secure channel. To use --url with tls or quic, set RELAY_CA to the CA's
     PEM file. To use it with kcp, set RELAY_KCP_KEY to the key.
 
+    With --url, echo and mixed need "relay.bench.echo_server:plugin" in the node's handlers.plugins, and durable needs a
+    durable history on the channels "durable.**". If the node requires a login, pass a --token that may use the names
+    that start with "bench" or "durable.bench". one-to-one and mixed choose their own user names, so they need a node
+    without logins. The command fails if all requests of a load generator fail.
+
     The workloads history, recovery, queues, api, proxy, rooms, tunnel and files use only --reactor, --seconds and
     --json.
     """
@@ -150,6 +160,8 @@ def _run_with_generator(
             address = server.addresses[transport]
         else:
             address = _validate_url(url)
+            if workload == "durable":
+                echo(DURABLE_NOTE, err=True)
 
         requested_loads = loads_for_workload(workload, address, processes, dialect=dialect, **parameters)
         fallback_reason = (
@@ -188,6 +200,8 @@ def _run_with_generator(
         _print_result(workload, result, bytes_per_connection)
         for measurement in measurements:
             echo(measurement.line())
+    lacks_echo_plugin = workload in ("echo", "mixed") and "no provider" in result.total_failure
+    result.raise_if_failed(ECHO_ADVICE if lacks_echo_plugin else "")
     if plot:
         Path(plot).write_text(_plot_latencies(workload, result), "utf-8")
 

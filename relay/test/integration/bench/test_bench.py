@@ -151,6 +151,24 @@ class GeneratorTests(SynchronousTestCase):
         self.assertEqual(len({share.user for share in shares}), 4)
 
 
+class OrdinaryNodeTests(SynchronousTestCase):
+    """The node has neither the echo plugin nor a durable history."""
+
+    def run_bench(self, workload):
+        with benchmark_node(more={"handlers": {}, "channels": []}) as server:
+            options = ["--url", server.addresses["tcp"], "--seconds=0.5", "--warmup=0.1", "--connections=3"]
+            return CliRunner().invoke(bench, [workload, *options])
+
+    def test_workloads_that_call_the_node_name_the_plugin(self):
+        for workload in ("echo", "mixed"):
+            error = self.run_bench(workload).exception
+            self.assertIsInstance(error, LoadFailed)
+            self.assertIn(f"{echo_server.__name__}:plugin", str(error))
+
+    def test_durable_workload_names_its_channel_rule(self):
+        self.assertIn('pattern: "durable.**"', self.run_bench("durable").output)
+
+
 class FeatureBenchmarkTests(SynchronousTestCase):
     def figures(self, *arguments: str) -> dict[str, dict[str, Any]]:
         """Run ``relay bench``, and return its figures by name."""
