@@ -119,7 +119,12 @@ def relay_command(source: Path, config: Path) -> list[str]:
 
 @contextlib.contextmanager
 def relay(
-    nodes: int = 1, production: bool = True, source: Path = ROOT, is_mesh: bool = False, **sections: Any
+    nodes: int = 1,
+    production: bool = True,
+    source: Path = ROOT,
+    is_mesh: bool = False,
+    colocates_leaders: bool = False,
+    **sections: Any,
 ) -> Iterator[Deployment]:
     """Run relay with default settings, apart from its listeners and two kinds of history.
 
@@ -127,8 +132,10 @@ def relay(
         production: Whether to require tokens and enforce a rate limit. Without them, this is the plain case.
         source: The checkout to run.
         is_mesh: Whether several nodes form a mesh instead of a cluster.
+        colocates_leaders: Whether a cluster keeps its leaders on one node. A revision without that option ignores it.
         sections: Further sections of the configuration.
     """
+    is_colocated = colocates_leaders and (source / "relay/cluster/multiraft/colocation.py").exists()
     issuer = credentials.RelayIssuer()
     links = {number: free_port() for number in range(1, nodes + 1)}
     with ExitStack() as stack:
@@ -175,14 +182,25 @@ def relay(
                     "peers": [{"node": node, "address": f"tcp:{LOCAL}:{port}"} for node, port in links.items()],
                     "secret": "b" * 32,
                 }
+                if is_colocated:
+                    config["cluster"]["leaders"] = "colocated"
             (directory / "relay.json").write_text(json.dumps(config))
             urls = {name: f"{name}://{LOCAL}:{port}" + "/ws" * name.startswith("ws") for name, port in ports.items()}
             command = relay_command(source, directory / "relay.json")
             servers.append(stack.enter_context(Server(command, urls, directory, pinned="workers" not in sections)))
         for server in servers:
             wait_until(functools.partial(responds, server.addresses["http"] + "/readyz"), "relay to be ready")
+        if is_colocated:
+            wait_until(lambda: any(map(_leads_all_groups, servers)), "the leaders to gather on one node")
         issue = issuer.token if production else None
         yield Deployment("relay", installed_version(), servers, RELAY_DIALECTS, certificate, issue)
+
+
+def _leads_all_groups(server: Server) -> bool:
+    with open_url(server.addresses["http"] + "/metrics") as response:
+        lines = response.read().decode().splitlines()
+    is_leading = [float(line.split()[-1]) for line in lines if line.startswith("relay_cluster_group_leading{")]
+    return len(is_leading) > 1 and all(is_leading)
 
 
 def room_histories(kind: str, messages: int = WEB_HISTORY_MESSAGES) -> list[dict[str, Any]]:
@@ -475,6 +493,7 @@ STARTERS: dict[str, Starter] = {
     "relay-web-cluster": _for_web("memory", nodes=3),
     "relay-web-durable": _for_web("durable"),
     "relay-web-cluster-durable": _for_web("durable", nodes=3),
+    "relay-web-cluster-colocated": _for_web("durable", nodes=3, colocates_leaders=True),
     "nats": nats,
     "nats-plain": lambda: nats(production=False),
     "nats-cluster": lambda: nats(nodes=3),

@@ -465,6 +465,7 @@ GROUPS: dict[str, Sequence[Row]] = {
         _deployment("web-redis", "Two nodes, history in Redis", _TWO_CENTRIFUGOS),
         _deployment("web-cluster", "Cluster of three, history in memory", _THREE_CENTRIFUGOS),
         _deployment("web-cluster-durable", _DURABLE_CLUSTER, _THREE_CENTRIFUGOS),
+        _deployment("web-cluster-colocated", f"{_DURABLE_CLUSTER}, leaders on one node", _THREE_CENTRIFUGOS),
         _deployment(
             "web-cluster-durable-peak", _DURABLE_CLUSTER, _THREE_CENTRIFUGOS, "relay-web-cluster-durable", WEB | PEAK
         ),

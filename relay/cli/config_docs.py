@@ -74,7 +74,7 @@ In a [reload](../deployment/configuration.md#reloading), listeners are identifie
 one stops accepting (its connections stay open), and one with a new address is replaced.
 
 These settings need a restart, which the log reports: {restart}. `files` needs one only when the section is added or
-removed.
+removed, and `cluster.leaders` needs none.
 """
 
 _SIZE_SUFFIXES: Final = {"GiB": 1024**3, "MiB": 1024**2, "KiB": 1024}

@@ -52,6 +52,7 @@ from relay.cluster.membership.join_tokens import read_token, token_claims_of
 from relay.cluster.membership.peer_finder import DialBackTransport
 from relay.cluster.membership.removed_nodes import RemovedNodes
 from relay.cluster.membership.roster import is_other_cluster, roster_feature, roster_of
+from relay.cluster.multiraft.colocation import COLOCATION_FEATURE
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.options import GroupOptions, options_for
@@ -143,6 +144,7 @@ class ClusterService(Service):
         self.clock.update_agreed_time(self.founders)
         self.storage = storage
         self._machines = machines
+        self._colocates_leaders = config.leaders == "colocated"
         self._reactor = reactor
         self._random_bytes = random_bytes
         self._random = random.Random(random_bytes(16))
@@ -150,7 +152,7 @@ class ClusterService(Service):
         self._on_fatal = on_fatal
         self._on_refused = on_refused
         self._on_started = on_started
-        self.features = [FEATURE]
+        self.features = [FEATURE, COLOCATION_FEATURE]
         """The optional features that this node announces in the link handshake."""
         self.peer_features: dict[int, tuple[str, ...]] = {}
         """The features announced by each node that has completed a handshake with this process.
@@ -257,6 +259,12 @@ class ClusterService(Service):
             end()
         return stopped
 
+    def reconfigure(self, config: Cluster) -> None:
+        """Apply ``config.leaders``. The other settings need a restart."""
+        self._colocates_leaders = config.leaders == "colocated"
+        if self.groups is not None:
+            self.groups.colocation.is_enabled = self._colocates_leaders
+
     # --- start-up -----------------------------------------------------------------------------------------------------
 
     def _start_with_peers(self) -> None:
@@ -329,7 +337,9 @@ class ClusterService(Service):
             on_fatal=self._on_fatal,
             level=self.level,
             runnable_s=runnable_seconds,
+            supports_colocation=lambda node: COLOCATION_FEATURE in self.peer_features.get(node, ()),
         )
+        groups.colocation.is_enabled = self._colocates_leaders
         groups.inbound.on_clock = self.clock.reading_received
         listed_voters = self.founders if self.config.peers else ()
         for number, machine in self._machines.items():

@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from relay.cluster.kv.commands import Limits
 from relay.config._local_access import LocalAccess
-from relay.config._markers import DIALED
+from relay.config._markers import DIALED, LIVE
 from relay.config.types import (
     WHOLE_MAX,
     Count,
@@ -241,6 +241,14 @@ class Cluster(Section, frozen=True, kw_only=True):
         Literal["lan", "wan"],
         Meta(description="timing: `lan` heartbeats 50 ms, elections after 300 to 600 ms; `wan` 300 ms, 2.5 to 5 s"),
     ] = "lan"
+    leaders: Annotated[
+        Literal["balanced", "colocated"],
+        Meta(
+            description="`balanced` spreads the leaders of the Raft groups over the voters; `colocated` keeps them on "
+            "one node, once every running voter has this value. A reload applies it"
+        ),
+        LIVE,
+    ] = "balanced"
     api: Annotated[
         LocalAccess,
         Meta(

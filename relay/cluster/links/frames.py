@@ -23,9 +23,10 @@ The first byte is the frame's kind. One frame can carry messages for many Raft g
     9  REBUILD     ``[group, index, forked]``: requests a snapshot that covers ``index``, to replace a damaged replica.
                    ``forked`` means that the snapshot must replace the sender's Raft log as well.
     10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
+    11 COLOCATION  The sender wants all leaders on one node. A MessagePack boolean says whether it accepts more groups.
 
 Older releases do not understand kinds 9 and 10, so a node sends them only once the cluster has reached feature level 1
-(see ``relay.cluster.feature_level``).
+(see ``relay.cluster.feature_level``). Kind 11 is sent only to nodes whose hello has the feature ``colocation``.
 
 Decoding is strict: every decoder raises :class:`RemoteProtocolError` for malformed input. The decoders need no size
 limits of their own, because the link limits the size of a frame.
@@ -55,6 +56,7 @@ CHUNK_RESPONSE: Final = 7
 BROADCAST: Final = 8
 REBUILD: Final = 9
 CLOCK: Final = 10
+COLOCATION: Final = 11
 
 # The lanes of a link, in order of priority, and their number.
 URGENT: Final = 0
@@ -150,7 +152,8 @@ _CHUNK: Final = msgspec.msgpack.Decoder(SnapshotChunk)
 _CHUNK_RESPONSE: Final = msgspec.msgpack.Decoder(SnapshotChunkResponse)
 _REBUILD: Final = msgspec.msgpack.Decoder(RebuildRequest)
 _CLOCK: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(Annotated[int, Meta(ge=0, le=1 << 53)])
-_KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(CLOCK + 1))
+_COLOCATION: Final = msgspec.msgpack.Decoder(bool)
+_KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(COLOCATION + 1))
 
 T = TypeVar("T")
 
@@ -195,6 +198,14 @@ def encode_rebuild(frame: RebuildRequest) -> bytes:
 
 def encode_clock(now_ms: int) -> bytes:
     return _KIND_BYTES[CLOCK] + _encode(now_ms)
+
+
+def encode_colocation(accepts_groups: bool) -> bytes:
+    return _KIND_BYTES[COLOCATION] + _encode(accepts_groups)
+
+
+def decode_colocation(frame: bytes) -> bool:
+    return _decode(_COLOCATION, frame)
 
 
 def decode_rebuild(frame: bytes) -> RebuildRequest:

@@ -16,5 +16,6 @@ The groups share one clock, one write-ahead log and one set of connections ("lin
     inbound                         dispatches received frames to their groups
     snapshots                       takes, sends and receives snapshots
     fast_failover, leader_balancer  replaces dead leaders quickly; spreads leadership over the nodes
+    colocation                      agrees to keep all leaders on one node instead
     counters, interfaces            statistics; the storage interfaces that groups depend on
 """

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from relay.cluster.links import frames
+from relay.cluster.multiraft.colocation import LeaderColocation
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.cluster.multiraft.snapshots.manager import GroupSnapshots
 from relay.cluster.raft.types import (
@@ -47,14 +48,19 @@ class FrameDispatcher:
         on_clock: Called with a node's ID and the reading of that node's clock, as Unix time in milliseconds.
     """
 
-    __slots__ = ("_handlers", "_host", "_replicas", "_snapshots", "on_clock", "unknown_group_count")
+    __slots__ = ("_colocation", "_handlers", "_host", "_replicas", "_snapshots", "on_clock", "unknown_group_count")
 
     def __init__(
-        self, host: ReplicaHost, replicas: Mapping[int, Replica], snapshots: Mapping[int, GroupSnapshots]
+        self,
+        host: ReplicaHost,
+        replicas: Mapping[int, Replica],
+        snapshots: Mapping[int, GroupSnapshots],
+        colocation: LeaderColocation,
     ) -> None:
         self._host = host
         self._replicas = replicas
         self._snapshots = snapshots
+        self._colocation = colocation
         self.on_clock: Callable[[int, int], object] | None = None
         self.unknown_group_count = 0
         self._handlers = {
@@ -67,6 +73,7 @@ class FrameDispatcher:
             frames.CHUNK_RESPONSE: self._handle_chunk_response,
             frames.REBUILD: self._handle_rebuild,
             frames.CLOCK: self._handle_clock,
+            frames.COLOCATION: self._handle_colocation,
         }
 
     def receive(self, node: NodeId, frame: bytes) -> None:
@@ -80,6 +87,9 @@ class FrameDispatcher:
         now_ms = frames.decode_clock(frame)
         if self.on_clock is not None:
             self.on_clock(node, now_ms)
+
+    def _handle_colocation(self, node: NodeId, frame: bytes) -> None:
+        self._colocation.announcement_received(node, frames.decode_colocation(frame))
 
     def _handle_rebuild(self, node: NodeId, frame: bytes) -> None:
         request = frames.decode_rebuild(frame)

@@ -5,6 +5,9 @@ that leads more than its share hands some groups over. It gives them to voters t
 that lead fewer groups than their share. If a voter received a group earlier but did not remain its leader, that voter's
 disk may be full, so it is chosen last. A node hands over the groups that it has led longest, so that it keeps one that
 an operator has just transferred to it.
+
+If the voters agree to colocate the leaders (see ``colocation``), a node instead hands its groups to the leader of the
+first group. That choice needs no further election, and does not change when a failed node returns.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from relay.cluster.multiraft.colocation import LeaderColocation
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.cluster.raft.types import LEADER, NONE
@@ -28,6 +32,7 @@ class LeaderBalancer:
     """Decides when this node transfers the leadership of its Raft groups, and to which node."""
 
     __slots__ = (
+        "_colocation",
         "_deadline",
         "_failed_targets",
         "_groups",
@@ -36,12 +41,21 @@ class LeaderBalancer:
         "_on_retired",
         "_replicas",
         "_transfer_targets",
+        "_was_colocating",
     )
 
-    def __init__(self, host: ReplicaHost, replicas: Mapping[int, Replica], groups: Mapping[int, RaftGroup]) -> None:
+    def __init__(
+        self,
+        host: ReplicaHost,
+        replicas: Mapping[int, Replica],
+        groups: Mapping[int, RaftGroup],
+        colocation: LeaderColocation,
+    ) -> None:
         self._host = host
         self._replicas = replicas
         self._groups = groups
+        self._colocation = colocation
+        self._was_colocating = False  # at the last check
         self._on_retired: Callable[[], object] | None = None
         self._deadline = 0
         self._transfer_targets: dict[int, int] = {}  # the target of each transfer at the last check
@@ -53,7 +67,7 @@ class LeaderBalancer:
         if self._on_retired is not None:
             self._retire_step()
         elif len(self._groups) > 1 and self._host.ticks % self._host.options.balance_ticks == 0:
-            self._balance_step()
+            self._check_placement()
 
     def retire(self, done: Callable[[], object]) -> None:
         """Transfer the leadership of every group that has a reachable successor.
@@ -88,6 +102,22 @@ class LeaderBalancer:
         raft = replica.raw.raft
         linked = self._host.outbound.is_linked_to
         return raft.role == LEADER and any(linked(node) for node in raft.configuration.incoming if node != raft.id)
+
+    def _check_placement(self) -> None:
+        is_colocating = self._colocation.is_agreed()
+        if is_colocating:
+            self._colocate_step()
+        elif not self._was_colocating:  # A voter that has just returned has until the next check to agree.
+            self._balance_step()
+        self._was_colocating = is_colocating
+
+    def _colocate_step(self) -> None:
+        target = self._colocation.find_target()
+        if target is None:
+            return
+        movable = [number for number, replica in self._replicas.items() if _can_take_over(target, replica)]
+        for number in movable[:TRANSFERS_MAX]:
+            self._groups[number].transfer(target, _ignore_outcome)
 
     def _balance_step(self) -> None:
         for number, node in self._transfer_targets.items():
@@ -135,6 +165,15 @@ class LeaderBalancer:
             and self._host.outbound.is_linked_to(node)
             and node not in replica.copying_to
         ]
+
+
+def _can_take_over(node: NodeId, replica: Replica) -> bool:
+    """Return whether ``replica`` leads its group, and could hand it to ``node`` without holding up writes for long."""
+    raft = replica.raw.raft
+    if raft.role != LEADER or raft.lead_transferee != NONE or node not in raft.configuration.incoming:
+        return False
+    # A busy group nearly always has entries in flight. The transfer waits for those.
+    return raft.progress[node].match >= raft.log.committed and node not in replica.copying_to
 
 
 def _ignore_outcome(result: object, error: RelayError | None) -> None:

@@ -26,6 +26,7 @@ from zope.interface import implementer
 
 from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.multiraft.batching import ReadyBatcher
+from relay.cluster.multiraft.colocation import LeaderColocation
 from relay.cluster.multiraft.fast_failover import FastFailover
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.inbound import FrameDispatcher
@@ -50,6 +51,7 @@ class MultiRaft:
             default, every feature of this release is allowed.
         runnable_s: Returns how long this thread has been running or waiting for a processor, for ``pacing``. By
             default, the node never counts as busy.
+        supports_colocation: Returns whether a node can read the frames of ``colocation``. By default, all can.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class MultiRaft:
         on_fatal: Callable[[BaseException], object],
         level: FeatureLevel | None = None,
         runnable_s: Callable[[], float] = lambda: 0.0,
+        supports_colocation: Callable[[NodeId], bool] = lambda node: True,
     ) -> None:
         self.node = node
         self.options = options or GroupOptions()
@@ -76,8 +79,9 @@ class MultiRaft:
         self.groups: dict[int, RaftGroup] = {}
         self.snapshots: dict[int, GroupSnapshots] = {}
         self.failover = FastFailover(self.batcher, clock)
-        self.balancer = LeaderBalancer(self.batcher, self.replicas, self.groups)
-        self.inbound = FrameDispatcher(self.batcher, self.replicas, self.snapshots)
+        self.colocation = LeaderColocation(self.batcher, self.replicas, supports_colocation)
+        self.balancer = LeaderBalancer(self.batcher, self.replicas, self.groups, self.colocation)
+        self.inbound = FrameDispatcher(self.batcher, self.replicas, self.snapshots, self.colocation)
         self._clock = clock
         self._timer: IDelayedCall | None = None
 
@@ -163,6 +167,7 @@ class MultiRaft:
 
             for node in batcher.outbound.check_liveness(batcher.ticks, self.options.election_ticks):
                 self._node_lost(node)
+            self.colocation.tick()
             self.balancer.tick()
         except Exception as error:  # noqa: BLE001 - an inconsistent Raft core must stop the node
             batcher.fail(error)

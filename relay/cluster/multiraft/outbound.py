@@ -29,6 +29,7 @@ from relay.cluster.links.frames import (
     encode_chunk,
     encode_chunk_response,
     encode_clock,
+    encode_colocation,
     encode_heartbeat_responses,
     encode_heartbeats,
     encode_propose,
@@ -234,6 +235,10 @@ class PeerBatches:
     def send_rebuild(self, node: NodeId, frame: RebuildRequest) -> None:
         """Request a snapshot for a damaged replica."""
         self._transport.send(node, URGENT, encode_rebuild(frame))
+
+    def send_colocation(self, node: NodeId, accepts_groups: bool) -> None:
+        """Announce that this node is configured to colocate the leaders."""
+        self._transport.send(node, URGENT, encode_colocation(accepts_groups))
 
     def send_clock(self, now_ms: int) -> None:
         """Broadcast the reading of this node's system clock."""

@@ -535,6 +535,7 @@ class SlotManager:
         """Run periodic maintenance: disk space, membership, expiry, audits, idempotency keys and idle channels."""
         assert self._stores is not None and self._keys is not None
         self._disk.check(list(self), self._stores.log.disk_full if groups.batcher.blocked else None)
+        groups.colocation.are_stores_full = any(slot.store.full for slot in self)
         sync_membership(groups, [slot.number for slot in self])
         self._check_startup()
 

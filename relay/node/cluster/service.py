@@ -326,7 +326,9 @@ class ClusterNodeService(NodeService):
         return [] if store.kind == "memory" else [str(Path(self._config.data) / store.file)]
 
     def reconfigure(self, config: Config) -> None:
-        """Apply the settings outside the ``cluster`` section that the replicated stores depend on."""
+        """Apply ``cluster.leaders``, and the settings of other sections that the replicated stores depend on."""
+        if config.cluster is not None:
+            self._service.reconfigure(config.cluster)
         if self.stores is not None:
             self.stores.reconfigure(config)
 
@@ -420,6 +422,8 @@ class ClusterNodeService(NodeService):
     def hand_over(self) -> Deferred[None]:
         """Hand this node's sessions, leases and in-memory histories over to the other nodes."""
         self._was_drained = True
+        if self._service.groups is not None:
+            self._service.groups.colocation.is_leaving = True
         self._core.router.last_values.submit()
         return Deferred.fromCoroutine(self._leave())
 

@@ -45,6 +45,8 @@ QUEUES: Final = ("q", "r")
 QUIET_S: Final = 12.0
 """Longer than a command's timeout."""
 TIMEOUTS_S: Final = (SLOT_OPTIONS.timeout_s, 0.1, 0.4)
+PLACEMENT_TICKS: Final = 8
+"""The interval between checks of the leaders' placement in the runs that change it. It is short, to move them often."""
 
 
 class World:
@@ -52,6 +54,8 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
+        self.changes_placement = seed % 5 == 0
+        placement_options = {"balance_ticks": PLACEMENT_TICKS} if self.changes_placement else {}
         self.directory = tempfile.mkdtemp(prefix="relay-slots-")
         self.cluster = SlotCluster(
             self.directory,
@@ -60,6 +64,7 @@ class World:
             slot_options=attrs.evolve(SLOT_OPTIONS, timeout_s=TIMEOUTS_S[seed % 3]),
             clock=QuickClock(),
             snapshot_log_bytes=self.dice.choice((2000, 1 << 24)),
+            **placement_options,
         )
         self.cluster.groups.is_busy = seed % 4 == 3
         self.waiting: dict[int, list[HistoryAppend]] = defaultdict(list)
@@ -85,10 +90,14 @@ class World:
                 self.counts[step.__name__] += 1
                 if self.cluster.groups.is_busy and self.dice.random() < 0.2:
                     self.crowd()
+                if self.changes_placement and self.dice.random() < 0.1:
+                    self.change_placement()
                 step(self)
                 self.cluster.groups.run(self.dice.choice((0.0, 0.002, 0.01, 0.05, 0.3)))
             self.heal()
             self.judge()
+            if self.changes_placement:
+                self.judge_placement()
         finally:
             self.cluster.close()
             shutil.rmtree(self.directory)
@@ -206,6 +215,11 @@ class World:
             if slot.group.leading:
                 slot.group.transfer(0, _nothing)
 
+    def change_placement(self) -> None:
+        """Set ``cluster.leaders`` on each node, so that about half of the time all colocate the leaders."""
+        for member in self.cluster.groups.members.values():
+            member.set_colocation(self.dice.random() < 0.8)
+
     def snapshot(self) -> None:
         """Take a snapshot of every group on a random node."""
         for slot in self.some_slots():
@@ -268,6 +282,19 @@ class World:
             self._judge_channel(channel, dict(kept[0]), pages[0].epoch)
         for queue in QUEUES:
             self._judge_queue(queue)
+
+    def judge_placement(self) -> None:
+        """Check that the leaders come to rest, and that they are on one node exactly if all nodes want that."""
+        cluster = self.cluster.groups
+        groups = cluster[1].groups.groups.values()
+        terms = [group.term for group in groups]
+        cluster.run(2.0)
+        self.check([group.term for group in groups] == terms, "the leaders keep moving")
+
+        leaders = {group.leader for group in groups}
+        is_agreed = all(member.colocates_leaders for member in cluster.running())
+        self.counts["colocated runs"] += is_agreed
+        self.check((len(leaders) == 1) == is_agreed, f"the leaders are {leaders}, but agreement is {is_agreed}")
 
     def _judge_channel(self, channel: str, kept: dict[int, bytes], epoch: str) -> None:
         frames = Counter(kept.values())

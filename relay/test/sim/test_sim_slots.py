@@ -11,11 +11,14 @@ from relay.test.sim.slots import World
 
 
 class SlotSimulationTests(SynchronousTestCase):
-    """Runs two seeds; ``python -m relay.test.sim.slots`` runs more."""
+    """Runs a few seeds; ``python -m relay.test.sim.slots`` runs more."""
 
     def test_seeds_violate_nothing(self):
         failures = {seed: violations for seed in (1, 2) if (violations := World(seed).run())}
         self.assertEqual(failures, {})
+
+    def test_changing_the_placement_of_leaders_violates_nothing(self):
+        self.assertEqual(World(5).run(), [])
 
     def test_a_bug_is_found(self):
         """The simulation notices if idempotency keys are ignored."""

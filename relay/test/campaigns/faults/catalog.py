@@ -12,6 +12,7 @@ from relay.test.campaigns.faults import (
     data_faults,
     disk_faults,
     holder_faults,
+    leader_faults,
     log_faults,
     member_faults,
     network_faults,
@@ -31,7 +32,7 @@ from relay.test.campaigns.faults.locks import Locks
 from relay.test.campaigns.faults.messages import Messages
 from relay.test.campaigns.faults.mqtt import MqttDevices
 from relay.test.campaigns.faults.presence import Presence
-from relay.test.campaigns.faults.raft_cluster import DiscoveredCluster, RaftCluster, SmallLog
+from relay.test.campaigns.faults.raft_cluster import ColocatedCluster, DiscoveredCluster, RaftCluster, SmallLog
 from relay.test.campaigns.faults.redis_deployments import RedisCluster, RedisHistories, Sentinel, SingleRedis
 from relay.test.campaigns.faults.retained import RetainedValues
 from relay.test.campaigns.faults.retries import Retries
@@ -49,6 +50,7 @@ DEPLOYMENTS: Final = {
     "single": SingleNode,
     "workers": Workers,
     "cluster": RaftCluster,
+    "colocated": ColocatedCluster,
     "discovery": DiscoveredCluster,
     "small-log": SmallLog,
     "redis": SingleRedis,
@@ -128,6 +130,7 @@ _FAULTS: Final = (
     Fault("loss", network_faults.lose_packets, "peers", "network"),
     *_of_both("narrow", network_faults.narrow, "raft", "network"),
     Fault("flood-leader", network_faults.flood, "raft"),
+    Fault("switch-leaders", leader_faults.switch_placement, "colocation"),
     Fault("reset", redis_faults.reset_connections, "redis store", "network"),
     Fault("lost-replies", redis_faults.lose_replies, "redis store", "network"),
     Fault("migrate-transfer", partial(session_faults.migrations, kill=False), "raft"),
@@ -179,6 +182,7 @@ COMMON_FAULTS: Final = (
     "kill-worker",
     "cut-leader",
     "cut-link",
+    "switch-leaders",
     "reset",
     "lost-replies",
     "clock-ahead",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import signal
 import sys
 from typing import TYPE_CHECKING, Any, Final
 
@@ -34,7 +35,7 @@ class FaultNode(ServerProcess):
     """One node's process and files.
 
     Attributes:
-        change: Overrides that are merged into the configuration at the next start.
+        change: Overrides that are merged into the configuration at the next start or reload.
         environment: Variables that are added to the campaign's environment at the next start.
     """
 
@@ -118,6 +119,11 @@ class FaultNode(ServerProcess):
         if self.outdated:  # neither import this version's code, nor write to the other installation
             environment |= {"PYTHONPATH": "", "PYTHONDONTWRITEBYTECODE": "1"}
         self.spawn(argv, environment | self.environment)
+
+    def reload(self) -> None:
+        """Rewrite the configuration file, and make the running node read it."""
+        (self.folder / "relay.json").write_text(json.dumps(self.config()))
+        self.send(signal.SIGHUP)
 
     def signal(self, number: int) -> None:
         """Send a signal to the process if it is running."""

@@ -79,7 +79,7 @@ class RaftCluster(NetworkedDeployment):
         return True
 
     async def lead(self, node: FaultNode) -> None:
-        """Make a node the leader of every group. The nodes spread the leadership out again after a while."""
+        """Make a node the leader of every group. Nodes that balance leadership undo that after a while."""
         until = time.monotonic() + WAIT_S
         for group in GROUPS:
             while not await self.transfer(group, node.node):
@@ -123,6 +123,38 @@ class DiscoveredCluster(RaftCluster):
         find = [f"{self._host_of(peer)}:{peer.port}" for peer in self.nodes.values()]
         settings["cluster"] |= {"peers": [], "size": FOUNDERS, "find": find, "look_s": 0.5}
         return settings
+
+
+class ColocatedCluster(RaftCluster):
+    """A cluster that keeps all leaders on one node. It counts as recovered only once they have gathered again."""
+
+    parts: ClassVar = {*RaftCluster.parts, "colocation"}
+
+    def settings_for(self, node: FaultNode) -> dict[str, Any]:
+        settings = super().settings_for(node)
+        settings["cluster"]["leaders"] = "colocated"
+        return settings
+
+    async def _find_troubles(self) -> list[str]:
+        troubles = await super()._find_troubles()
+        if not troubles and await self._count_leading_nodes() != 1:
+            return ["the leaders are not on one node"]
+        return troubles
+
+    async def wait_for_placement(self, *, is_colocated: bool) -> None:
+        """Wait until the leaders are on one node, or on several. Raises ``TimeoutError``."""
+        async with asyncio.timeout(WAIT_S):
+            while True:
+                count = await self._count_leading_nodes()
+                if count and (count == 1) == is_colocated:
+                    return
+                await asyncio.sleep(POLL_S)
+
+    async def _count_leading_nodes(self) -> int:
+        """Return the number of nodes that lead a group, or 0 if some group's leader is unknown."""
+        view = await self._ask(min(self.nodes), "$admin.cluster.show") or {"groups": []}
+        leaders = {int(group.get("leader") or 0) for group in view["groups"]}
+        return 0 if 0 in leaders else len(leaders)
 
 
 class SmallLog(RaftCluster):

@@ -236,6 +236,16 @@ class AllSettingsTests(NodeCase):
         self.assertEqual(stale, {})
         self.assertEqual(unchanged, NEED_OTHER_SETTINGS)
 
+    async def test_placement_of_leaders_follows_a_reload(self):
+        port = free_port()
+        peers = (ClusterPeer(node=1, address=f"tcp:127.0.0.1:{port}"),)
+        cluster = Cluster(node=1, secret=SECRET, listen=f"tcp:{port}:interface=127.0.0.1", peers=peers)
+        self.config = Config(data=self.config.data, listeners=self.config.listeners[:1], cluster=cluster)
+
+        state = await self.state_after_reload(with_value(self.config, ("cluster", "leaders"), "colocated"))
+
+        self.assertEqual(state["LeaderColocation.is_enabled"], [True])
+
     async def test_replicated_stores_follow_a_reload(self):
         ports = {node: free_port() for node in (1, 2)}
         peers = tuple(ClusterPeer(node=node, address=f"tcp:127.0.0.1:{port}") for node, port in ports.items())

@@ -104,6 +104,13 @@ class Member:
         self.transport = MemoryTransport(cluster, node)
         self.fatal: list[BaseException] = []
         self.life = 0
+        self.colocates_leaders = False
+
+    def set_colocation(self, is_enabled: bool) -> None:
+        """Change ``cluster.leaders``, for the running node and for its later starts."""
+        self.colocates_leaders = is_enabled
+        if self.groups is not None:
+            self.groups.colocation.is_enabled = is_enabled
 
     def start(self, numbers: Iterable[int], founders: Sequence[int]) -> Member:
         self.life += 1
@@ -154,7 +161,9 @@ class Member:
             options=self.options,
             on_fatal=self.fatal.append,
             runnable_s=lambda: clock.seconds() if self.cluster.is_busy else 0.0,
+            supports_colocation=lambda node: node not in self.cluster.older_nodes,
         )
+        groups.colocation.is_enabled = self.colocates_leaders
         self.log = log
         for number in numbers:
             self.machines[number] = (self.cluster.machine or ListMachine)()
@@ -202,6 +211,8 @@ class GroupCluster:
     ) -> None:
         self.is_busy = False
         """Whether the nodes have no processor time to spare, which makes them pace their rounds."""
+        self.older_nodes: set[int] = set()
+        """The nodes that the others take for a release that cannot colocate leaders."""
         self.machine = machine
         self.log_options = log_options
         self.clock = clock or Clock()
