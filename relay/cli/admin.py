@@ -212,6 +212,7 @@ procedure: Final = group("procedure", "List the procedures that clients provide.
 proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")
 retained: Final = group("retained", "List and delete last values (retained messages).")
 room: Final = group("room", "Create and list game rooms, and test their migration.")
+job: Final = group("job", "Show or cancel a tracked job by its handle.")
 schedule: Final = group("schedule", "List the schedules with their next run.")
 session: Final = group("session", "List and end sessions, or request new tokens from them.")
 tunnel: Final = group("tunnel", "List tunnels, and open and close them on clients.")

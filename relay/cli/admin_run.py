@@ -109,7 +109,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
                 echo("relay: no session matched; a key for one realm does not see the others", err=True)
             _print_reply(reply)
 
-        if operation.name in ("queue.cancel", "queue.withdraw") and reply["outcome"] in _NOT_CANCELLED:
+        if operation.name in ("queue.cancel", "queue.withdraw", "job.cancel") and reply["outcome"] in _NOT_CANCELLED:
             if not options["as_json"]:
                 echo(f"relay: not cancelled: {_NOT_CANCELLED[reply['outcome']]}", err=True)
             return FAILED

@@ -90,6 +90,7 @@ SECTIONS: Final = {
         "webhook": ("relay.cli.admin:webhook", "List webhooks and retry their pending deliveries."),
         "last-values": ("relay.cli.admin:retained", "List and delete last values (retained messages)."),
         "kv": ("relay.cli.admin:kv", "Browse keys, leases and locks, and edit application configuration."),
+        "job": ("relay.cli.admin:job", "Show or cancel a tracked job by its handle."),
         "schedule": ("relay.cli.admin:schedule", "List the schedules with their next run."),
         "bridge": ("relay.cli.admin:bridge", "Show the state and backlog of the broker bridges."),
         "problem": ("relay.cli.admin:problem", "List recent problems that have ended."),

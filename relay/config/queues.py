@@ -45,6 +45,9 @@ class QueueRule(Section, frozen=True, kw_only=True):
     idempotency_s: Annotated[
         PositiveSeconds, Meta(description="shortest time for which an idempotency key is remembered")
     ] = 120.0
+    result_ttl_s: Annotated[
+        PositiveSeconds, Meta(description="how long a tracked job's handle tells its result after the job has ended")
+    ] = 86_400.0
     window: Annotated[
         int,
         Meta(ge=8, le=65_536, description="messages of the queue held in memory for delivery, besides delivered ones"),
@@ -63,7 +66,8 @@ class QueueRule(Section, frozen=True, kw_only=True):
     bytes_max: Annotated[
         Positive,
         Meta(
-            description="size of the queue, including dead letters; each message counts 128 bytes more than its frame"
+            description="size of the queue, including dead letters; each message counts 128 bytes more than its frame. "
+            "The results of tracked jobs may take as much again"
         ),
     ] = 1_073_741_824
     consumers_max: Annotated[Positive, Meta(description="consumers of one queue")] = 1000

@@ -32,6 +32,7 @@ from relay.core.permissions import OWN_NAME, Action, Permissions, Rule, covers, 
 from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import BindOptions, read
+from relay.wire.job_tracking import HANDLE_REQUESTS
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity
@@ -344,6 +345,8 @@ def access_requests_of(session: Session, message: Message) -> tuple[AccessReques
     kind = message.kind
     name = message.name
 
+    if kind == kinds.QUEUE_KIND and name == HANDLE_REQUESTS:
+        return ()  # The handle is the right.
     if kind in ACCESS_BY_FRAME_KIND:
         action, target_kind = ACCESS_BY_FRAME_KIND[kind]
         return (AccessRequest(action, target_kind, name),) if name else ()

@@ -50,6 +50,7 @@ class Stores:
     Attributes:
         histories: The history stores, by ``history.kind``.
         queues: Returns the store of the queues that this process runs.
+        has_separate_queues: Whether there may be other nodes, each with queues of its own.
         last_seen: Records when users were last seen.
         last_values: The store to load last values from at start-up, or None if a service does that or there is none.
         last_value_bytes_max: The size limit of a last value that is sent to another process, or 0 if none is.
@@ -58,6 +59,7 @@ class Stores:
 
     histories: dict[str, HistoryStore] = attrs.Factory(dict)
     queues: Callable[[], IQueueStore] | None = None
+    has_separate_queues: bool = False
     last_seen: IPresence | None = None
     last_values: ILastValues | None = None
     last_value_bytes_max: int = 0

@@ -25,6 +25,8 @@ from relay.wire import kinds
 
 PRIORITIES: Final = kinds.PRIORITY_LEVELS
 PRIORITY_DEFAULT: Final = 1
+END_LOG_PREFIX: Final = "$results."
+"""The name prefix of the queues in which relay records how tracked jobs have ended."""
 LOAD_BYTES_MIN: Final = 1_048_576
 """The size at which ``IQueueStore.load`` may end a page early.
 

@@ -42,6 +42,7 @@ class Deployment:
         clock_skew: The difference between that time and the system's.
         store_time: Returns the Unix time by which stored data expires, unless Raft replicates that data.
         groups_workers: Whether the admin API shows a node's workers as one node.
+        has_separate_queues: Whether there may be other nodes, each with queues of its own.
         message_settings: The settings of the links between workers.
     """
 
@@ -49,6 +50,7 @@ class Deployment:
     redis_clock: RedisClock | None = None
     clock_skew = NO_SKEW
     groups_workers = False
+    has_separate_queues = False
     message_settings = ClusterMessages()
 
     def __init__(self, config: Config, process: SingleProcess) -> None:
@@ -79,7 +81,9 @@ class Deployment:
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
         """Build the core's stores. ``run_id`` changes whenever the node restarts."""
         disk_id = run_id if node.config.store.kind == "memory" else node_id
-        return self.process.create_stores(node, run_id, disk_id)
+        stores = self.process.create_stores(node, run_id, disk_id)
+        stores.has_separate_queues = self.has_separate_queues
+        return stores
 
     def outbox_store(self, node: NodeServices) -> OutboxStore:
         """Return the store for the undelivered events of webhooks and broker sinks."""

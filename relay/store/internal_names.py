@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from relay.interfaces.records import END_LOG_PREFIX
+
 INTERNAL_REALM_PREFIX: Final = "\x1f"
 """The first character of realms such as the journal's. No client can name such a realm."""
-INTERNAL_QUEUE_PREFIXES: Final = ("$webhook.", "$bridge.")
+INTERNAL_QUEUE_PREFIXES: Final = ("$webhook.", "$bridge.", END_LOG_PREFIX)
 
 
 def is_internal_realm(realm: str) -> bool:

@@ -34,6 +34,7 @@ type_hints                  finds the classes and constraints in a type annotati
 internode, audience         routing data exchanged between nodes
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls
+job_tracking                the handles and statuses of tracked jobs
 key_groups                  the names of key groups and of their procedures
 tunnels                     stream multiplexing for tunnels
 """

@@ -9,31 +9,35 @@ import msgspec
 from relay.admin.handlers.queues import describe_queued, run_queue_command
 from relay.admin.schema import _jobs as schema
 from relay.admin.schema._jobs import (
+    AskJobStatus,
+    CancelTrackedJob,
     FindJobs,
     JobAdvanced,
     JobCancelled,
     JobPage,
     JobSeen,
+    JobStatusShown,
     ListWorkers,
     OneJob,
+    OneTrackedJob,
     WithdrawJob,
     WorkerPage,
 )
-from relay.core.queues._job_changes import cancel_key_digest
+from relay.core.authorization import require
+from relay.core.queues.admin import UNKNOWN_COMMAND
 from relay.errors import BadBody, NotFound, Unsupported
+from relay.wire.job_tracking import HANDLE_REQUESTS, JobHandle, key_digest
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller
     from relay.admin.handlers.router_requests import RouterRequester
     from relay.core.queues.queues import Queues
 
-UNKNOWN_COMMAND: Final = "op must be one of"
-"""How the error begins with which a leader rejects a command that its version does not have."""
 GONE: Final = {"outcome": "gone"}
 
 
 class JobOperations:
-    """Handles the ``queue.*`` operations for single jobs and workers."""
+    """Handles the operations for single jobs and workers."""
 
     def __init__(self, dispatcher: AdminDispatcher, queues: Queues, requester: RouterRequester) -> None:
         self._queues = queues
@@ -42,18 +46,26 @@ class JobOperations:
         dispatcher.register(schema.SHOW_JOB, self._show)
         dispatcher.register(schema.CANCEL_JOB, self._cancel)
         dispatcher.register(schema.WITHDRAW_JOB, self._withdraw)
+        dispatcher.register(schema.JOB_STATUS, self._show_status)
+        dispatcher.register(schema.CANCEL_TRACKED_JOB, self._cancel_tracked)
         dispatcher.register(schema.RUN_JOB, self._run_now)
         dispatcher.register(schema.LIST_WORKERS, self._list_workers)
 
     async def _find(self, request: FindJobs, caller: Caller) -> JobPage:
         filters = {"state": request.state, "search": request.search, "search_errors": request.search_errors}
         page = await self._ask_leader(
-            caller, request.queue, "jobs", after=request.after, limit=request.limit, **filters
+            caller,
+            request.queue,
+            "jobs",
+            after=request.after,
+            limit=request.limit,
+            only_counts=request.only_counts,
+            **filters,
         )
         if not page:
             return JobPage(jobs=())
         jobs = tuple(describe_queued(job, caller) for job in page["jobs"])
-        return JobPage(jobs=jobs, next=page["next"], examined=page["examined"])
+        return JobPage(jobs=jobs, next=page["next"], examined=page["examined"], counts=page.get("counts", {}))
 
     async def _show(self, request: OneJob, caller: Caller) -> JobSeen:
         job = await self._ask_leader(caller, request.queue, "job", offset=request.offset)
@@ -64,13 +76,27 @@ class JobOperations:
         return JobSeen(job=describe_queued(job, caller))
 
     async def _cancel(self, request: OneJob, caller: Caller) -> JobCancelled:
-        result = await self._ask_leader(caller, request.queue, "cancel", offset=request.offset)
+        result = await self._ask_leader(caller, request.queue, "cancel", offset=request.offset, running=request.running)
         return msgspec.convert(result or GONE, JobCancelled)
 
     async def _withdraw(self, request: WithdrawJob, caller: Caller) -> JobCancelled:
-        digest = cancel_key_digest(request.cancel_key)
-        result = await self._ask_leader(caller, request.queue, "cancel", offset=request.offset, key_digest=digest)
+        digest = key_digest(request.cancel_key)
+        result = await self._ask_leader(
+            caller, request.queue, "cancel", offset=request.offset, key_digest=digest, running=request.running
+        )
         return msgspec.convert(result or GONE, JobCancelled)
+
+    async def _show_status(self, request: AskJobStatus, caller: Caller) -> JobStatusShown:
+        return msgspec.convert(await self._present_handle(caller, "status", request), JobStatusShown)
+
+    async def _cancel_tracked(self, request: CancelTrackedJob, caller: Caller) -> JobCancelled:
+        return msgspec.convert(await self._present_handle(caller, "cancel", request), JobCancelled)
+
+    async def _present_handle(self, caller: Caller, op: str, request: OneTrackedJob) -> dict[str, Any]:
+        # A key's ``names`` limit every operation, even if it has got hold of a handle for another queue.
+        require(caller.name_permissions, "manage", "queue", JobHandle.parse(request.handle).queue)
+        command = {"op": op, **msgspec.structs.asdict(request)}
+        return await run_queue_command(self._requester, self._queues, caller, HANDLE_REQUESTS, command)
 
     async def _run_now(self, request: OneJob, caller: Caller) -> JobAdvanced:
         result = await self._ask_leader(caller, request.queue, "run", offset=request.offset)

@@ -33,6 +33,7 @@ from relay.core.queues.overdue import overdue_ms
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import RelayError
 from relay.wire import kinds
+from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
     from relay.interfaces.records import QueueItem
 
 HIDDEN_QUEUES: Final = "queues for which you lack the permission `manage` are not shown"
+KEY_LABELS: Final = (CANCEL_KEY_LABEL, TRACKING_LABEL)
 READS_MAX: Final = 16
 """The maximum number of concurrent reads of a queue's oldest message.
 
@@ -199,6 +201,7 @@ def describe_queued(item: dict[str, Any], caller: Caller) -> QueuedShown:
         last_error=get("last_error", ""),
         state=get("state", ""),
         worker=get("worker", ""),
-        metadata={key: value for key, value in get("metadata", {}).items() if key != CANCEL_KEY_LABEL},
+        metadata={key: value for key, value in get("metadata", {}).items() if key not in KEY_LABELS},
+        progress=get("progress", msgspec.UNSET),
         **describe_body(b64decode(item["data"]), get("codec", kinds.RAW), caller.verbatim_bodies),
     )

@@ -1,14 +1,15 @@
-"""Schema of the ``queue.*`` operations that find, cancel and run single jobs, and list a queue's consumers."""
+"""Schema of the operations that find, follow, cancel and run single jobs, and list a queue's consumers."""
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import structs
 
 from relay.admin.schema.base import PAGE_DEFAULT, PAGE_MAX, TEXT_LETTERS_MAX, Operation, Reply, Request, field
 from relay.admin.schema.queues import Number, OneQueue, QueuedShown
 from relay.config.types import WHOLE_MAX
+from relay.wire.job_tracking import WAIT_S_MAX, JobState
 
 _ASKED_NODE: Final = field(90, "if each node has its own queues: the node, as in `queue.list`; empty: this one")
 _ANSWERING_NODE: Final = field(90, "the node that answered; if the nodes share their queues, it answers for all")
@@ -32,6 +33,7 @@ class FindJobs(OneQueue, frozen=True, kw_only=True):
     after: Annotated[int, field(4, "continue after the previous page: its `next`", ge=0, le=WHOLE_MAX)] = 0
     limit: Annotated[int, field(5, "at most this many", ge=1, le=PAGE_MAX)] = 20
     search_errors: Annotated[bool, field(6, "`search` also looks in each job's `last_error`")] = False
+    only_counts: Annotated[bool, field(7, "count the matching jobs by state instead of listing them")] = False
     node: Annotated[str, _ASKED_NODE] = ""
 
     def for_older_nodes(self) -> Request | None:
@@ -45,6 +47,7 @@ class JobPage(Reply, frozen=True, kw_only=True):
     jobs: Annotated[tuple[QueuedShown, ...], field(1, "in offset order")]
     next: Annotated[int, field(2, "`after` for the next page; 0: this is the last one")] = 0
     examined: Annotated[int, field(3, "number of jobs that this request examined")] = 0
+    counts: Annotated[dict[str, int], field(4, "with `only_counts`: how many of those match, by state")] = {}
     node: Annotated[str, _ANSWERING_NODE] = ""
 
 
@@ -52,6 +55,7 @@ class OneJob(OneQueue, frozen=True, kw_only=True):
     """Identifies a job."""
 
     offset: Annotated[Number, field(2, "the job's offset, as returned by `enqueue`")]
+    running: Annotated[bool, field(3, "for `queue.cancel`: cancel the job even if a consumer has it")] = False
     node: Annotated[str, _ASKED_NODE] = ""
 
 
@@ -69,18 +73,56 @@ class WithdrawJob(OneQueue, frozen=True, kw_only=True):
     cancel_key: Annotated[
         str, field(3, "the `cancel_key` that was given to `enqueue`", min_length=1, max_length=TEXT_LETTERS_MAX)
     ]
+    running: Annotated[bool, field(4, "cancel the job even if a consumer has it")] = False
 
     def redacted(self) -> Request:
         """Remove the key, for logging."""
         return structs.replace(self, cancel_key="")
 
 
+class OneTrackedJob(Request, frozen=True, kw_only=True):
+    """Identifies a tracked job."""
+
+    handle: Annotated[str, field(1, "the `handle` that `enqueue` returned", min_length=1, max_length=TEXT_LETTERS_MAX)]
+
+    def redacted(self) -> Request:
+        """Remove the handle's key, for logging."""
+        return structs.replace(self, handle=self.handle.partition(":")[2])
+
+
+class AskJobStatus(OneTrackedJob, frozen=True, kw_only=True):
+    """Request for the status of a tracked job."""
+
+    version: Annotated[str, field(2, "the `version` of the last reply, to wait for a change", max_length=64)] = ""
+    wait_s: Annotated[float, field(3, "how long to wait for that change", ge=0, le=WAIT_S_MAX)] = WAIT_S_MAX
+
+
+class JobStatusShown(Reply, frozen=True, kw_only=True):
+    """The status of a tracked job."""
+
+    state: Annotated[JobState, field(1, "done, dead, cancelled and gone are final")]
+    progress: Annotated[Any, field(2, "the JSON value that the running attempt has reported last")] = None
+    result: Annotated[Any, field(3, "the JSON value that the handler returned")] = None
+    deliveries: Annotated[int, field(4, "number of attempts, including a running one")] = 0
+    version: Annotated[str, field(5, "identifies this status")] = ""
+
+
+class CancelTrackedJob(OneTrackedJob, frozen=True, kw_only=True):
+    """Request to cancel a tracked job."""
+
+    running: Annotated[bool, field(2, "cancel the job even if a consumer has it")] = True
+
+
 class JobCancelled(Reply, frozen=True, kw_only=True):
     """The result of a cancellation."""
 
     outcome: Annotated[
-        Literal["cancelled", "running", "gone"],
-        field(1, "cancelled: it will not be delivered; running: a consumer has it; gone: the queue has no such job"),
+        Literal["cancelled", "running", "gone", "stopping"],
+        field(
+            1,
+            "cancelled: it will not be delivered; running: a consumer has it; gone: the queue has no such job; "
+            "stopping (only with `running`): it will not be retried, but its work may already have happened",
+        ),
     ]
     deliveries: Annotated[int, field(2, "how often a cancelled job had been delivered and had failed")] = 0
 
@@ -153,6 +195,23 @@ WITHDRAW_JOB: Final = Operation(
     name="queue.withdraw",
     about="Cancel a job that was enqueued with a cancel key, unless a consumer has it.",
     request=WithdrawJob,
+    reply=JobCancelled,
+    permission="publish",
+    is_idempotent=True,
+)
+JOB_STATUS: Final = Operation(
+    name="job.status",
+    about="Show a tracked job's state, progress and result, or wait for them to change.",
+    request=AskJobStatus,
+    reply=JobStatusShown,
+    permission="publish",
+    is_idempotent=True,
+    only_reads=True,
+)
+CANCEL_TRACKED_JOB: Final = Operation(
+    name="job.cancel",
+    about="Cancel a tracked job by its handle.",
+    request=CancelTrackedJob,
     reply=JobCancelled,
     permission="publish",
     is_idempotent=True,

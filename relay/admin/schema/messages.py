@@ -120,10 +120,19 @@ class EnqueueRequest(Content, frozen=True, kw_only=True):
     cancel_key: Annotated[
         str, field(40, "a secret with which `queue.withdraw` can cancel the job", max_length=TEXT_LETTERS_MAX)
     ] = ""
+    track: Annotated[bool, field(41, "return a `handle`, with which the job can be followed and cancelled")] = False
+    handle_secret: Annotated[
+        str,
+        field(
+            42,
+            "needed with both `track` and `idempotency_key`: a secret from which the handle is derived",
+            max_length=TEXT_LETTERS_MAX,
+        ),
+    ] = ""
 
     def redacted(self) -> Content:
-        """Remove the content and the cancel key, for logging."""
-        return Content.redacted(structs.replace(self, cancel_key=""))
+        """Remove the content and the secrets, for logging."""
+        return Content.redacted(structs.replace(self, cancel_key="", handle_secret=""))
 
 
 class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
@@ -136,6 +145,7 @@ class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
     unsure: Annotated[
         int, field(5, "number of nodes that were unreachable, did not answer, or were not asked to count")
     ] = 0
+    handle: Annotated[str, field(6, "the handle of a job that was enqueued with `track`; keep it secret")] = ""
 
 
 class Call(Content, frozen=True, kw_only=True):

@@ -111,6 +111,7 @@ class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     worker: Annotated[str, field(16, "the consumer that is running it, as in `queue.workers`")] = ""
     last_error: Annotated[str, field(17, "why its latest failed delivery failed; a dead letter has `reason`")] = ""
     metadata: Annotated[dict[str, str], field(18, "metadata from the sender; absent in `queue.peek`")] = {}
+    progress: Annotated[Any, field(19, "the JSON value that the consumer of a tracked job has reported")] = UNSET
 
 
 class Peeked(Reply, frozen=True, kw_only=True):

@@ -22,6 +22,8 @@
     sessions        handles consume, credit, ack, nack and renew frames
     admin           inspects, pauses and purges queues
     _job_commands   the admin API's commands for single jobs, which use ``_job_listing`` and ``_job_changes``
+    reads           awaitable reads from the store, for those commands
+    tracking        tracked jobs, with their handles, progress and results
     schedules       recurring (cron) jobs, and ``schedule_records`` since when each has existed
     metrics         per-queue counters
     migration       moves a session's consumers to another node

@@ -8,13 +8,15 @@ have delivered the job too, and a delivery may have been lost on its way. ``clus
 job is not withheld meanwhile, because a silent node would then hold up the whole queue.
 
 To the store, a cancellation is an acknowledgement, and a new due time is a retry. Every version can apply both.
+
+A running job is not deleted, but marked, by a retry whose error is ``CANCELLED_MARK``. It keeps its lease, and with it
+its ordering key, until its delivery ends. Its worker learns of the mark when it renews the lease.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
@@ -22,7 +24,9 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.core.queues._job_listing import holder_of, load_item
 from relay.core.queues.skipped_delays import SkippedDelays
-from relay.core.queues.window import DELAYED, OVERHEAD_BYTES, READY, RETRYING
+from relay.core.queues.tracking.ends import JobEnd
+from relay.core.queues.tracking.labels import handle_digest_of
+from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, OVERHEAD_BYTES, READY, RETRYING
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueueSettlement
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
@@ -30,7 +34,7 @@ from relay.wire.binary import decode_frame
 if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
     from relay.core.queues.queue import Queue
-    from relay.core.queues.window import QueueWindow
+    from relay.core.queues.window import QueueWindow, WindowEntry
 
 CANCEL_KEY_LABEL: Final = "cancel-key-sha256"
 """The metadata key under which a job carries the digest of its cancel key. Consumers can see it."""
@@ -38,23 +42,32 @@ WITHHELD_MAX: Final = 1000
 """The most jobs of one queue that can be changed at the same time."""
 
 
-def cancel_key_digest(cancel_key: str) -> str:
-    """Return the form in which a cancel key is stored and sent to other nodes."""
-    return sha256(cancel_key.encode()).hexdigest()
+async def cancel_job(queue: Queue, number: int, key_digest: str | None = None, running: bool = False) -> dict[str, Any]:
+    """Delete a job that no consumer has.
 
-
-async def cancel_job(queue: Queue, number: int, key_digest: str | None) -> dict[str, Any]:
-    """Delete a job that no consumer has. Unless ``key_digest`` is None, the job must carry that digest."""
+    Args:
+        key_digest: Unless it is None, the job must carry this digest of its cancel key.
+        running: Also cancel a job that a consumer has.
+    """
     with _withholding(queue, number):
         item = await _read_job(queue, number)
+        entry = queue.find_entry(number)
+        # The store hides a job that has expired since it started, so this does not depend on the item.
+        if running and entry is not None and entry.state == LEASED and _has_digest(entry.frame, key_digest):
+            return await _mark_cancelled(queue, entry)
         # A wrong key gets the same answer as a missing job, so that it reveals nothing about the queue.
-        if item is None or (key_digest is not None and key_digest != _stored_key_digest(item)):
+        if item is None or not _has_digest(item.frame, key_digest):
             return {"outcome": "gone"}
 
         holder = holder_of(queue, number) or _earlier_holder_of(queue, number)
         takeover = queue.takeover
         if holder is None and (takeover is None or not takeover.covers(item)):
             return await _delete(queue, item)
+        has_lost_lease = holder is not None and entry is not None and entry.state in (READY, RETRYING)
+        if running and has_lost_lease and not item.ordering_key:
+            # Its holder may never respond. With an ordering key, the next job could overlap this one.
+            deletion = await _delete(queue, item)
+            return deletion if deletion["outcome"] == "gone" else {"outcome": "stopping"}
 
     if holder is not None:
         return await _report_running(queue, holder, number)
@@ -63,7 +76,19 @@ async def cancel_job(queue: Queue, number: int, key_digest: str | None) -> dict[
     assert queue.registry.holders is not None
     await queue.registry.holders.call_roll(queue, takeover)
     queue.takeover = None
-    return await cancel_job(queue, number, key_digest)
+    return await cancel_job(queue, number, key_digest, running)
+
+
+async def _mark_cancelled(queue: Queue, entry: WindowEntry) -> dict[str, Any]:
+    # This precedes the write, because a failure of the attempt meanwhile would replace the mark with its own error.
+    entry.is_cancelled = True
+    failures = entry.deliveries - 1
+    mark = QueueSettlement(queue.realm, queue.name, entry.number, RETRY, failures, reason=CANCELLED_MARK)
+    try:
+        await _store(queue, mark)
+    except errors.RelayError as error:
+        raise errors.Unavailable(f"the cancellation may not have been stored: {error}", outcome="unknown") from error
+    return {"outcome": "stopping"}
 
 
 async def _delete(queue: Queue, item: QueueItem) -> dict[str, Any]:
@@ -71,6 +96,14 @@ async def _delete(queue: Queue, item: QueueItem) -> dict[str, Any]:
     if not await _store(queue, QueueSettlement(queue.realm, queue.name, item.number, ACKED)):
         return {"outcome": "gone"}
     _remove_cancelled(queue, item)
+
+    digest = handle_digest_of(queue.name, item.frame)
+    if digest:
+        # A record before the deletion could outlive a crash, and would then describe a job that runs after all.
+        recorded: Deferred[None] = Deferred()
+        end = JobEnd(item.number, digest, "cancelled", deliveries)
+        queue.registry.job_ends.record(queue, end, lambda error: recorded.callback(None))
+        await recorded
     return {"outcome": "cancelled", "deliveries": deliveries}
 
 
@@ -133,6 +166,7 @@ def _withholding(queue: Queue, number: int) -> Iterator[None]:
         withheld.remove(number)
         queue.withheld = withheld or None
         queue.settling -= 1
+        queue.registry.followers.notify(queue, number)
         queue.run()
 
 
@@ -147,9 +181,8 @@ async def _read_job(queue: Queue, number: int) -> QueueItem | None:
     return item
 
 
-def _stored_key_digest(item: QueueItem) -> str | None:
-    metadata: dict[str, str] = decode_frame(item.frame).get(kinds.METADATA, {})
-    return metadata.get(CANCEL_KEY_LABEL)
+def _has_digest(frame: bytes, key_digest: str | None) -> bool:
+    return key_digest is None or key_digest == decode_frame(frame).get(kinds.METADATA, {}).get(CANCEL_KEY_LABEL)
 
 
 def _due_time_and_deliveries(queue: Queue, item: QueueItem) -> tuple[int, int]:

@@ -1,20 +1,22 @@
-"""The admin API's commands for single jobs. They travel to the queue's leader in frames of kind ``queue``.
+"""The commands for single jobs. They travel to the queue's leader in frames of kind ``queue``.
 
-op        other keys                     effect
-jobs      state, search, search_errors,  lists matching jobs
-          after, limit
-job       offset                         shows a job or dead letter
-cancel    offset, key_digest             deletes a job that no consumer has
-run       offset                         makes a job due
-workers   after_worker, limit            lists the consumers
+op              other keys                           effect
+jobs            state, search, search_errors,        lists or counts matching jobs
+                only_counts, after, limit
+job             offset                               shows a job or dead letter
+cancel          offset, key_digest, running          cancels a job
+run             offset                               makes a job due
+workers         after_worker, limit                  lists the consumers
+status          offset, key_digest, version, wait_s  tells the status of the job with this handle
+cancel_tracked  offset, key_digest, running          cancels the job with this handle
 
-The admin API has validated the values. Clients cannot send these commands.
+The admin API or ``tracking.requests`` has validated the values. Clients cannot send these commands.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -22,7 +24,9 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues._job_changes import cancel_job, run_job_now
-from relay.core.queues._job_listing import find_jobs, list_workers, show_job
+from relay.core.queues._job_listing import find_jobs, list_workers, load_item, show_job
+from relay.core.queues.tracking.labels import handle_digest_of
+from relay.core.queues.tracking.status import TrackedJob
 from relay.wire import kinds
 from relay.wire.handshake import read, write
 
@@ -37,8 +41,10 @@ log = Logger(namespace="relay.core.queues")
 
 Result = dict[str, Any]
 
+CHANGES: Final = ("cancel", "cancel_tracked", "run")
 
-class JobCommand(msgspec.Struct, frozen=True):
+
+class JobCommand(msgspec.Struct, frozen=True, omit_defaults=True):
     """The body of a ``queue`` frame with one of these commands."""
 
     op: str
@@ -50,10 +56,14 @@ class JobCommand(msgspec.Struct, frozen=True):
     after: int = 0
     after_worker: str = ""
     limit: int = 1
+    only_counts: bool = False
+    running: bool = False
+    version: str = ""
+    wait_s: float = 0.0
 
 
 class JobCommands:
-    """Runs the commands. The reply is an empty object if the queue has neither messages nor consumers."""
+    """Runs the commands. The reply to a listing is an empty object if the queue has neither messages nor consumers."""
 
     def __init__(self, hub: Hub, registry: QueueRegistry) -> None:
         self._hub = hub
@@ -61,14 +71,15 @@ class JobCommands:
         self._ops: dict[str, Callable[[Queue, JobCommand], Awaitable[Result]]] = {
             "jobs": self._find,
             "job": self._show,
-            "cancel": lambda queue, command: cancel_job(queue, command.offset, command.key_digest),
+            "cancel": self._cancel,
+            "cancel_tracked": self._cancel_tracked,
             "run": lambda queue, command: run_job_now(queue, command.offset),
             "workers": self._list_workers,
         }
 
     def handles(self, op: str) -> bool:
         """Return whether ``op`` is one of these commands."""
-        return op in self._ops
+        return op == "status" or op in self._ops
 
     def execute(self, session: Session, message: Message, name: str) -> None:
         """Start the command in ``message`` on the queue with this stored name, and reply when it has finished."""
@@ -76,13 +87,8 @@ class JobCommands:
         Deferred.fromCoroutine(self._run_and_reply(session, message, name, command))
 
     async def _run_and_reply(self, session: Session, message: Message, name: str, command: JobCommand) -> None:
-        queue = self._registry.find(session.realm.name, name)
         try:
-            result = {} if queue is None else await self._ops[command.op](queue, command)
-            freshness = self._registry.freshness
-            if freshness is not None and command.op in ("cancel", "run") and result.get("outcome", "gone") == "gone":
-                # A leader that has been replaced lacks the jobs that were enqueued since.
-                await freshness.confirm(session.realm.name, name)
+            result = await self._run(session.realm.name, name, command)
         except errors.RelayError as error:
             self._hub.send_error(session, message, error)
         except Exception:  # noqa: BLE001 - logged, and the caller would otherwise wait for ever
@@ -91,6 +97,31 @@ class JobCommands:
         else:
             session.send(write(kinds.REPLY, result, message.seq))
 
+    async def _run(self, realm: str, name: str, command: JobCommand) -> Result:
+        if command.op == "status":
+            assert command.key_digest
+            job = TrackedJob(self._registry, realm, name, command.offset, command.key_digest)
+            return await job.next_status(command.version, command.wait_s)
+
+        queue = self._registry.find(realm, name)
+        result = {} if queue is None else await self._ops[command.op](queue, command)
+        if command.op not in CHANGES or result.get("outcome", "gone") != "gone":
+            return result
+        if self._registry.freshness is not None:
+            # A leader that has been replaced lacks the jobs that were enqueued since.
+            await self._registry.freshness.confirm(realm, name)
+        return {"outcome": "gone"}
+
+    async def _cancel(self, queue: Queue, command: JobCommand) -> Result:
+        return await cancel_job(queue, command.offset, command.key_digest, running=command.running)
+
+    async def _cancel_tracked(self, queue: Queue, command: JobCommand) -> Result:
+        # Anybody can make up a handle, so it is checked before the job is withheld, which holds up the queue.
+        job = queue.find_entry(command.offset) or await load_item(queue, command.offset)
+        if job is None or handle_digest_of(queue.name, job.frame) != command.key_digest:
+            return {"outcome": "gone"}
+        return await cancel_job(queue, command.offset, running=command.running)
+
     async def _find(self, queue: Queue, command: JobCommand) -> Result:
         limits = self._hub.config.queue_limits
         return await find_jobs(
@@ -98,6 +129,7 @@ class JobCommands:
             state=command.state,
             search=command.search,
             search_errors=command.search_errors,
+            only_counts=command.only_counts,
             after=command.after,
             limit=min(command.limit, limits.peek_max),
             bytes_max=limits.peek_bytes_max,

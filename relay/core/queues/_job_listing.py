@@ -7,15 +7,16 @@ iterations, and stops after ``EXAMINED_MAX`` jobs or ``EXAMINED_BYTES_MAX``. The
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Sequence
+from collections import Counter
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred
+from msgspec import Raw
 from twisted.internet.task import deferLater
 
 from relay import errors
 from relay.core.queues.cluster.leader import RemoteSessionProxy
 from relay.core.queues.consumers import Consumer, SessionConsumer
+from relay.core.queues.reads import read_item, read_items
 from relay.core.queues.window import SETTLING
 from relay.interfaces.records import QueueItem, is_end
 from relay.wire import kinds
@@ -32,24 +33,9 @@ READ_COUNT_MAX: Final = 250
 READ_BYTES: Final = 262_144
 
 
-def load_items(queue: Queue, after: int, limit: int, is_dead: bool = False) -> Deferred[Sequence[QueueItem]]:
-    """Read a page of a queue's waiting messages or dead letters. Fails with ``RelayError``."""
-    result: Deferred[Sequence[QueueItem]] = Deferred()
-
-    def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
-        if isinstance(items, errors.RelayError):
-            result.errback(items)
-        else:
-            result.callback(items)
-
-    queue.registry.store.load(queue.realm, queue.name, after, limit, is_dead, loaded)
-    return result
-
-
 async def load_item(queue: Queue, number: int, is_dead: bool = False) -> QueueItem | None:
     """Read one waiting message or dead letter, or return None if there is none with this number."""
-    items = await load_items(queue, number - 1, 1, is_dead)
-    return items[0] if items and items[0].number == number else None
+    return await read_item(queue.registry.store, queue.realm, queue.name, number, is_dead)
 
 
 def holder_of(queue: Queue, number: int) -> Consumer | None:
@@ -59,8 +45,7 @@ def holder_of(queue: Queue, number: int) -> Consumer | None:
     """
     if queue.claims and number in queue.claims:
         return queue.claims[number]
-    window = queue.window
-    entry = None if window is None else window.entries.get(number) or window.settling.get(number)
+    entry = queue.find_entry(number)
     if entry is None or entry.consumer is None:
         return None
     return entry.consumer if entry.state == SETTLING or number in entry.consumer.held else None
@@ -85,13 +70,23 @@ async def show_job(queue: Queue, number: int) -> dict[str, Any] | None:
 
 
 async def find_jobs(
-    queue: Queue, *, state: str, search: str, search_errors: bool, after: int, limit: int, bytes_max: int
+    queue: Queue,
+    *,
+    state: str,
+    search: str,
+    search_errors: bool,
+    only_counts: bool,
+    after: int,
+    limit: int,
+    bytes_max: int,
 ) -> dict[str, Any]:
     """Return a page of the jobs that are in ``state`` and contain ``search``. An empty value matches every job.
 
-    With ``search_errors``, a job also matches if its last error contains ``search``.
+    With ``search_errors``, a job also matches if its last error contains ``search``. With ``only_counts``, the matching
+    jobs are counted by state, and not listed.
     """
     is_dead = state == "dead"
+    states: Counter[str] = Counter()
     search = search.casefold()
     jobs: list[dict[str, Any]] = []
     listed_bytes = 0
@@ -102,9 +97,9 @@ async def find_jobs(
         if examined:
             # A memory store answers at once, so nothing else would give other clients a turn.
             await deferLater(queue.registry.clock, 0)
-        wanted = READ_COUNT_MAX if state or search else min(READ_COUNT_MAX, limit - len(jobs) + 1)
+        wanted = READ_COUNT_MAX if state or search or only_counts else min(READ_COUNT_MAX, limit - len(jobs) + 1)
         count = queue.estimate_count(READ_BYTES, wanted)
-        items = await load_items(queue, after, count, is_dead)
+        items = await read_items(queue.registry.store, queue.realm, queue.name, after, count, is_dead)
 
         now_ms = queue.registry.now_ms()
         for item in items:
@@ -114,12 +109,16 @@ async def find_jobs(
             examined += 1
             examined_bytes += len(item.frame)
             item_state = "dead" if is_dead else state_of(queue, item, now_ms)
-            if state in ("", item_state) and (not search or _contains(item, search, search_errors)):
+            is_match = state in ("", item_state) and (not search or _contains(item, search, search_errors))
+            if is_match and only_counts:
+                states[item_state] += 1
+            elif is_match:
                 jobs.append(_describe_job(queue, item, item_state))
                 listed_bytes += len(item.frame)
         if is_end(items, count):
-            return {"jobs": jobs, "next": 0, "examined": examined}
-    return {"jobs": jobs, "next": after, "examined": examined}
+            after = 0
+            break
+    return {"jobs": jobs, "next": after, "examined": examined, "counts": dict(states)}
 
 
 def _contains(item: QueueItem, search: str, search_errors: bool) -> bool:
@@ -147,6 +146,8 @@ def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
         # The store counts a delivery only once it has failed, as it has if the holder's lease has expired.
         entry = None if queue.window is None else queue.window.entries.get(item.number)
         description["deliveries"] = item.deliveries + 1 if entry is None else entry.deliveries
+        if entry is not None and entry.progress:
+            description["progress"] = Raw(entry.progress)
     return description
 
 

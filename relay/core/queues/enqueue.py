@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
+from zlib import crc32
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -27,13 +28,16 @@ from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
 from relay.core.internode.peers import Hosts
+from relay.core.queues.cluster.requests import OWN_KEY
 from relay.core.queues.inbox_events import is_user_reachable, report_if_offline
 from relay.core.queues.registry import INBOX
+from relay.core.queues.tracking.labels import require_shared_queues
 from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
 from relay.wire.binary import encode_frame
 from relay.wire.internode import USER, Target
+from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message, Sender
 
 if TYPE_CHECKING:
@@ -92,6 +96,8 @@ class EnqueueHandler:
             names.check_name(queue)
             names.refuse_own(queue)
             authorize_enqueue(session, queue)
+            if TRACKING_LABEL in fields.get(kinds.METADATA, ()):
+                require_shared_queues(self._hub.stores)
             return str(queue)
 
         user = fields.get(kinds.USER)
@@ -257,4 +263,8 @@ class EnqueueHandler:
         )
         if key:
             put.digest = digest_of(self._hub, message)
+            metadata = get(kinds.METADATA, ())
+            if TRACKING_LABEL in metadata and not key.startswith(OWN_KEY):
+                # A repetition with another handle is a conflict, because that handle would call the job gone.
+                put.digest ^= crc32(metadata[TRACKING_LABEL].encode())
         return put

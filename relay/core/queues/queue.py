@@ -22,6 +22,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues.expiry import NEVER_MS, UNKNOWN_MS
+from relay.core.queues.tracking.reports import finish_job
 from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, QueueWindow, WindowEntry
 from relay.interfaces.records import ACKED
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
@@ -141,6 +142,11 @@ class Queue:
         if messages <= 0 or self.bytes * count_max <= size * messages:
             return count_max
         return max(1, size * messages // self.bytes)
+
+    def find_entry(self, number: int) -> WindowEntry | None:
+        """Return a message if it is in memory, even if it is being settled."""
+        window = self.window
+        return None if window is None else window.entries.get(number) or window.settling.get(number)
 
     # --- incoming messages --------------------------------------------------------------------------------------------
 
@@ -309,6 +315,9 @@ class Queue:
                 return
             if self.withheld and entry.number in self.withheld:
                 return  # Delivery continues as soon as the change has been stored.
+            if entry.is_cancelled:
+                finish_job(entry, "cancelled", None)
+                continue
             if 0 < entry.expires_ms <= now_ms:
                 registry.metrics.queue_expired += 1
                 self.counts.expired += 1
@@ -342,6 +351,8 @@ class Queue:
         self.registry.wheel.add(entry, consumer.lease_s)
         self.registry.metrics.queue_delivered += 1
         self.counts.delivered += 1
+        if self.registry.followers.waiting:
+            self.registry.followers.notify(self, entry.number)
 
         try:
             consumer.deliver(entry)

@@ -26,8 +26,10 @@ from relay.core.queues.enqueue import EnqueueHandler
 from relay.core.queues.registry import QueueRegistry
 from relay.core.queues.schedules import Scheduler
 from relay.core.queues.sessions import QueueSessions
+from relay.core.queues.tracking.requests import HandleRequests
 from relay.interfaces.records import QueuePut, QueueState
 from relay.wire import kinds
+from relay.wire.job_tracking import HANDLE_REQUESTS
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -61,6 +63,7 @@ class Queues:
         self.sessions: QueueSessions | QueueProxy = hosted
         """The object to notify of session lifecycle events."""
         self.schedules = Scheduler(hub, self.put)
+        self._handle_requests = HandleRequests(hub, self.handle)
         self._early: deque[tuple[Session, Message]] | None = None
         self._early_bytes = 0
         self._sequencer = sequencer
@@ -123,7 +126,9 @@ class Queues:
 
     def handle(self, session: Session, message: Message) -> None:
         """Handle a frame of one of the kinds in ``handlers``."""
-        if self.proxy is not None:
+        if message.name == HANDLE_REQUESTS and message.kind == kinds.QUEUE_KIND:
+            self._handle_requests.handle(session, message)
+        elif self.proxy is not None:
             self.proxy.handle(session, message)
         elif self._early is None:
             self.handlers[message.kind](session, message)

@@ -27,8 +27,10 @@ from relay.core.queues.metrics import QueueCounts
 from relay.core.queues.queue import Queue
 from relay.core.queues.recount import PERIOD_S, Recount
 from relay.core.queues.settlement import SettlementHandler
+from relay.core.queues.tracking.ends import JobEnds
+from relay.core.queues.tracking.followers import Followers
 from relay.core.queues.window import OVERHEAD_BYTES, MemoryUsage
-from relay.interfaces.records import RETRY, QueuePut, QueueSettlement, QueueState
+from relay.interfaces.records import END_LOG_PREFIX, RETRY, QueuePut, QueueSettlement, QueueState
 from relay.util.log_throttle import LogThrottle
 from relay.wire import names
 
@@ -84,6 +86,8 @@ class QueueRegistry:
         self.dead_letters = DeadLetters(hub, publish)
         self.loader = QueueLoader(self)
         self.settlement_handler = SettlementHandler(self)
+        self.job_ends = JobEnds(self)
+        self.followers = Followers(hub)
         self.freshness: Freshness | None = None
         self.holders: JobHolders | None = None
         self._expiry = ExpirySweep(self)
@@ -124,7 +128,7 @@ class QueueRegistry:
         """Start serving the queues that the store reports in ``states``, and return them."""
         queues = []
         for state in states:
-            if state.queue.startswith((WEBHOOKS, SINKS)):
+            if state.queue.startswith((WEBHOOKS, SINKS, END_LOG_PREFIX)):
                 continue
             queue = Queue(self, state.realm, state.queue, self.rule(state.queue))
             queue.waiting = state.waiting
@@ -232,6 +236,10 @@ class QueueRegistry:
         elif self._delayed_flush is None:
             self._delayed_flush = self._hub.clock.callLater(ACK_DELAY_S, self.flush)
 
+    def fail_settlement(self, settlement: QueueSettlement) -> None:
+        """Treat a settlement that is counted in ``settling``, and has its ``error`` set, as if the store had failed."""
+        self._settled(self.clock.seconds(), [settlement])
+
     def is_store_backlogged(self, queue: Queue) -> bool:
         """Return whether delivery must pause because too many settlements, such as acks, are waiting to be stored.
 
@@ -322,6 +330,8 @@ class QueueRegistry:
                     continue
 
             self.settlement_handler.settled(settlement, entry)
+            if self.followers.waiting:
+                self.followers.notify(queue, entry.number)
             if done is not None:
                 # NotFound counts as success: the message has expired or was purged.
                 done(None if isinstance(error, errors.NotFound) else error)

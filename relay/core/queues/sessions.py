@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -15,8 +15,10 @@ from relay.core.queues.cluster.claims import claim, read_claimed
 from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.enqueue import inbox_of
 from relay.core.queues.registry import INBOX
+from relay.core.queues.tracking.reports import report_progress
 from relay.core.sessions.internal_session import InternalSession
 from relay.wire import kinds, names
+from relay.wire.bodies import encode_body
 from relay.wire.handshake import read, write
 from relay.wire.message import Message
 
@@ -36,7 +38,7 @@ CREDITS_DEFAULT: Final = 1
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """The body of an ack, nack or renew frame. All fields except ``offsets`` apply only to nack.
+    """The body of an ack, nack or renew frame. The fields from ``delay_ms`` to ``reason`` apply only to nack.
 
     Attributes:
         offsets: Message numbers, in addition to the frame's ``offset`` field.
@@ -44,6 +46,8 @@ class Settlement(msgspec.Struct, frozen=True):
         dead: Dead-letter the messages instead of retrying them.
         released: Do not count this delivery as a failed attempt. The message is redelivered immediately unless
             ``delay_ms`` is set.
+        result: In an ack, the result of the tracked job in the frame's ``offset`` field.
+        progress: In a renew, the progress of that job.
     """
 
     offsets: tuple[int, ...] = ()
@@ -51,6 +55,8 @@ class Settlement(msgspec.Struct, frozen=True):
     dead: bool = False
     released: bool = False
     reason: str = ""
+    result: Any = None
+    progress: Any = None
 
 
 class UnconsumeOptions(msgspec.Struct, frozen=True):
@@ -97,7 +103,9 @@ class QueueSessions:
         return session in self._unanswered or any(entry is not None for entry in entries)
 
     def has_running_jobs(self, ignored: Container[Session] = ()) -> bool:
-        """Return whether any session that is not ``ignored`` holds jobs."""
+        """Return whether any session that is not ``ignored`` holds jobs, or a result is being stored."""
+        if self._registry.job_ends.writing:
+            return True
         sessions = chain(self._unanswered, self.sessions)
         return any(session not in ignored and self.holds_jobs(session) for session in sessions)
 
@@ -315,15 +323,23 @@ class QueueSessions:
 
     def renew(self, session: Session, message: Message) -> None:
         """Extend the leases on messages that the session is still processing."""
-        offsets = _offsets(self._hub, message, read(message, Settlement))
+        renewal = read(message, Settlement)
+        offsets = _offsets(self._hub, message, renewal)
         consumer = self.sessions.get(session, _NO_CONSUMERS).get(message.name)
-        missing = [
-            offset
-            for offset in offsets
-            if consumer is None or not self._registry.settlement_handler.extend(consumer, offset)
-        ]
+        missing = []
+        cancelled = []
+        for offset in offsets:
+            if consumer is None or not self._registry.settlement_handler.extend(consumer, offset):
+                missing.append(offset)
+                continue
+            entry = consumer.queue.find_entry(offset)
+            assert entry is not None
+            if entry.is_cancelled:
+                cancelled.append(offset)
+            if renewal.progress is not None and offset == message.get(kinds.OFFSET):
+                report_progress(entry, encode_body(renewal.progress, kinds.JSON))
         if message.seq:
-            _reply_with_missing(self._hub, session, message.seq, missing)
+            _reply_with_offsets(self._hub, session, message.seq, missing=missing, cancelled=cancelled)
 
     def _settle_all(self, session: Session, message: Message, consumer: SessionConsumer) -> None:
         settlement = read(message, Settlement)
@@ -334,6 +350,7 @@ class QueueSessions:
         if delay_s is not None and not 0 <= delay_s <= queue.rule.delay_s_max:
             raise errors.BadBody(f"delay_ms must be 0 to {int(queue.rule.delay_s_max * 1000)}")
 
+        result = b"" if settlement.result is None else encode_body(settlement.result, kinds.JSON)
         reply = _SettlementReply(self._hub, session, message, len(offsets))
         if self._is_stopping and consumer.name != INBOX:
             self._unanswered[session] += 1
@@ -341,7 +358,9 @@ class QueueSessions:
         for number in offsets:
             try:
                 if message.kind == kinds.ACK:
-                    outcomes.ack(consumer, number, reply.settled)
+                    outcomes.ack(
+                        consumer, number, reply.settled, result if number == message.get(kinds.OFFSET) else b""
+                    )
                 elif settlement.released:
                     outcomes.release(consumer, number, delay_s or 0.0, reply.settled)
                 else:
@@ -382,13 +401,14 @@ class _SettlementReply:
         if self._error is not None and not (only_missing and self._size > 1):
             self._hub.send_error(self._session, self._message, self._error)
         elif self._message.seq:
-            _reply_with_missing(self._hub, self._session, self._message.seq, self.missing)
+            _reply_with_offsets(self._hub, self._session, self._message.seq, missing=self.missing)
 
 
-def _reply_with_missing(hub: Hub, session: Session, seq: int, missing: list[int]) -> None:
-    """Reply to an ack, nack or renew. ``missing`` lists the messages that the session no longer holds."""
-    if missing:
-        session.send(write(kinds.REPLY, {"missing": missing}, seq))
+def _reply_with_offsets(hub: Hub, session: Session, seq: int, **lists: list[int]) -> None:
+    """Reply to an ack, nack or renew with those ``lists`` that are not empty."""
+    body = {key: offsets for key, offsets in lists.items() if offsets}
+    if body:
+        session.send(write(kinds.REPLY, body, seq))
     else:
         hub.send_reply(session, seq)
 

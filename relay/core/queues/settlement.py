@@ -5,7 +5,7 @@
             └─ final attempt, or nack with dead ───▶ settling ─▶ dead, published on the dead-letter channel
 
 Recording the result of a delivery is called *settling* the message. If a settlement cannot be stored, the message is
-delivered again.
+delivered again. A job that was cancelled while it ran is deleted however its delivery ends.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.queues.cluster.claims import reassign
+from relay.core.queues.tracking.labels import LABEL_BYTES
+from relay.core.queues.tracking.reports import finish_job
 from relay.core.queues.window import DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
 from relay.util.backoff import backoff_s
@@ -43,17 +45,20 @@ class SettlementHandler:
 
     # --- requests from consumers --------------------------------------------------------------------------------------
 
-    def ack(self, consumer: Consumer, number: int, done: Done | None = None) -> None:
+    def ack(self, consumer: Consumer, number: int, done: Done | None = None, result: bytes = b"") -> None:
         """Acknowledge a message. Raises ``NotFound`` if the consumer does not hold it.
 
-        Call ``Queue.run`` afterwards to deliver more messages.
+        ``result`` is stored if the job is tracked. Call ``Queue.run`` afterwards to deliver more messages.
         """
         if consumer.claimed and number in consumer.claimed and self._settled_before(consumer, number, done):
             return
         entry = self._take_held_entry(consumer, number)
         self._registry.metrics.queue_acked += 1
         entry.queue.counts.acked += 1
-        self.settle(entry, ACKED, done)
+        if LABEL_BYTES in entry.frame:
+            finish_job(entry, "done", done, result)
+        else:
+            self.settle(entry, ACKED, done)
 
     def nack(
         self, consumer: Consumer, number: int, delay_s: float | None, dead: bool, reason: str, done: Done | None = None
@@ -173,6 +178,9 @@ class SettlementHandler:
         """
         queue = entry.queue
         rule = queue.rule
+        if entry.is_cancelled:
+            finish_job(entry, "cancelled", done)
+            return
         if entry.deliveries >= rule.deliveries_max:
             self.dead_letter(entry, f"{reason or 'released'}, delivery {entry.deliveries}", done)
             return
@@ -187,6 +195,7 @@ class SettlementHandler:
         entry.cancel()
         entry.due_ms = now_ms + int(delay_s * 1000) if delay_s > 0 else 0
         assert queue.window is not None
+        queue.window.set_progress(entry, b"")
         if entry.due_ms:
             queue.window.move(entry, RETRYING)
             registry.loader.set_timer(entry, now_ms)
@@ -201,7 +210,10 @@ class SettlementHandler:
 
     def dead_letter(self, entry: WindowEntry, reason: str, done: Done | None = None) -> None:
         """Move a message to the dead letters."""
-        self.settle(entry, DEAD, done, reason[:REASON_CHARS_MAX])
+        if entry.is_cancelled:
+            finish_job(entry, "cancelled", done)
+        else:
+            self.settle(entry, DEAD, done, reason[:REASON_CHARS_MAX])
 
     # --- the store ------------------------------------------------------------------------------------------------
 

@@ -56,6 +56,8 @@ STATES: Final = 7
 
 OVERHEAD_BYTES: Final = 128
 """Per-message overhead added to the frame size, matching the stores' accounting."""
+CANCELLED_MARK: Final = "$cancelled"
+"""The stored last error of a job that was cancelled while it was running. It must not be delivered again."""
 CATCH_UP_WINDOWS_MAX: Final = 16
 """How far a refill may start before the message that is needed, in multiples of the window's size."""
 
@@ -64,7 +66,8 @@ class WindowEntry(TimerEntry):
     """A queue message in memory.
 
     The entry also serves as a timer. Depending on ``state``, it fires when the lease expires, the delay ends or a retry
-    is due. ``consumer`` is the consumer that holds the message, or that held it last.
+    is due. ``consumer`` is the consumer that holds the message, or that held it last. ``progress`` is what that
+    consumer has reported for a tracked job, in JSON.
     """
 
     __slots__ = (
@@ -74,9 +77,11 @@ class WindowEntry(TimerEntry):
         "due_ms",
         "expires_ms",
         "frame",
+        "is_cancelled",
         "key",
         "number",
         "priority",
+        "progress",
         "queue",
         "size",
         "state",
@@ -107,11 +112,13 @@ class WindowEntry(TimerEntry):
         self.size = len(frame) + OVERHEAD_BYTES
         self.state = OUT
         self.consumer: Consumer | None = None
+        self.is_cancelled = False
+        self.progress = b""
 
     @classmethod
     def of(cls, queue: Queue, item: QueueItem) -> WindowEntry:
         """Create an entry from a message loaded from the store."""
-        return cls(
+        entry = cls(
             queue,
             item.number,
             item.at_ms,
@@ -122,6 +129,8 @@ class WindowEntry(TimerEntry):
             item.ordering_key,
             item.frame,
         )
+        entry.is_cancelled = item.last_error == CANCELLED_MARK
+        return entry
 
     def __lt__(self, other: WindowEntry) -> bool:
         return self.number < other.number
@@ -322,6 +331,8 @@ class QueueWindow:
         key = entry.key
         first_skipped = self.skipped_keys.get(key)
         key_queue = self.key_queues.get(key)
+        if key_queue is not None and key_queue.first is entry:
+            return True  # It has kept its key while its result was being stored, and that has failed.
         if first_skipped is not None and first_skipped <= entry.number:
             return False
 
@@ -463,19 +474,31 @@ class QueueWindow:
         self.ready[entry.priority].popleft()
         self.move(entry, LEASED)
 
-    def settle(self, entry: WindowEntry) -> WindowEntry | None:
+    def set_progress(self, entry: WindowEntry, progress: bytes) -> None:
+        """Replace a job's progress, which counts towards the window's size."""
+        growth = len(progress) - len(entry.progress)
+        self.total_bytes += growth
+        self.memory.bytes += growth
+        entry.progress = progress
+
+    def settle(self, entry: WindowEntry, keeps_key: bool = False) -> WindowEntry | None:
         """Start settling a message, whatever its state. It stays in ``settling`` until the store confirms.
 
-        Returns the next message with the same ordering key if that message is now unblocked, otherwise None.
+        Returns the next message with the same ordering key if that message is now unblocked, otherwise None. With
+        ``keeps_key``, it stays blocked until you call ``release_key``.
         """
         entry.cancel()
         number = entry.number
         del self.entries[number]
         self.settling[number] = entry
         self.move(entry, SETTLING)
-        if not entry.key:
+        if not entry.key or keeps_key:
             return None
-        self.remove_from_index(number, entry.key)
+        return self.release_key(entry)
+
+    def release_key(self, entry: WindowEntry) -> WindowEntry | None:
+        """Unblock and return the message that waits for a settled one, if there is any."""
+        self.remove_from_index(entry.number, entry.key)
         return self._leave_key_queue(entry)
 
     def settled(self, entry: WindowEntry, reading: bool) -> None:
@@ -485,6 +508,8 @@ class QueueWindow:
         """
         if self.settling.pop(entry.number, None) is not None:
             self.move(entry, OUT)
+            if entry.progress:
+                self.set_progress(entry, b"")
             if reading:
                 self.stale.add(entry.number)
 

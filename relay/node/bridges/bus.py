@@ -35,6 +35,8 @@ It tells them that the nodes share messages and presence, but no stored data.
 class BusDeployment(Deployment):
     """A node on a bus, which shares messages with the others but has its own store."""
 
+    has_separate_queues = True
+
     def link_services(self) -> ServiceClasses:
         return BusService, WebhookHandoverService
 

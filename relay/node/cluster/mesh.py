@@ -38,6 +38,8 @@ NODE_BYTES: Final = 6
 class MeshDeployment(Deployment):
     """A node in a mesh, which shares messages with the others but has its own store."""
 
+    has_separate_queues = True
+
     def link_services(self) -> ServiceClasses:
         return MeshService, WebhookHandoverService
 

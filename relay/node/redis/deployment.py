@@ -33,6 +33,7 @@ class RedisDeployment(Deployment):
     """A node with its own store. Redis has only the last-seen times, and the histories with ``kind: redis``."""
 
     redis_clock: RedisClock
+    has_separate_queues = True
 
     def __init__(self, config: Config, process: SingleProcess) -> None:
         super().__init__(config, process)
@@ -72,6 +73,7 @@ class RedisStoreDeployment(RedisDeployment):
     """A node with ``store.kind: redis``. All its data is in Redis, which each worker uses directly."""
 
     groups_workers = True
+    has_separate_queues = False
 
     def __init__(self, config: Config, process: SingleProcess) -> None:
         super().__init__(config, process)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from relay.core.queues.cluster.holders import Takeover
-from relay.interfaces.records import ACKED, DEAD, QueuePut, QueueSettlement, QueueState
+from relay.interfaces.records import ACKED, DEAD, END_LOG_PREFIX, QueuePut, QueueSettlement, QueueState
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -69,11 +69,13 @@ class QueueFailover:
             _give_up(queue)
             for consumer in self._queues.hosted.forget(queue):
                 consumer.session.send(Message(kinds.UNCONSUME, consumer.name))
+        self._queues.registry.job_ends.forget(theirs)
         self._host.handed_over()
 
     def on_late_put(self, put: QueuePut) -> None:
         """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
-        self._queues.registry.get(put.realm, put.queue).stored(put)
+        if not put.queue.startswith(END_LOG_PREFIX):
+            self._queues.registry.get(put.realm, put.queue).stored(put)
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Pause or resume a queue because of a command that the previous leader submitted to the Raft log."""

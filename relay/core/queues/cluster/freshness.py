@@ -53,6 +53,10 @@ class Freshness:
             confirming.addCallbacks(partial(self._confirmed, queue, asked_at_s), partial(self._failed, queue))
         return self._seconds() - queue.confirmed_at_s < FRESH_S
 
+    def leads(self, realm: str, name: str) -> bool:
+        """Return whether this node believes that it leads a queue, and has loaded its counts."""
+        return self._nodes.leads(realm, name)
+
     def confirm(self, realm: str, name: str) -> Deferred[None]:
         """Ask the store whether this node still leads a queue. Fails with ``RelayError`` unless it does."""
         return self._nodes.confirm_leadership(realm, name)

@@ -4,91 +4,21 @@ from __future__ import annotations
 
 import random
 
-import msgspec
-from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs, formatEvent
-from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.handlers._jobs import JobOperations
-from relay.admin.handlers._schedules import ScheduleOperations
-from relay.admin.handlers.messages import MessageOperations
-from relay.admin.handlers.router_requests import RouterRequester
-from relay.admin.schema.catalog import OPERATIONS
+from relay.admin.dispatcher import Caller
 from relay.config import Config
 from relay.config.auth import Permit
-from relay.config.queues import QueueLimits, QueueRule
+from relay.config.queues import QueueLimits
 from relay.config.schedules import Schedule
 from relay.core.permissions import Permissions
 from relay.core.queues import _job_changes, _job_listing
 from relay.core.queues.cluster.claims import claim
 from relay.core.queues.cluster.failover import _give_up
 from relay.core.queues.settlement import REASON_CHARS_MAX
-from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.fixtures.job_case import DAY_S, RULE, JobCase
 from relay.wire import kinds
-
-DAY_S = 86_400
-RULE = QueueRule(pattern="**", window=4, lease_s=100, backoff_s_min=50, backoff_s_max=50)
-EPOCH_S = 1_800_000_000
-
-
-class JobCase(SynchronousTestCase):
-    config = Config()
-    later = False
-
-    def setUp(self):
-        self.core = QueueCore(RULE, config=self.config, later=self.later)
-        self.core.clock.advance(EPOCH_S)
-        self.dispatcher = AdminDispatcher(self.core.clock)
-        requester = RouterRequester(self.core.hub)
-        MessageOperations(self.dispatcher, self.core.hub, self.core.router, requester)
-        JobOperations(self.dispatcher, self.core.queues, requester)
-        ScheduleOperations(self.dispatcher, self.core.hub)
-        self.caller = Caller(name="operator")
-        self.finish_work()
-
-    def finish_work(self):
-        for _ in range(8):
-            self.core.turn()
-            if self.later:
-                self.core.later.advance()
-                self.core.later.answer()
-
-    def start(self, operation_name, **fields):
-        operation = OPERATIONS[operation_name]
-        if "queue" in operation.request.__struct_fields__:
-            fields.setdefault("queue", "jobs")
-        request = msgspec.convert(fields, operation.request)
-        return Deferred.fromCoroutine(self.dispatcher.execute(operation, request, self.caller))
-
-    def execute(self, operation_name, **fields):
-        result = self.start(operation_name, **fields)
-        self.finish_work()
-        return self.successResultOf(result)
-
-    def failure_of(self, error_class, operation_name, **fields):
-        result = self.start(operation_name, **fields)
-        self.finish_work()
-        return self.failureResultOf(result, error_class).value
-
-    def enqueue(self, text="x", delay_s=0, **fields):
-        deliver_at = self.core.queues.registry.now_ms() + delay_s * 1000 if delay_s else 0
-        return self.execute("enqueue", text=text, deliver_at=deliver_at, **fields).offset
-
-    def cancel(self, offset, **fields):
-        return self.execute("queue.cancel", offset=offset, **fields).outcome
-
-    def received(self, worker):
-        self.finish_work()
-        return [offset for offset, _ in self.core.deliveries(worker)]
-
-    def found(self, **fields):
-        return [job.offset for job in self.execute("queue.jobs", **fields).jobs]
-
-    @property
-    def queue(self):
-        return self.core.queues.registry.find("default", "jobs")
 
 
 class FindTests(JobCase):
@@ -273,7 +203,7 @@ class CancelTests(JobCase):
     def test_client_cannot_send_the_commands(self):
         offset = self.enqueue()
         client = self.core.connect("ann")
-        for op in ("jobs", "job", "cancel", "run", "workers"):
+        for op in ("jobs", "job", "cancel", "run", "workers", "status", "cancel_tracked"):
             answer = client.reply_to(client.send(kinds.QUEUE_KIND, "jobs", {"op": op, "offset": offset}))
             self.assertEqual(answer.get(kinds.ERROR_CODE), errors.BadBody.code, op)
 
@@ -315,6 +245,15 @@ class WithdrawTests(JobCase):
         text = "\n".join(map(formatEvent, events))
         self.assertIn("queue.withdraw", text)
         self.assertNotIn("secret", text)
+
+
+class CountTests(JobCase):
+    def test_jobs_are_counted_by_state_and_not_listed(self):
+        self.core.worker(credits=1)
+        for delay_s in (0, 0, 0, DAY_S):
+            self.enqueue(delay_s=delay_s)
+        page = self.execute("queue.jobs", only_counts=True, limit=1)
+        self.assertEqual((page.counts, page.jobs, page.next), ({"running": 1, "waiting": 2, "delayed": 1}, (), 0))
 
 
 class RunNowTests(JobCase):

@@ -561,7 +561,7 @@ generate(FastPathTests, FAST)
 # --- admin operations -------------------------------------------------------------------------------------------------
 
 ROLES = {
-    "publish": "publish push enqueue call broadcast batch room.create queue.withdraw",
+    "publish": "publish push enqueue call broadcast batch room.create queue.withdraw job.status job.cancel",
     "read": """
         channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
         user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
@@ -612,6 +612,7 @@ NAMED = {
     **{f"queue.{command}": ({"queue": "jobs"}, MANAGE) for command in ("jobs", "workers")},
     **{f"queue.{command}": ({"queue": "jobs", "offset": 1}, MANAGE) for command in ("job", "cancel", "run")},
     "queue.withdraw": ({"queue": "jobs", "offset": 1, "cancel_key": "secret"}, MANAGE),
+    **dict.fromkeys(("job.status", "job.cancel"), ({"handle": f"relay_{'A' * 43}:1:jobs"}, MANAGE)),
     "retained.delete": ({"channel": "news"}, AccessRequest("manage", "channel", "news")),
 }
 """The operations that name a target, each with a request and the permission that an API key needs for it."""

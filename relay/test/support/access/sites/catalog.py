@@ -68,6 +68,7 @@ OPERATIONS = {
     "queue.job": _named("read", queue=NAME, offset=1),
     **_each("queue.cancel queue.run", _named("operate", queue=NAME, offset=1)),
     "queue.withdraw": _named("publish", queue=NAME, offset=1, cancel_key="a key that no job of this queue has"),
+    **_each("job.status job.cancel", _named("publish", handle=f"relay_{'A' * 43}:1:{NAME}")),
     "room.create": _named("publish", room=NAME),
     "room.reload": _named("operate", room=NAME),
     **_each(

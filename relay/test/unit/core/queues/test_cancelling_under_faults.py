@@ -1,5 +1,6 @@
 """Tests that the answers to a cancellation stay true while nodes are paused, cut off or replaced."""
 
+import os
 from functools import partial
 
 from twisted.internet.defer import Deferred
@@ -24,6 +25,8 @@ from relay.interfaces import IQueueRouting
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import internode, kinds
+from relay.wire.handshake import read
+from relay.wire.job_tracking import JobHandle, create_key, with_tracking
 
 LEASE_S = 20
 RULE = QueueRule(pattern="**", lease_s=LEASE_S, backoff_s_min=1000, backoff_s_max=1000)
@@ -102,11 +105,11 @@ class FaultCase(SynchronousTestCase):
         self.cluster.settle()
         return worker
 
-    def enqueue(self, delay_s=0):
+    def enqueue(self, delay_s=0, **options):
         leader = self.cluster.leader
         producer = self.cluster.connect(leader)
         fields = {"deliver_at": self.cluster.cores[leader].queues.registry.now_ms() + delay_s * 1000} if delay_s else {}
-        seq = producer.send(kinds.PUSH, "job", b"x", queue="jobs", **fields)
+        seq = producer.send(kinds.PUSH, "job", b"x", queue="jobs", **fields, **options)
         self.cluster.settle()
         return producer.reply_to(seq).get(kinds.OFFSET)
 
@@ -400,3 +403,52 @@ class RollCallTests(FaultCase):
         offset = self.enqueue()
         self.cluster.elect(2)
         self.assertEqual(self.cancel(offset), "cancelled")
+
+
+class TrackedJobTests(FaultCase):
+    def enqueue_tracked(self, **options):
+        key = create_key("jobs", None, "", os.urandom)
+        return JobHandle(key, self.enqueue(metadata=with_tracking({}, key, "jobs"), **options), "jobs")
+
+    def ask(self, handle, op="status", node=3):
+        """Return the body of the reply, or the name of the error."""
+        client = self.cluster.connect(node)
+        client.send(kinds.QUEUE_KIND, "$job", {"op": op, "handle": str(handle)})
+        while not (replies := client.receive(kinds.REPLY, kinds.ERROR)):
+            self.cluster.settle(0.05)
+        return replies[0].get(kinds.ERROR_NAME) or read(replies[0], dict)
+
+    def test_new_leader_finds_the_result(self):
+        worker = self.start_worker(3)
+        handle = self.enqueue_tracked()
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.cluster.settle(0.2)
+        self.cluster.elect(2)
+        self.assertEqual(self.ask(handle)["result"], 7)
+
+    def test_replaced_leader_does_not_call_a_new_job_gone(self):
+        self.cluster.elect(2, unaware=[1])
+        self.assertEqual(self.ask(self.enqueue_tracked(), node=1), "unavailable")
+
+    def test_replaced_leader_does_not_show_a_running_job_for_ever(self):
+        self.start_worker(1)
+        handle = self.enqueue_tracked()
+        self.cluster.elect(2, unaware=[1])
+        self.cluster.settle(FRESH_S)
+        self.assertEqual(self.ask(handle, node=1), "unavailable")
+
+    def test_cancelled_job_keeps_its_ordering_key_under_a_new_leader(self):
+        worker = self.start_worker(3, credits=2)
+        first = self.enqueue_tracked(ordering_key="ann")
+        second = self.enqueue(ordering_key="ann")
+        self.ask(first, "cancel")
+        self.cluster.elect(2)
+        self.assertEqual((self.ask(first)["state"], self.received(worker)), ("stopping", [first.offset]))
+
+        worker.send(kinds.NACK, "jobs", offset=first.offset)
+        self.assertEqual((self.received(worker), self.ask(first)["state"]), ([second], "cancelled"))
+
+    def test_leader_of_an_earlier_version_is_unavailable(self):
+        handle = self.enqueue_tracked()
+        self.patch(self.cluster.cores[1].queues.admin._jobs, "handles", lambda op: False)
+        self.assertEqual(self.ask(handle), "unavailable")

@@ -1,0 +1,19 @@
+"""Tracked jobs, whose handle tells their state, progress and result.
+
+    worker ── renew with progress, ack with result ─▶ the queue's leader ◀─ requests ◀── follower with a handle
+
+    labels      recognizes tracked jobs
+    reports     takes their progress and results from workers
+    ends        stores how they ended, and finds those records again
+    status      works out the status of one job
+    followers   wakes the requests that wait for a change
+    requests    checks the requests that present a handle, and passes them to the leader
+
+Invariants:
+    - The queue is the only source of a job's state. Its end record counts only once the job has left the queue, so a
+      crash between the two writes shows a follower nothing that could later be taken back.
+    - A result is stored before its job is deleted.
+    - Progress and results arrive in the frames that renew and acknowledge a job, which only its holder can send. They
+      are never published, so no subscriber, bridge or webhook of any version can get them.
+    - ``gone`` is said only by a leader that has just confirmed that it still leads.
+"""

@@ -1,0 +1,238 @@
+"""Stores how tracked jobs have ended, and finds those records again.
+
+The records of a queue are expiring messages in a second queue, its *end log*, which nobody can consume. They thus count
+towards quotas, and are replicated, backed up and deleted like any job, also by nodes that know nothing about them. A
+history for each job would instead leave an empty channel behind until ``store.channel_idle_s``.
+
+The log's name is chosen so that it has the same Raft group and Redis partition as its queue. Both then have the same
+leader, and their writes are stored in the order in which it made them.
+
+A record is a frame whose name is the job's final state, whose body is its result in JSON, and whose fields are the
+job's offset, deliveries and tracking label. If a job has run twice, its last record counts.
+
+A store finds messages only by their own numbers, so the leader indexes a log when a follower first needs it. The index
+takes 16 bytes for each record.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from itertools import count
+from typing import TYPE_CHECKING, Final, NamedTuple
+from zlib import crc32
+
+from twisted.internet.defer import DeferredLock
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.queues.reads import read_item, read_items
+from relay.interfaces.records import END_LOG_PREFIX, PRIORITY_DEFAULT, QueueItem, QueuePut, is_end
+from relay.util.log_throttle import LogThrottle
+from relay.util.timer_wheel import TimerCall
+from relay.wire import kinds
+from relay.wire.binary import decode_frame, encode_frame
+from relay.wire.job_tracking import TRACKING_LABEL
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.queues.queue import Queue
+    from relay.core.queues.registry import QueueRegistry
+
+log = Logger(namespace="relay.core.queues")
+
+PLACEMENT_MASK: Final = 0xFF
+"""The bits of a name's CRC-32 that select its slot in a cluster and its partition in Redis."""
+PAGE_RECORDS: Final = 250
+SWEEP_S: Final = 60.0
+
+
+class JobEnd(NamedTuple):
+    """How a job has ended. ``result`` is JSON, or empty if there is none."""
+
+    number: int
+    digest: str
+    state: str
+    deliveries: int
+    result: bytes = b""
+
+    def encode(self) -> bytes:
+        """Return the stored form."""
+        fields = {
+            kinds.OFFSET: self.number,
+            kinds.DELIVERIES: self.deliveries,
+            kinds.METADATA: {TRACKING_LABEL: self.digest},
+        }
+        return encode_frame(Message(kinds.PUSH, self.state, self.result, kinds.JSON, fields=fields))
+
+    @classmethod
+    def decode(cls, frame: bytes) -> JobEnd:
+        """Read the stored form."""
+        record = decode_frame(frame)
+        digest = record.get(kinds.METADATA)[TRACKING_LABEL]
+        return cls(record.get(kinds.OFFSET), digest, record.name, record.get(kinds.DELIVERIES, 0), record.body)
+
+
+@lru_cache(maxsize=1024)
+def end_log_of(realm: str, queue: str) -> str:
+    """Return the stored name of a queue's end log. This is part of the stored format."""
+    placement = crc32(f"{realm}\0{queue}".encode()) & PLACEMENT_MASK
+    prefix = f"{END_LOG_PREFIX}{queue}."
+    prefix_crc = crc32(f"{realm}\0{prefix}".encode())
+    salt = next(salt for salt in count() if crc32(b"%d" % salt, prefix_crc) & PLACEMENT_MASK == placement)
+    return f"{prefix}{salt}"
+
+
+class _IndexPage:
+    """The job numbers of consecutive records. Jobs end roughly in order, so few pages span any one number."""
+
+    __slots__ = ("expires_ms", "highest", "jobs", "lowest", "records")
+
+    def __init__(self, first_job: int) -> None:
+        self.jobs = array("q")
+        self.records = array("q")
+        self.lowest = self.highest = first_job
+        self.expires_ms = 0
+
+    def add(self, job: int, record: QueueItem) -> None:
+        self.jobs.append(job)
+        self.records.append(record.number)
+        self.lowest = min(self.lowest, job)
+        self.highest = max(self.highest, job)
+        self.expires_ms = max(self.expires_ms, record.expires_ms)
+
+
+class _LogIndex:
+    """Maps job numbers to the records of one end log, up to the record ``cursor``."""
+
+    def __init__(self) -> None:
+        self.pages: list[_IndexPage] = []
+        self.cursor = 0
+        self.reading = DeferredLock()
+        self.reads_started = 0
+        self.last_complete_read = 0
+
+    def add(self, record: QueueItem) -> None:
+        job = JobEnd.decode(record.frame).number
+        if not self.pages or len(self.pages[-1].jobs) == PAGE_RECORDS:
+            self.pages.append(_IndexPage(job))
+        self.pages[-1].add(job, record)
+        self.cursor = record.number
+
+    def records_of(self, job: int) -> list[int]:
+        pages = [page for page in self.pages if page.lowest <= job <= page.highest and job in page.jobs]
+        return [record for page in pages for each, record in zip(page.jobs, page.records, strict=True) if each == job]
+
+
+class JobEnds:
+    """Writes and reads the end logs of the queues that this node leads.
+
+    Attributes:
+        writing: The number of records that are being stored.
+    """
+
+    def __init__(self, registry: QueueRegistry) -> None:
+        self._registry = registry
+        self._indexes: dict[tuple[str, str], _LogIndex] = {}
+        self._sweeps = TimerCall(self._sweep)
+        self._throttle = LogThrottle(registry.clock)
+        self.writing = 0
+
+    def record(
+        self, queue: Queue, end: JobEnd, done: Callable[[errors.RelayError | None], object] | None = None
+    ) -> None:
+        """Submit a record to the store at once, and call ``done`` with its error or None. An error is also logged."""
+        now_ms = self._registry.now_ms()
+        expires_ms = now_ms + int(queue.rule.result_ttl_s * 1000)
+        # A record is never due, so a node that takes the log for an ordinary queue does not report it as overdue.
+        put = QueuePut(
+            queue.realm,
+            end_log_of(queue.realm, queue.name),
+            end.encode(),
+            now_ms,
+            expires_ms,
+            expires_ms,
+            PRIORITY_DEFAULT,
+        )
+        put.queue_bytes_max = queue.rule.bytes_max
+
+        def stored(batch: Sequence[QueuePut]) -> None:
+            if not batch:
+                return  # A cluster's store reports rejected puts first, and then the rest of the batch.
+            self.writing -= 1
+            if put.error is not None:
+                self._log_failure(queue, put.error)
+            if done is not None:
+                done(put.error)
+
+        self.writing += 1
+        self._registry.store.put([put], stored)
+
+    def _log_failure(self, queue: Queue, error: errors.RelayError) -> None:
+        suppressed = self._throttle.check("record")
+        if suppressed is not None:
+            log.warn(
+                "queue {queue}: the end of a tracked job cannot be stored: {error} ({others} more suppressed)",
+                queue=queue.name,
+                error=str(error),
+                others=suppressed,
+            )
+
+    async def find(self, realm: str, queue: str, number: int, digest: str) -> JobEnd | None:
+        """Return the last record of the job with this number and handle, or None. Raises ``RelayError``."""
+        name = end_log_of(realm, queue)
+        if not self._indexes:
+            self._registry.wheel.add(self._sweeps, SWEEP_S)
+        index = self._indexes.setdefault((realm, queue), _LogIndex())
+        try:
+            await self._catch_up(index, realm, name)
+        finally:
+            # Anybody can make up a handle, so the name of a queue without records must not stay in memory.
+            if not index.pages:
+                self._drop_index((realm, queue))
+
+        for record in reversed(index.records_of(number)):
+            item = await read_item(self._registry.store, realm, name, record)
+            end = None if item is None else JobEnd.decode(item.frame)
+            if end is not None and (end.number, end.digest) == (number, digest):
+                return end
+        return None
+
+    async def _catch_up(self, index: _LogIndex, realm: str, name: str) -> None:
+        """Index all records that were stored before this call. Concurrent callers share a read."""
+        needed_read = index.reads_started + 1
+        await index.reading.acquire()
+        try:
+            while index.last_complete_read < needed_read:
+                index.reads_started += 1
+                items = await read_items(self._registry.store, realm, name, index.cursor, PAGE_RECORDS)
+                for item in items:
+                    index.add(item)
+                if is_end(items, PAGE_RECORDS):
+                    index.last_complete_read = index.reads_started
+                else:
+                    # A memory store answers at once, so nothing else would give other clients a turn.
+                    await deferLater(self._registry.clock, 0)
+        finally:
+            # Releasing it directly would run all waiting callers on one stack.
+            self._registry.clock.callLater(0, index.reading.release)
+
+    def forget(self, is_lost: Callable[[str, str], bool]) -> None:
+        """Drop the indexes of the queues for which ``is_lost(realm, name)`` is true. Their store may lose records."""
+        for key in [key for key in self._indexes if is_lost(*key)]:
+            self._drop_index(key)
+
+    def _drop_index(self, key: tuple[str, str]) -> None:
+        self._indexes.pop(key, None)
+        if not self._indexes:
+            self._sweeps.cancel()
+
+    def _sweep(self) -> None:
+        self._registry.wheel.add(self._sweeps, SWEEP_S)
+        now_ms = self._registry.now_ms()
+        for key, index in list(self._indexes.items()):
+            index.pages = [page for page in index.pages if page.expires_ms > now_ms]
+            if not index.pages:
+                self._drop_index(key)

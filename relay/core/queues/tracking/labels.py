@@ -1,0 +1,35 @@
+"""Recognizes tracked jobs by the label in their metadata."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from relay import errors
+from relay.wire import kinds
+from relay.wire.binary import decode_frame
+from relay.wire.job_tracking import TRACKING_LABEL
+
+if TYPE_CHECKING:
+    from relay.core.stores import Stores
+
+LABEL_BYTES: Final = TRACKING_LABEL.encode()
+"""A frame without these bytes is not that of a tracked job, and need not be decoded."""
+
+
+def handle_digest_of(queue: str, frame: bytes) -> str:
+    """Return the digest of a stored job's handle, or "" if it is not tracked. Messages in inboxes never are."""
+    if LABEL_BYTES not in frame or queue.startswith("$"):
+        return ""
+    try:
+        metadata: dict[str, str] = decode_frame(frame).get(kinds.METADATA, {})
+    except errors.RemoteProtocolError:
+        return ""  # A damaged job becomes a dead letter when it is delivered.
+    return metadata.get(TRACKING_LABEL, "")
+
+
+def require_shared_queues(stores: Stores) -> None:
+    """Raise ``Unsupported`` if each node has its own queues, because another node would call a handle's job gone."""
+    if stores.has_separate_queues:
+        raise errors.Unsupported(
+            "jobs cannot be tracked where each node has its own queues; use a cluster or `store.kind: redis`"
+        )

@@ -1,0 +1,138 @@
+"""Works out the status of a tracked job. This runs on the queue's leader.
+
+    the window ─▶ the waiting jobs ─▶ the dead letters ─▶ the end log ─▶ gone
+
+A job moves through these places in the order in which they are searched, so the search cannot miss one that moves
+meanwhile. The exception is a dead letter that is requeued, which is one reason why a fruitless search is repeated.
+
+A status has neither the job's body nor its errors, because a follower may be any browser.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any
+
+import attrs
+from msgspec import Raw
+
+from relay import errors
+from relay.core.queues._job_changes import cancel_job
+from relay.core.queues._job_listing import load_item, state_of
+from relay.core.queues.tracking.labels import handle_digest_of
+from relay.core.queues.window import CANCELLED_MARK, LEASED, SETTLING
+from relay.wire.job_tracking import FINAL_STATES, WAIT_S_MAX
+
+if TYPE_CHECKING:
+    from relay.core.queues.queue import Queue
+    from relay.core.queues.registry import QueueRegistry
+
+Status = dict[str, Any]
+
+
+@attrs.frozen
+class TrackedJob:
+    """The job that a handle names. A job whose handle has another ``digest`` counts as missing."""
+
+    registry: QueueRegistry
+    realm: str
+    name: str
+    number: int
+    digest: str
+
+    async def next_status(self, known_version: str, wait_s: float) -> Status:
+        """Return the status as soon as it differs from a known one, or after ``wait_s``. Raises ``RelayError``."""
+        clock = self.registry.clock
+        deadline_s = clock.seconds() + wait_s
+        while True:
+            remaining_s = max(0.0, deadline_s - clock.seconds())
+            # Watching begins before the read, so that a change during the read is not missed.
+            with self.registry.followers.watching(self.realm, self.name, self.number, remaining_s) as changed:
+                status = await self._read_status()
+                if status["version"] != known_version or status["state"] in FINAL_STATES or not remaining_s:
+                    return status
+                await changed
+
+    async def _read_status(self) -> Status:
+        freshness = self.registry.freshness
+        queue = self._find_queue()
+        if freshness is None or queue is None or freshness.check(queue):
+            status = await self._search()
+            if status is not None:
+                return status
+
+        if freshness is not None:
+            # A leader that has been replaced lacks the jobs that were enqueued or have ended since.
+            await freshness.confirm(self.realm, self.name)
+        return await self._search() or _describe("gone")
+
+    def _find_queue(self) -> Queue | None:
+        """Return the queue, or None if it has no jobs. Raises ``Unavailable`` if this node cannot know."""
+        freshness = self.registry.freshness
+        if freshness is not None and not freshness.leads(self.realm, self.name):
+            raise errors.Unavailable("another node leads the queue now")
+        queue = self.registry.find(self.realm, self.name)
+        if queue is not None and queue.is_awaiting_claims:
+            raise errors.Unavailable("the queue has a new leader, which does not know yet which jobs are running")
+        return queue
+
+    async def _search(self) -> Status | None:
+        queue = self._find_queue()
+        if queue is not None:
+            status = self._search_window(queue) or await self._search_store(queue)
+            if status is not None:
+                return status
+            await self._wait_for_cancellation(queue)
+
+        end = await self.registry.job_ends.find(self.realm, self.name, self.number, self.digest)
+        return None if end is None else _describe(end.state, end.deliveries, result=end.result)
+
+    def _search_window(self, queue: Queue) -> Status | None:
+        """Describe the job if it is running. The store would hide one that has expired since it started."""
+        entry = queue.find_entry(self.number)
+        if entry is None or entry.state not in (LEASED, SETTLING) or not self._is_mine(entry.frame):
+            return None
+        if entry.is_cancelled:
+            return _describe("stopping", entry.deliveries, progress=entry.progress)
+        return None if entry.consumer is None else _describe("running", entry.deliveries, progress=entry.progress)
+
+    async def _search_store(self, queue: Queue) -> Status | None:
+        item = await load_item(queue, self.number)
+        status = self._search_window(queue)  # The job may have been delivered during the read.
+        if status is not None:
+            return status
+
+        if item is None:
+            item = await load_item(queue, self.number, is_dead=True)
+            return _describe("dead", item.deliveries) if item is not None and self._is_mine(item.frame) else None
+        if not self._is_mine(item.frame):
+            return None
+        if item.last_error != CANCELLED_MARK:
+            return _describe(state_of(queue, item, self.registry.now_ms()), item.deliveries)
+
+        # Its worker was lost together with the previous leader. Without consumers, nothing else would delete it.
+        cancellation = await cancel_job(queue, self.number)
+        return _describe("stopping", item.deliveries) if cancellation["outcome"] == "running" else None
+
+    async def _wait_for_cancellation(self, queue: Queue) -> None:
+        """Wait while the job may have been deleted by a cancellation that has not been recorded yet."""
+        if self.number not in (queue.withheld or ()):
+            return
+        with self.registry.followers.watching(self.realm, self.name, self.number, WAIT_S_MAX) as changed:
+            await changed
+        if self.number in (queue.withheld or ()):
+            raise errors.Unavailable(f"another request is changing job {self.number}; try again")
+
+    def _is_mine(self, frame: bytes) -> bool:
+        return handle_digest_of(self.name, frame) == self.digest
+
+
+def _describe(state: str, deliveries: int = 0, progress: bytes = b"", result: bytes = b"") -> Status:
+    # The version depends only on the content, so it means the same to every leader.
+    version = blake2b(b"%b %d %b" % (state.encode(), deliveries, progress), digest_size=8).hexdigest()
+    status: Status = {"state": state, "deliveries": deliveries, "version": version}
+    if progress:
+        status["progress"] = Raw(progress)
+    if result:
+        status["result"] = Raw(result)
+    return status

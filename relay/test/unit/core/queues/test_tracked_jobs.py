@@ -1,0 +1,391 @@
+"""Tests for the handles of tracked jobs, and for cancelling running jobs, on one node."""
+
+import os
+
+import msgspec
+from msgspec.structs import replace
+
+from relay import errors
+from relay.cluster.slots.manager import slot_number
+from relay.config import Config
+from relay.config.queues import QueueLimits
+from relay.core.authorization import access_requests_of
+from relay.core.queues.tracking import ends
+from relay.node.deployment import choose_deployment
+from relay.redis.state.keyspace import partition_of
+from relay.redis.state.queues import PARTITIONS
+from relay.test.support.fixtures.job_case import DAY_S, EPOCH_S, RULE, JobCase
+from relay.test.support.fixtures.queue import QueueCore
+from relay.util.redaction import redact
+from relay.wire import kinds
+from relay.wire.handshake import read
+from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, WAIT_S_MAX, JobHandle, create_key
+from relay.wire.message import Message
+
+SECRET = "a secret for the handles"
+
+
+class TrackedCase(JobCase):
+    def setUp(self):
+        super().setUp()
+        self.follower = self.core.connect("ann")
+
+    def track(self, **fields):
+        return JobHandle.parse(self.execute("enqueue", text="x", track=True, **fields).handle)
+
+    def start_job(self, **fields):
+        self.worker = self.core.worker()
+        job = self.track(**fields)
+        self.assertEqual(self.received(self.worker), [job.offset])
+        return job
+
+    def ask(self, job, op="status", **keys):
+        self.follower.send(kinds.QUEUE_KIND, "$job", {"op": op, "handle": str(job), **keys})
+
+    def answers(self):
+        """Return the body of each new reply, or the name of the error."""
+        replies = self.follower.receive(kinds.REPLY, kinds.ERROR)
+        return [reply.get(kinds.ERROR_NAME) or read(reply, dict) for reply in replies]
+
+    def request(self, job, op="status", **keys):
+        self.ask(job, op, **keys)
+        self.finish_work()
+        (answer,) = self.answers()
+        return answer
+
+    def state(self, job):
+        return self.request(job)["state"]
+
+    def report(self, kind, job, **body):
+        seq = self.worker.send(kind, "jobs", body, offset=job.offset)
+        self.finish_work()
+        return self.worker.reply_to(seq)
+
+    def restart(self):
+        self.core = QueueCore(self.rule, store=self.core.queue_store)
+        self.core.clock.advance(EPOCH_S)
+        self.later = False
+        self.follower = self.core.connect("ann")
+
+
+class StatusTests(TrackedCase):
+    def test_result_survives_a_restart(self):
+        job = self.start_job()
+        self.report(kinds.ACK, job, result={"url": "/a.csv"})
+        self.restart()
+        self.assertEqual(self.request(job)["result"], {"url": "/a.csv"})
+
+    def test_end_log_is_not_listed_as_a_queue(self):
+        self.report(kinds.ACK, self.start_job(), result=1)
+        self.restart()
+        self.assertEqual(self.core.queues.registry.queues, {})
+
+    def test_plain_acknowledgement_ends_the_job_without_a_result(self):
+        job = self.start_job()
+        self.report(kinds.ACK, job)
+        status = self.request(job)
+        self.assertEqual((status["state"], status.get("result")), ("done", None))
+
+    def test_failure_shows_no_reason(self):
+        job = self.start_job()
+        self.report(kinds.NACK, job, dead=True, reason="Traceback")
+        status = self.request(job)
+        self.assertEqual((status["state"], set(status)), ("dead", {"state", "deliveries", "version"}))
+
+    def test_job_that_expires_while_it_runs_is_not_gone(self):
+        job = self.start_job(ttl_ms=1000)
+        self.core.pass_time(2)
+        self.assertEqual(self.state(job), "running")
+
+    def test_oversized_result_makes_a_dead_letter_at_once(self):
+        job = self.start_job()
+        self.report(kinds.ACK, job, result="x" * RESULT_BYTES_MAX)
+        self.assertEqual(self.state(job), "dead")
+
+    def test_results_are_found_in_any_order(self):
+        self.patch(ends, "PAGE_RECORDS", 2)
+        jobs = [self.start_job(), *(self.track() for _ in range(6))]
+        for job in jobs[::2] + jobs[1::2]:
+            self.report(kinds.ACK, job, result=job.offset)
+        self.assertEqual([self.request(job)["result"] for job in jobs], [job.offset for job in jobs])
+
+    def test_expired_result_frees_its_space_and_its_index(self):
+        job = self.start_job()
+        self.report(kinds.ACK, job, result=1)
+        self.request(job)
+        self.core.set_clock(DAY_S)
+        self.core.pass_time(ends.SWEEP_S + 1)
+        for _ in range(2):
+            self.core.queue_store.sweep()
+        self.assertEqual((self.core.queue_store.bytes, self.core.queues.registry.job_ends._indexes), (0, {}))
+
+    def test_end_log_is_stored_with_its_queue(self):
+        for queue in map(str, range(300)):
+            log = ends.end_log_of("shop", queue)
+            self.assertEqual(slot_number("shop", log), slot_number("shop", queue))
+            self.assertEqual(partition_of(f"shop\0{log}", PARTITIONS), partition_of(f"shop\0{queue}", PARTITIONS))
+
+    def test_repetition_with_another_handle_is_a_conflict(self):
+        self.track(idempotency_key="7", handle_secret=SECRET)
+        self.failure_of(errors.Conflict, "enqueue", text="x", track=True, idempotency_key="7", handle_secret=2 * SECRET)
+
+    def test_idempotency_key_alone_makes_no_handle(self):
+        self.assertIn("handle_secret", str(self.failure_of(errors.BadBody, "enqueue", track=True, idempotency_key="7")))
+
+    def test_tracking_is_refused_where_each_node_has_its_own_queues(self):
+        job = self.track()
+        self.core.hub.stores.has_separate_queues = True
+        self.failure_of(errors.Unsupported, "enqueue", track=True)
+        self.assertEqual(self.request(job), "unsupported")
+
+    def test_nodes_on_redis_share_their_queues_only_in_its_store(self):
+        configs = [msgspec.convert({"redis": {}, "store": {"kind": kind}}, Config) for kind in ("sqlite", "redis")]
+        self.assertEqual([choose_deployment(config).has_separate_queues for config in configs], [True, False])
+
+
+class AccessTests(TrackedCase):
+    def assert_hidden(self, job):
+        forged = job._replace(key=create_key("jobs", None, "", os.urandom))
+        self.assertEqual((self.state(forged), self.request(forged, "cancel")), ("gone", {"outcome": "gone"}))
+
+    def test_wrong_handle_finds_no_waiting_job(self):
+        self.assert_hidden(self.track())
+
+    def test_wrong_handle_finds_no_running_job(self):
+        self.assert_hidden(self.start_job())
+
+    def test_wrong_handle_finds_no_dead_letter(self):
+        job = self.start_job()
+        self.report(kinds.NACK, job, dead=True)
+        self.assert_hidden(job)
+
+    def test_wrong_handle_finds_no_result(self):
+        job = self.start_job()
+        self.report(kinds.ACK, job, result=1)
+        self.assert_hidden(job)
+
+    def test_wrong_cancel_key_stops_no_running_job(self):
+        job = self.start_job(cancel_key="right")
+        answer = self.execute("queue.withdraw", offset=job.offset, cancel_key="wrong", running=True)
+        self.assertEqual((answer.outcome, self.state(job)), ("gone", "running"))
+
+    def test_copied_metadata_does_not_extend_a_handle_to_another_queue(self):
+        worker = self.core.worker()
+        job = self.track()
+        (delivery,) = worker.receive(kinds.PUSH)
+        offset = self.enqueue(queue="billing", metadata=delivery.get(kinds.METADATA))
+        self.assertEqual(self.state(job._replace(queue="billing", offset=offset)), "gone")
+
+    def test_handle_cannot_name_an_inbox(self):
+        self.assertEqual(self.request(self.track()._replace(queue="$inbox.bob")), "bad_body")
+
+    def test_made_up_queue_leaves_nothing_in_memory(self):
+        self.state(self.track()._replace(queue="absent"))
+        self.assertEqual(self.core.queues.registry.job_ends._indexes, {})
+
+    def test_operator_cannot_read_the_end_log(self):
+        self.failure_of(errors.Denied, "queue.jobs", queue=ends.end_log_of("default", "jobs"))
+
+    def test_handle_is_masked_in_logs_and_traces(self):
+        job = self.track()
+        self.assertNotIn(job.key, redact(f'["{job}"]'))
+
+    def test_authorizer_is_not_asked_about_a_handle(self):
+        self.assertEqual(access_requests_of(None, Message(kinds.QUEUE_KIND, "$job")), ())
+
+
+class ProgressTests(TrackedCase):
+    config = Config(queue_limits=QueueLimits(pending_max=80, memory_bytes_max=2000))
+
+    def test_progress_answers_a_waiting_request(self):
+        job = self.start_job()
+        self.ask(job, version=self.request(job)["version"])
+        self.report(kinds.RENEW, job, progress=0)
+        self.assertEqual([status["progress"] for status in self.answers()], [0])
+
+    def test_delivery_and_end_answer_a_waiting_request(self):
+        job = self.track()
+        self.ask(job, version=self.request(job)["version"])
+        self.worker = self.core.worker()
+        (running,) = self.answers()
+        self.ask(job, version=running["version"])
+        self.report(kinds.ACK, job)
+        self.assertEqual([status["state"] for status in (running, *self.answers())], ["running", "done"])
+
+    def test_wait_is_bounded(self):
+        job = self.track()
+        status = self.request(job)
+        self.ask(job, version=status["version"], wait_s=1000)
+        self.core.pass_time(WAIT_S_MAX + 0.5)
+        self.assertEqual((self.answers(), self.core.queues.registry.followers.waiting), ([status], {}))
+
+    def test_requests_beyond_a_session_s_share_do_not_wait(self):
+        job = self.track()
+        status = self.request(job)
+        for _ in range(5):
+            self.ask(job, version=status["version"])
+        self.assertEqual(self.answers(), 3 * [status])
+
+    def test_operator_sees_the_progress_but_not_the_label(self):
+        job = self.start_job()
+        self.report(kinds.RENEW, job, progress={"percent": 40})
+        shown = self.execute("queue.job", offset=job.offset).job
+        self.assertEqual((shown.progress, shown.metadata), ({"percent": 40}, {}))
+
+    def test_oversized_progress_is_refused(self):
+        reply = self.report(kinds.RENEW, self.start_job(), progress="x" * PROGRESS_BYTES_MAX)
+        self.assertEqual(reply.get(kinds.ERROR_CODE), errors.LimitExceeded.code)
+
+    def test_progress_counts_towards_the_memory_limit_until_the_job_ends(self):
+        job = self.start_job()
+        self.report(kinds.RENEW, job, progress="x" * 2000)
+        self.report(kinds.RENEW, job, progress="x" * 3000)
+        self.assertEqual(len(self.request(job)["progress"]), 2000)
+        self.report(kinds.ACK, job)
+        self.assertEqual(self.core.queues.registry.memory.bytes, 0)
+
+
+class FullLogTests(TrackedCase):
+    rule = replace(RULE, bytes_max=2000)
+
+    def setUp(self):
+        super().setUp()
+        self.report(kinds.ACK, self.start_job(), result="x" * 1700)
+
+    def test_result_that_does_not_fit_makes_a_dead_letter(self):
+        job = self.track()
+        self.report(kinds.ACK, job, result=1)
+        self.assertIn("its result cannot be stored", self.execute("queue.job", offset=job.offset).job.reason)
+
+    def test_handler_without_results_is_not_affected(self):
+        reply = self.report(kinds.ACK, self.track())
+        self.assertEqual((reply.kind, self.queue.waiting, self.queue.dead), (kinds.REPLY, 0, 0))
+
+
+class SlowStoreTests(TrackedCase):
+    later = True
+    config = Config(queue_limits=QueueLimits(pending_max=80))
+
+    def acknowledge(self, job, result):
+        self.worker.send(kinds.ACK, "jobs", {"result": result}, offset=job.offset)
+        self.core.turn()
+
+    def test_crash_after_the_result_runs_the_job_again(self):
+        job = self.start_job()
+        self.acknowledge(job, "first")
+        self.core.later.advance()
+        self.restart()
+        self.assertEqual(self.state(job), "waiting")
+
+        self.worker = self.core.worker()
+        self.report(kinds.ACK, job, result="second")
+        self.assertEqual(self.request(job)["result"], "second")
+
+    def test_successor_waits_for_the_result(self):
+        job = self.start_job(ordering_key="ann")
+        successor = self.enqueue(ordering_key="ann")
+        self.acknowledge(job, 1)
+        self.assertEqual(self.core.deliveries(self.worker), [])
+        self.assertEqual(self.received(self.worker), [successor])
+
+    def test_job_whose_result_was_not_stored_comes_again_before_its_successor(self):
+        job = self.start_job(ordering_key="ann")
+        successor = self.enqueue(ordering_key="ann")
+        self.acknowledge(job, 1)
+        self.core.later.error = errors.Unavailable("the disk is gone")
+        self.core.later.advance()
+        self.core.later.error = None
+        self.queue.find_entry(job.offset).due_ms = 0
+        self.queue.find_entry(job.offset).expire()
+        self.assertEqual(self.received(self.worker), [job.offset])
+        self.acknowledge(job, 1)
+        self.assertEqual(self.received(self.worker), [successor])
+
+    def test_stop_waits_for_a_result(self):
+        self.acknowledge(self.start_job(), 1)
+        self.assertTrue(self.core.queues.hosted.has_running_jobs())
+
+    def test_job_is_not_gone_between_its_cancellation_and_the_record(self):
+        job = self.track()
+        self.start("queue.cancel", offset=job.offset)
+        self.core.later.answer()
+        self.core.later.advance()
+        self.ask(job)
+        for _ in range(10):
+            self.core.later.answer()
+            self.core.turn()
+        self.finish_work()
+        self.assertEqual([status["state"] for status in self.answers()], ["cancelled"])
+
+    def test_job_is_not_gone_while_it_is_requeued(self):
+        job = self.start_job()
+        self.report(kinds.NACK, job, dead=True)
+        self.worker.send(kinds.UNCONSUME, "jobs")
+        self.ask(job)
+        self.worker.send(kinds.QUEUE_KIND, "jobs", {"op": "requeue", "offsets": [job.offset]})
+        self.finish_work()
+        self.assertEqual([status["state"] for status in self.answers()], ["waiting"])
+
+    def test_one_session_cannot_take_all_requests(self):
+        job = self.track()
+        for _ in range(5):
+            self.ask(job)
+        self.assertEqual(self.answers(), ["full"])
+        self.follower = self.core.connect("bob")
+        self.assertEqual(self.state(job), "waiting")
+
+
+class CancelRunningTests(TrackedCase):
+    rule = replace(RULE, lease_s=2)
+
+    def setUp(self):
+        super().setUp()
+        self.job = self.start_job(ordering_key="ann")
+
+    def stop(self):
+        self.assertEqual(self.cancel(self.job.offset, running=True), "stopping")
+
+    def test_job_goes_on_without_the_option(self):
+        self.assertEqual((self.cancel(self.job.offset), self.state(self.job)), ("running", "running"))
+
+    def test_renewal_tells_the_worker_and_keeps_the_lease(self):
+        self.stop()
+        self.assertEqual(read(self.report(kinds.RENEW, self.job), dict), {"cancelled": [self.job.offset]})
+
+    def test_successor_waits_for_the_worker(self):
+        successor = self.enqueue(ordering_key="ann")
+        self.stop()
+        self.assertEqual(self.received(self.worker), [])
+        self.report(kinds.NACK, self.job)
+        self.assertEqual((self.received(self.worker), self.state(self.job)), ([successor], "cancelled"))
+
+    def test_job_that_finishes_anyway_is_done(self):
+        self.stop()
+        self.report(kinds.ACK, self.job, result=1)
+        self.assertEqual(self.state(self.job), "done")
+
+    def test_job_becomes_no_dead_letter(self):
+        self.stop()
+        self.report(kinds.NACK, self.job, dead=True)
+        self.assertEqual(self.state(self.job), "cancelled")
+
+    def test_job_ends_with_its_lease(self):
+        self.stop()
+        self.core.pass_time(3)
+        self.assertEqual(self.state(self.job), "cancelled")
+
+    def test_job_is_not_delivered_after_a_restart(self):
+        self.stop()
+        self.restart()
+        self.assertEqual((self.received(self.core.worker()), self.state(self.job)), ([], "cancelled"))
+
+    def test_job_ends_after_a_restart_without_consumers(self):
+        self.stop()
+        self.restart()
+        self.assertEqual(self.state(self.job), "cancelled")
+
+    def test_job_with_an_expired_lease_is_deleted_only_without_an_ordering_key(self):
+        other = self.track()
+        self.core.pass_time(3)
+        self.assertEqual(self.request(self.job, "cancel"), {"outcome": "running"})
+        self.assertEqual((self.request(other, "cancel"), self.state(other)), ({"outcome": "stopping"}, "cancelled"))

@@ -1,0 +1,163 @@
+"""The handles and statuses of tracked jobs, which senders, followers and nodes share.
+
+A handle is the text ``KEY:OFFSET:QUEUE``. The sender chooses the key, and puts only its digest into the job's metadata.
+Whoever sees the job, such as a consumer or a subscriber to dead letters, therefore cannot derive the handle. The key
+has the form of an API key, so that ``relay.util.redaction`` masks it in logs and traces.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from hashlib import sha256
+from typing import Any, Final, Literal, NamedTuple
+
+import msgspec
+
+from relay.errors import BadBody
+from relay.wire.names import check_name
+
+HANDLE_REQUESTS: Final = "$job"
+"""The name of the ``queue`` frames that present a handle, instead of needing a permission."""
+TRACKING_LABEL: Final = "job-handle-sha256"
+"""The metadata key under which a tracked job carries the digest of its handle's key."""
+RESULT_BYTES_MAX: Final = 65_536
+PROGRESS_BYTES_MAX: Final = 4096
+SECRET_CHARS_MIN: Final = 16
+WAIT_S_MAX: Final = 3.0
+"""The longest time for which a request for a status waits for a change. It is below every default timeout."""
+POLL_S: Final = 1.0
+"""The shortest time between a follower's requests while it learns nothing new."""
+
+_KEY_CHARS: Final = 43
+_HANDLE: Final = re.compile(rf"(relay_[0-9A-F]{{{_KEY_CHARS}}}):([1-9][0-9]{{0,17}}):([^$].*)")
+
+JobState = Literal[
+    "waiting", "delayed", "running", "retrying", "stopping", "unknown", "done", "dead", "cancelled", "gone"
+]
+FINAL_STATES: Final = frozenset(("done", "dead", "cancelled", "gone"))
+
+
+class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """What is known about a tracked job.
+
+    Attributes:
+        state: ``waiting``, ``delayed``, ``running``, ``retrying`` or ``stopping``; ``unknown`` while the queue cannot
+            be reached; and at the end ``done``, ``dead``, ``cancelled`` or ``gone``.
+        progress: The value that the running attempt has reported last, or None.
+        result: The handler's return value if the job is ``done``, or None.
+        deliveries: The number of attempts so far, including a running one.
+    """
+
+    state: JobState
+    progress: Any = None
+    result: Any = None
+    deliveries: int = 0
+
+    @property
+    def ended(self) -> bool:
+        """Whether this is the job's last status."""
+        return self.state in FINAL_STATES
+
+
+class Cancellation(msgspec.Struct, frozen=True):
+    """The result of cancelling a job. It is true if the job was cancelled.
+
+    Attributes:
+        outcome: ``cancelled``; ``running`` if a consumer has the job and keeps it; ``stopping`` if a consumer has it,
+            and may already have done the work, but it will not be retried; or ``gone`` if the queue has no such job.
+        deliveries: How often a cancelled job had been delivered and had failed.
+    """
+
+    outcome: str
+    deliveries: int = 0
+
+    def __bool__(self) -> bool:
+        return self.outcome == "cancelled"
+
+
+class JobInterrupted(Exception):
+    """Tells a job's handler to stop. Let it propagate.
+
+    Attributes:
+        reason: ``time limit``, ``cancelled``, or ``lease lost`` if the job is no longer this consumer's.
+    """
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(reason)
+        self.reason = reason
+
+
+class JobHandle(NamedTuple):
+    """The parts of a handle."""
+
+    key: str
+    offset: int
+    queue: str
+
+    @classmethod
+    def parse(cls, text: str) -> JobHandle:
+        """Split a handle. Raises ``BadBody`` or ``BadName``."""
+        match = _HANDLE.fullmatch(text) if isinstance(text, str) else None
+        if match is None:
+            raise BadBody("this is not a job's handle; enqueue the job with `track`, and pass the `handle` unchanged")
+        key, offset, queue = match.groups()
+        check_name(queue)
+        return cls(key, int(offset), queue)
+
+    def __str__(self) -> str:
+        return f"{self.key}:{self.offset}:{self.queue}"
+
+
+def create_key(queue: str, idempotency_key: str | None, secret: str, random_bytes: Callable[[int], bytes]) -> str:
+    """Return the key for a new job's handle. A repeated request gets the same one. Raises ``BadBody``."""
+    if not idempotency_key:
+        seed = random_bytes(32).hex()
+    elif len(secret) >= SECRET_CHARS_MIN:
+        seed = f"{queue}\n{idempotency_key}\n{secret}"
+    else:
+        raise BadBody(
+            f"a tracked job with an idempotency_key needs a handle_secret of at least {SECRET_CHARS_MIN} characters, "
+            "so that a repeated request gets the same handle"
+        )
+    return f"relay_{key_digest(seed)[:_KEY_CHARS].upper()}"
+
+
+def key_digest(key: str) -> str:
+    """Return the form in which a secret, such as a cancel key, is stored and sent to other nodes."""
+    return sha256(key.encode()).hexdigest()
+
+
+def handle_digest(key: str, queue: str) -> str:
+    """Return a tracked job's label. It is worthless in another queue, to which a handler may copy the metadata."""
+    return key_digest(f"{key}:{queue}")
+
+
+def with_tracking(metadata: Mapping[str, str] | None, key: str, queue: str) -> dict[str, str]:
+    """Return a job's metadata with the label that makes it a tracked job."""
+    return {**(metadata or {}), TRACKING_LABEL: handle_digest(key, queue)}
+
+
+class StatusChanges:
+    """Reduces the replies that one follower gets to the changes that it passes on.
+
+    Attributes:
+        version: Identifies the latest reply. A request with it waits for a different one.
+    """
+
+    def __init__(self) -> None:
+        self.version = ""
+        self._latest: JobStatus | None = None
+
+    def update(self, reply: Mapping[str, Any] | None) -> JobStatus | None:
+        """Return the new status, or None if nothing has changed. ``reply`` is None if the queue was unreachable."""
+        if reply is None:
+            self.version = ""
+            status = msgspec.structs.replace(self._latest or JobStatus(state="unknown"), state="unknown")
+        else:
+            self.version = reply["version"]
+            status = msgspec.convert(reply, JobStatus)
+        if status == self._latest:
+            return None
+        self._latest = status
+        return status
