@@ -22,6 +22,7 @@ from relay.backend.api import Backend, Cancellation, CreatedRoom, Enqueued, Logg
 from relay.backend.outbox import Outbox
 from relay.backend.webhooks import verify_webhook
 from relay.backend.worker import Job, Worker
+from relay.wire.job_tracking import JobInterrupted, JobStatus
 from relay.wire.names import to_segment
 
 __all__ = [
@@ -30,6 +31,8 @@ __all__ = [
     "CreatedRoom",
     "Enqueued",
     "Job",
+    "JobInterrupted",
+    "JobStatus",
     "LoggedOut",
     "Outbox",
     "Published",

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Final, Self
 
@@ -14,7 +15,9 @@ import jwt
 import msgspec
 
 from relay.backend.transport import HttpTransport, _is_text
-from relay.errors import BadBody, ConfigError
+from relay.errors import BadBody, ConfigError, DeadlineExceeded, NotFound, RelayError
+from relay.wire.job_tracking import POLL_S, WAIT_S_MAX, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
+from relay.wire.job_tracking import Cancellation as Cancellation
 from relay.wire.names import check_name, check_pattern
 
 TOKEN_LIFETIME_S: Final = 600.0
@@ -82,25 +85,15 @@ class Enqueued(msgspec.Struct, frozen=True):
     Attributes:
         offset: The message's number in the queue.
         repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
+        handle: The handle of a job that was enqueued with ``track``, or "".
     """
 
     offset: int = 0
     repeated: bool = False
+    handle: str = ""
 
-
-class Cancellation(msgspec.Struct, frozen=True):
-    """The result of cancelling a job. It is true if the job was cancelled.
-
-    Attributes:
-        outcome: ``cancelled``; ``running`` if a consumer has the job; or ``gone`` if the queue has no such job.
-        deliveries: How often a cancelled job had been delivered and had failed.
-    """
-
-    outcome: str
-    deliveries: int = 0
-
-    def __bool__(self) -> bool:
-        return self.outcome == "cancelled"
+    def __repr__(self) -> str:
+        return f"Enqueued(offset={self.offset}, repeated={self.repeated})"  # The handle is a secret.
 
 
 class CreatedRoom(msgspec.Struct, frozen=True):
@@ -174,6 +167,8 @@ class Backend:
         self._algorithm = algorithm
         self._claims = {name: value for name, value in (("aud", audience), ("iss", issuer)) if value}
         self._transport = HttpTransport(url, api_key, timeout_s, tls)
+        self._api_key = api_key
+        self._wait_s = min(WAIT_S_MAX, timeout_s / 2)
 
     def token(
         self,
@@ -245,6 +240,8 @@ class Backend:
         delay_s: float | None = None,
         deliver_at: int | datetime | None = None,
         cancel_key: str = "",
+        track: bool = False,
+        handle_secret: str = "",
         **options: Any,
     ) -> Enqueued:
         """Add a message to a queue, and return once it is stored.
@@ -254,6 +251,9 @@ class Backend:
             delay_s: Deliver the message no sooner than this many seconds from now.
             deliver_at: Deliver it no sooner than this time: an aware ``datetime``, or Unix time in milliseconds.
             cancel_key: A secret with which ``cancel`` can cancel the job, even with the role ``publish``.
+            track: Return a ``handle``, with which anybody in the realm can follow and cancel the job.
+            handle_secret: With ``track`` and an ``idempotency_key``, a secret of at least 16 characters, from which a
+                repeated request derives the same handle. The default is the API key.
             options: Other fields of the API's ``push``, such as ``idempotency_key``, ``priority`` or ``ordering_key``.
         """
         fields = _enqueue_fields(queue, name, delay_s, deliver_at)
@@ -261,20 +261,78 @@ class Backend:
         if cancel_key:
             operation = "enqueue"
             fields["cancel_key"] = cancel_key
-        return msgspec.convert(self.request(operation, **fields, **_body_field(value), **options), Enqueued)
+        if track:
+            # The handle is made here, and not by the node, so that a node of an earlier version can take the job.
+            key = create_key(queue, options.get("idempotency_key"), handle_secret or self._api_key, secrets.token_bytes)
+            options["metadata"] = with_tracking(options.get("metadata"), key, queue)
 
-    def cancel(self, queue: str, offset: int, *, cancel_key: str | None = None) -> Cancellation:
+        reply = self.request(operation, **fields, **_body_field(value), **options)
+        if track:
+            reply["handle"] = str(JobHandle(key, reply["offset"], queue))
+        return msgspec.convert(reply, Enqueued)
+
+    def cancel(self, queue: str, offset: int, *, cancel_key: str | None = None, running: bool = False) -> Cancellation:
         """Cancel a job unless a consumer has it. The result is true if the job will not be delivered.
 
         Args:
             offset: The ``offset`` that ``enqueue`` returned.
             cancel_key: The key that was given to ``enqueue``. Without it, the API key needs the role ``operate``.
+            running: Cancel the job even if a consumer has it. The outcome is then ``stopping``.
         """
+        fields = {"running": True} if running else {}  # Earlier versions of the server reject the field.
         if cancel_key is None:
-            reply = self.request("queue.cancel", queue=queue, offset=offset)
+            reply = self.request("queue.cancel", queue=queue, offset=offset, **fields)
         else:
-            reply = self.request("queue.withdraw", queue=queue, offset=offset, cancel_key=cancel_key)
+            reply = self.request("queue.withdraw", queue=queue, offset=offset, cancel_key=cancel_key, **fields)
         return msgspec.convert(reply, Cancellation)
+
+    def job_status(self, handle: str) -> JobStatus:
+        """Return the current status of a tracked job. Raises ``Unavailable`` if its queue cannot be reached."""
+        JobHandle.parse(handle)
+        return msgspec.convert(self.request("job.status", handle=handle), JobStatus)
+
+    def follow_job(self, handle: str, *, timeout_s: float | None = None) -> Iterator[JobStatus]:
+        """Yield the status of a tracked job, at once and after each change, until the job has ended.
+
+        This blocks, and goes on across restarts and failovers. While the queue cannot be reached, the state is
+        ``unknown``.
+
+        Args:
+            timeout_s: Raise ``DeadlineExceeded`` if the job has not ended after about this long.
+        """
+        JobHandle.parse(handle)
+        changes = StatusChanges()
+        deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        while (asked_at := time.monotonic()) < deadline:
+            wait_s = min(self._wait_s, deadline - asked_at)
+            status = changes.update(self._wait_for_change(handle, changes.version, wait_s))
+            if status is None:
+                time.sleep(max(0.0, min(asked_at + POLL_S, deadline) - time.monotonic()))
+                continue
+            yield status
+            if status.ended:
+                return
+        raise DeadlineExceeded(f"the job has not ended within {timeout_s} s")
+
+    def _wait_for_change(self, handle: str, version: str, wait_s: float) -> dict[str, Any] | None:
+        """Return the next reply about a job, or None if its queue cannot be reached."""
+        try:
+            return self.request("job.status", handle=handle, version=version, wait_s=wait_s)
+        except RelayError as error:
+            # During an upgrade, some nodes behind the URL do not have the operation yet.
+            is_earlier_version = isinstance(error, NotFound) and "job.status" in str(error)
+            if not error.temporary and not is_earlier_version:
+                raise
+            return None
+
+    def cancel_job(self, handle: str, *, running: bool = True) -> Cancellation:
+        """Cancel a tracked job. If the outcome is ``stopping``, its status will tell whether it has finished first.
+
+        Args:
+            running: Whether to cancel the job even if a consumer has it.
+        """
+        JobHandle.parse(handle)
+        return msgspec.convert(self.request("job.cancel", handle=handle, running=running), Cancellation)
 
     def log_out(self, user: str, *, realm: str = "") -> LoggedOut:
         """Revoke all tokens signed for ``user`` so far, close the user's sessions, and return their number.

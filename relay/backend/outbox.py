@@ -71,6 +71,8 @@ class Outbox:
         **options: Any,
     ) -> Any:
         """Add a message to a queue. ``delay_s`` counts from now, not from the commit."""
+        if options.pop("track", False):
+            raise ConfigError("a job has no handle before it is stored; call Backend.enqueue after the commit instead")
         fields = _enqueue_fields(queue, name, delay_s, deliver_at)
         return self._insert("enqueue", partition, **fields, **_body_field(value), **options)
 

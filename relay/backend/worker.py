@@ -11,7 +11,8 @@ import logging
 import signal
 import sys
 import threading
-from collections.abc import Callable, Mapping
+import warnings
+from collections.abc import Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import ExitStack
 from functools import partial
@@ -21,10 +22,12 @@ import msgspec
 
 from relay.backend.api import Backend
 from relay.errors import ConfigError, RelayError
+from relay.wire.job_tracking import TRACKING_LABEL, JobInterrupted
 from relay.wire.names import check_name
 
 if TYPE_CHECKING:
     from relay.client import Client, Consumption, Delivery
+    from relay.client.job_attempt import JobPolicy
 
 _POLL_S: Final = 0.05
 
@@ -48,20 +51,41 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     deliveries: int = 1
     metadata: Mapping[str, str] = {}
 
+    def progress(self, value: Any) -> None:
+        """Show a JSON value of up to 4 KiB to the job's followers. The handler needs ``track=True``."""
+        if TRACKING_LABEL in self.metadata:
+            warnings.warn("progress is not reported; register the handler with track=True", stacklevel=2)
+
+    def check(self) -> None:
+        """Raise ``JobInterrupted`` after the handler's ``time_limit_s``, or a cancellation if it is ``cancellable``."""
+
+
+class _SupervisedJob(Job, frozen=True, kw_only=True):
+    """The job of a handler that has opted into something. A plain ``Job`` is only data, which can be pickled."""
+
+    _delivery: Delivery
+
+    def progress(self, value: Any) -> None:
+        self._delivery.progress(value)
+
+    def check(self) -> None:
+        self._delivery.check()
+
 
 _Handler = TypeVar("_Handler", bound=Callable[[Job], object])
 
 
 class _Registration(NamedTuple):
     handler: Callable[[Job], object]
-    threads: int
+    policy: JobPolicy
 
 
 class Worker:
     """Consumes queues with ordinary functions, which may block and use an ORM.
 
     A job is acknowledged when its handler returns, and retried with the queue's backoff if the handler raises. Its
-    lease is renewed for as long as the handler runs. Django's database connections are closed after each job.
+    lease is renewed while the handler runs: up to its time limit, or without one for an hour (``held_s_max``). Django's
+    database connections are closed after each job.
 
     Args:
         backend: Signs the worker's tokens, so it needs a ``secret``.
@@ -89,16 +113,33 @@ class Worker:
         self._is_stopping = False
         self._error: RelayError | None = None
 
-    def job(self, queue: str, *, threads: int = 4) -> Callable[[_Handler], _Handler]:
-        """Return a decorator that registers the handler of ``queue``. Up to ``threads`` of its jobs run at once."""
+    def job(
+        self,
+        queue: str,
+        *,
+        threads: int = 4,
+        time_limit_s: float | None = None,
+        track: bool = False,
+        cancellable: bool = False,
+    ) -> Callable[[_Handler], _Handler]:
+        """Return a decorator that registers the handler of ``queue``. Up to ``threads`` of its jobs run at once.
+
+        Args:
+            time_limit_s: How long each attempt may take. ``Job.check`` then raises, and the attempt fails.
+            track: Let the followers of a tracked job see the handler's progress and return value.
+            cancellable: Have ``Job.check`` raise when the job is cancelled, or is no longer this worker's.
+        """
+        from relay.client.job_attempt import JobPolicy  # Imported lazily, like the rest of the client.
+
         check_name(queue)
         if threads < 1:
             raise ConfigError(f"threads: expected at least 1, not {threads}")
+        policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable, threads=threads)
 
         def register(handler: _Handler) -> _Handler:
             if queue in self._registrations:
                 raise ConfigError(f"the queue {queue} already has a handler")
-            self._registrations[queue] = _Registration(handler, threads)
+            self._registrations[queue] = _Registration(handler, policy)
             return handler
 
         return register
@@ -110,6 +151,7 @@ class Worker:
 
         Raises:
             RelayError: If the node rejects the worker's token or one of its queues.
+            DeadlineExceeded: If all threads of a queue ignore their time limit. Exit, and let a supervisor restart.
         """
         if not self._registrations:
             raise ConfigError("the worker has no handlers; register one with @worker.job(QUEUE)")
@@ -148,10 +190,10 @@ class Worker:
             await self._finish_jobs()
 
     def _start_consumers(self, client: Client) -> None:
-        for queue, (handler, threads) in self._registrations.items():
+        for queue, (handler, policy) in self._registrations.items():
             # Credits alone are no limit, because a new session gets new ones while earlier jobs are still running.
-            handle = partial(self._handle, handler, asyncio.Semaphore(threads))
-            self._consumers.append(client.consume(queue, handle, credits=threads, on_end=self._on_consumer_ended))
+            handle = partial(self._handle, handler, asyncio.Semaphore(policy.threads))
+            self._consumers.append(client._consume(queue, handle, policy, policy.threads, self._on_consumer_ended))
 
     def _on_consumer_ended(self, error: RelayError | None) -> None:
         if not self._is_stopping:
@@ -169,8 +211,10 @@ class Worker:
 
     async def _handle(
         self, handler: Callable[[Job], object], free_threads: asyncio.Semaphore, delivery: Delivery
-    ) -> None:
-        job = Job(
+    ) -> object:
+        attempt = delivery._attempt
+        create_job = Job if attempt is None else partial(_SupervisedJob, _delivery=delivery)
+        job = create_job(
             value=delivery.value,
             name=delivery.name,
             offset=delivery.offset,
@@ -180,9 +224,12 @@ class Worker:
         async with free_threads:
             if self._is_stopping:
                 await delivery.release()
-                return
+                return None
+            if attempt is not None:
+                attempt.check()  # The job may have been cancelled while it waited for a thread.
+                attempt.start_clock()
 
-            outcome: Future[None] = Future()
+            outcome: Future[object] = Future()
             outcome.set_running_or_notify_cancel()
             context = contextvars.copy_context()
             run = partial(context.run, _run_job, handler, job, outcome)
@@ -190,7 +237,7 @@ class Worker:
             threading.Thread(target=run, name=delivery.queue, daemon=True).start()
             self._running_count += 1
             try:
-                await asyncio.wrap_future(outcome)
+                return await asyncio.wrap_future(outcome)
             except RuntimeError:
                 # The client logs the failure in this task, which is the job's own. A tracker reads the variables then.
                 for variable, value in context.items():
@@ -200,22 +247,33 @@ class Worker:
                 self._running_count -= 1
 
 
-def _run_job(handler: Callable[[Job], object], job: Job, outcome: Future[None]) -> None:
+def _run_job(handler: Callable[[Job], object], job: Job, outcome: Future[object]) -> None:
     try:
         result = handler(job)
         if asyncio.iscoroutine(result):  # An ``async def`` handler has not done its work yet.
-            asyncio.run(result)
+            result = asyncio.run(_cancel_if_interrupted(result, job) if isinstance(job, _SupervisedJob) else result)
+    except JobInterrupted as interruption:
+        outcome.set_exception(interruption)
     except BaseException as error:  # noqa: BLE001 - the client logs it and returns the job to its queue
         # It is wrapped, because asyncio treats some exceptions specially, such as SystemExit and StopIteration.
         failure = RuntimeError(f"the job failed with {error!r}")
         failure.__cause__ = error
         outcome.set_exception(failure)
     else:
-        outcome.set_result(None)
+        outcome.set_result(result)
     finally:
         django_db = sys.modules.get("django.db")
         if django_db is not None:
             django_db.connections.close_all()
+
+
+async def _cancel_if_interrupted(coroutine: Coroutine[Any, Any, object], job: Job) -> object:
+    """Run an ``async def`` handler. If the check raises, ``asyncio.run`` cancels the handler and waits for it."""
+    task = asyncio.create_task(coroutine)
+    while not task.done():
+        job.check()
+        await asyncio.wait([task], timeout=_POLL_S)
+    return task.result()
 
 
 async def _wait_until(condition: Callable[[], bool]) -> None:

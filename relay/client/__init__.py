@@ -22,6 +22,9 @@ unhandled_events            finds the events that the application has not handle
 call_runner                 runs the application's procedure handlers
 consumption, queue_leases   queue consumers, and the leases of their messages
 queue_worker                runs the application's handler for queue messages
+supervised_worker           does that for a handler with a time limit, results or cancellation
+job_attempt                 supervises one run of such a handler
+job_following               follows and cancels tracked jobs
 room_snapshots              buffers a game room's snapshots, and estimates its clock
 coordination                keys, locks, elections and application configuration
 options                     the client's identity and limits
@@ -55,12 +58,13 @@ if TYPE_CHECKING:
     from relay.client.subscriptions import Pushes, Registration, Replies, Subscription
     from relay.errors import ApplicationError, RelayError
     from relay.wire.events import Event, History
+    from relay.wire.job_tracking import JobInterrupted, JobStatus
 
 __all__ = [
     "Answer", "ApplicationError", "Call", "CannotConnect", "Changed", "Client", "ClientOptions", "Consumption",
-    "Delete", "Delivery", "Direct", "DirectSettings", "Event", "Get", "History", "JoinedRoom", "KcpSettings", "Key",
-    "LeaseLost", "Published", "Pushed", "Pushes", "Put", "Queued", "Registration", "RelayError", "Replies",
-    "SecureChannel", "Subscription", "TlsFiles", "connect",
+    "Delete", "Delivery", "Direct", "DirectSettings", "Event", "Get", "History", "JobInterrupted", "JobStatus",
+    "JoinedRoom", "KcpSettings", "Key", "LeaseLost", "Published", "Pushed", "Pushes", "Put", "Queued", "Registration",
+    "RelayError", "Replies", "SecureChannel", "Subscription", "TlsFiles", "connect",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -79,6 +83,7 @@ _EXPORTS = {
     "relay.client.subscriptions": ("Pushes", "Registration", "Replies", "Subscription"),
     "relay.errors": ("ApplicationError", "RelayError"),
     "relay.wire.events": ("Event", "History"),
+    "relay.wire.job_tracking": ("JobInterrupted", "JobStatus"),
 }
 
 if not TYPE_CHECKING:  # Otherwise a type checker would accept any name.

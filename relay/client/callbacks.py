@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, Protocol
@@ -143,6 +144,11 @@ class Callbacks:
         if self._host is None:
             return f"{type(error).__name__}: {error}"
         return self._host.job_failed(queue, error, propagates)
+
+    def _warn(self, text: str) -> None:
+        """Log a warning, with the standard library unless the runtime has a log of its own."""
+        warn = getattr(self._runtime, "_warn", logging.getLogger("relay.client").warning)
+        warn(text)
 
     def log_error(self, what: str, error: BaseException) -> None:
         """Log an error, subject to a rate limit."""

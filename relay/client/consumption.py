@@ -6,19 +6,23 @@ client ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or na
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import ref
 
 from relay.client.events import Event
+from relay.client.job_attempt import JobAttempt, JobPolicy
 from relay.client.message_iterator import MessageIterator
-from relay.client.protocol.consumers import ConsumerState
+from relay.client.protocol.consumers import ConsumerState, build_ack
 from relay.client.queue_leases import PROCESSING, UNATTENDED, WAITING, YIELDED, LeaseTracker
 from relay.client.queue_worker import QueueWorker, Worker
 from relay.client.runtime import Waiter
 from relay.client.subscriptions import Confirmable
+from relay.client.supervised_worker import SupervisedWorker
 from relay.errors import ConfigError, RelayError
 from relay.wire import handshake, kinds
+from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -35,16 +39,18 @@ class Delivery(Event):
     an exception.
     """
 
-    __slots__ = ("_consumption", "generation", "settled", "since", "stage", "until")
+    __slots__ = ("_attempt", "_consumption", "_is_overdue", "generation", "settled", "since", "stage", "until")
 
     def __init__(self, message: Message, consumption: Consumption) -> None:
         super().__init__(message)
         self._consumption = consumption
+        self._attempt: JobAttempt | None = None
         self.settled = False
         # Used by relay.client.queue_leases to track the message's session, arrival time and lease expiry.
         self.generation = consumption.entry.generation
         self.stage = WAITING
         self.since = self.until = 0.0
+        self._is_overdue = False
 
     @property
     def queue(self) -> str:
@@ -65,6 +71,29 @@ class Delivery(Event):
     def accepted_at(self) -> int:
         """When the message was enqueued, as Unix time in ms."""
         return int(self.message.get(kinds.ACCEPTED_AT, 0))
+
+    @property
+    def tracked(self) -> bool:
+        """Whether the sender has a handle for this job."""
+        return TRACKING_LABEL in self.message.get(kinds.METADATA, ())
+
+    def progress(self, value: Any) -> None:
+        """Show a JSON value of up to 4 KiB to the job's followers. The consumer needs ``track=True``.
+
+        This does not wait, so any thread may call it, and as often as it likes.
+        """
+        if self._attempt is not None and self._attempt.policy.track:
+            self._attempt.set_progress(value)
+        else:
+            warnings.warn("progress is not reported; register the handler with track=True", stacklevel=2)
+
+    def check(self) -> None:
+        """Raise ``JobInterrupted`` after the consumer's ``time_limit_s``, or a cancellation if it is ``cancellable``.
+
+        A coroutine is cancelled anyway, so this is for blocking code. Any thread may call it.
+        """
+        if self._attempt is not None:
+            self._attempt.check()
 
     async def ack(self, *, wait: bool = True) -> None:
         """Acknowledge the message, which removes it from the queue.
@@ -174,13 +203,18 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         handler: Worker | None,
         explicit: bool,
         on_end: Callable[[RelayError | None], Any] | None,
+        policy: JobPolicy | None = None,
     ) -> None:
         MessageIterator.__init__(self, driver)
         Confirmable.__init__(self, driver)
         self.queue = queue
         self.entry: ConsumerState = ConsumerState(queue, self, {})
         self.holdings = LeaseTracker(driver, self)
-        self._worker = None if handler is None else QueueWorker(driver, self, handler, explicit)
+        self._worker: QueueWorker | None = None
+        if handler is not None and policy is not None and policy.needs_supervision:
+            self._worker = SupervisedWorker(driver, self, handler, explicit, policy)
+        elif handler is not None:
+            self._worker = QueueWorker(driver, self, handler, explicit)
         self._on_end = on_end
         self._iterator_ref: ref[_LoopIterator] | None = None
 
@@ -222,11 +256,11 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
     # --- settling -------------------------------------------------------------------------------------------------
 
-    def acknowledge(self, delivery: Delivery) -> None:
-        """Acknowledge a message without waiting for the response."""
+    def acknowledge(self, delivery: Delivery, body: bytes = b"") -> None:
+        """Acknowledge a message without waiting for the response. ``body`` carries a tracked job's result."""
         if not delivery.settled:
             delivery.settled = True
-            self._send_settlement(delivery, Message(kinds.ACK, self.queue, fields={kinds.OFFSET: delivery.offset}))
+            self._send_settlement(delivery, build_ack(self.queue, delivery.offset, body))
 
     def _note_failure(self, error: BaseException) -> str:
         """Note that handling a message has failed, and return the reason to store with it."""
@@ -235,6 +269,9 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     def give_back(self, delivery: Delivery, reason: str) -> None:
         """Put a message back in the queue because its handler failed. This does not wait for the response."""
         self._nack(delivery, {"reason": reason[:REASON_CHARS_MAX]})
+
+    def _dead_letter(self, delivery: Delivery, reason: str) -> None:
+        self._nack(delivery, {"dead": True, "reason": reason[:REASON_CHARS_MAX]})
 
     def _release(self, delivery: Delivery) -> None:
         self._nack(delivery, {"released": True})
@@ -248,7 +285,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
     def _send_settlement(self, delivery: Delivery, message: Message) -> None:
         core = self._driver.core
-        self.holdings.drop(delivery, done=message.kind == kinds.ACK)
+        self.holdings.drop(delivery, done=message.kind == kinds.ACK, ack_body=message.body)
         if core.requests.closed is None or core.closing:
             generation = delivery.generation
             self._driver.run(lambda now: core.consumers.settle(self.entry, generation, message, None, now))

@@ -9,10 +9,10 @@ one of these stages:
     PROCESSING  in a running handler or an ``async with`` block
     UNATTENDED  none of these; its lease is allowed to expire
 
-Leases are renewed for at most ``held_s_max``. A message can still be redelivered if the server cannot renew leases, the
-event loop stalls or the session is lost. The duplicate is not passed to the application. If the original is still being
-processed, settling the original also settles the duplicate. If the original was recently acknowledged, the ack is sent
-again.
+Leases are renewed for at most ``held_s_max``, unless the handler has a time limit. A message can still be redelivered
+if the server cannot renew leases, the event loop stalls or the session is lost. The duplicate is not passed to the
+application. If the original is still being processed, settling the original also settles the duplicate. If the original
+was recently acknowledged, the ack is sent again, with its result.
 """
 
 from __future__ import annotations
@@ -41,9 +41,15 @@ _RENEW_BELOW_FRACTION: Final = 0.7
 
 
 class ExpiredLeases(msgspec.Struct, frozen=True):
-    """The response to a renew request. ``missing`` lists the offsets that this consumer no longer holds."""
+    """The response to a renew request.
+
+    Attributes:
+        missing: The offsets that this consumer no longer holds.
+        cancelled: Those that it still holds, but that have been cancelled.
+    """
 
     missing: tuple[int, ...] = ()
+    cancelled: tuple[int, ...] = ()
 
 
 class LeaseTracker:
@@ -56,7 +62,7 @@ class LeaseTracker:
         self._driver = driver
         self._consumption = consumption
         self._deliveries: dict[int, Delivery] = {}
-        self._recently_acknowledged: dict[tuple[int, int], None] = {}
+        self._recently_acknowledged: dict[tuple[int, int], bytes] = {}
         self._lease_s = 0.0
         self._is_renewal_scheduled = False
 
@@ -71,15 +77,19 @@ class LeaseTracker:
         entry = self._consumption.entry
         original = self._deliveries.get(offset)
         if original is not None and original.stage != UNATTENDED and original.accepted_at == accepted_at:
+            if original.generation == entry.generation and message.get(kinds.DELIVERIES, 1) > original.deliveries:
+                original.until = 0.0  # The lease has expired, whatever this client's clock says.
+            self._log_if_overdue(original, self._driver.runtime.now())
             original.generation = entry.generation
             original.until = self._driver.runtime.now() + self._lease_s
             return True
 
-        if (offset, accepted_at) not in self._recently_acknowledged:
+        ack_body = self._recently_acknowledged.get((offset, accepted_at))
+        if ack_body is None:
             return False
         consumers = self._driver.core.consumers
         queue = self._consumption.queue
-        self._driver.run(lambda now: consumers.acknowledge_again(queue, offset, now))
+        self._driver.run(lambda now: consumers.acknowledge_again(queue, offset, now, ack_body))
         return True
 
     def add(self, delivery: Delivery) -> None:
@@ -90,12 +100,13 @@ class LeaseTracker:
         delivery.until = delivery.since + self._lease_s
         self._schedule_renewal(delivery.since)
 
-    def drop(self, delivery: Delivery, done: bool) -> None:
-        """Stop tracking a delivery. ``done`` means that it was acknowledged."""
+    def drop(self, delivery: Delivery, done: bool, ack_body: bytes = b"") -> None:
+        """Stop tracking a delivery. ``done`` means that it was acknowledged, with ``ack_body``."""
+        self._log_if_overdue(delivery, self._driver.runtime.now())
         if self._deliveries.get(delivery.offset) is delivery:
             del self._deliveries[delivery.offset]
         if done:
-            self._recently_acknowledged[delivery.offset, delivery.accepted_at] = None
+            self._recently_acknowledged[delivery.offset, delivery.accepted_at] = ack_body
             if len(self._recently_acknowledged) > DONE_MAX:
                 del self._recently_acknowledged[next(iter(self._recently_acknowledged))]
 
@@ -138,6 +149,25 @@ class LeaseTracker:
     def _is_due(self, delivery: Delivery, now: float) -> bool:
         return delivery.until - now < self._lease_s * _RENEW_BELOW_FRACTION
 
+    def _may_renew(self, delivery: Delivery, now: float) -> bool:
+        has_time_limit = delivery._attempt is not None and delivery._attempt.policy.time_limit_s is not None
+        return has_time_limit or now - delivery.since < self._driver.core.options.held_s_max
+
+    def _log_if_overdue(self, delivery: Delivery, now: float) -> None:
+        """Log once that the application is still working on a job whose lease has expired."""
+        if now < delivery.until or delivery._is_overdue or delivery.stage not in (YIELDED, PROCESSING):
+            return
+        if not self._lease_s:
+            return  # The server has not said how long a lease is.
+
+        delivery._is_overdue = True
+        if self._may_renew(delivery, now):
+            cause = "the event loop was blocked, or the connection was lost"
+        else:
+            cause = "it is not renewed after held_s_max; set time_limit_s to interrupt such a job, or to give it longer"
+        job = f"job {delivery.offset} of queue {delivery.queue}"
+        self._driver.callbacks._warn(f"{job} has outlived its lease, and may run twice: {cause}")
+
     def _renew_all(self, now: float) -> None:
         """Renew the leases that have less than about two thirds of their time left.
 
@@ -146,6 +176,9 @@ class LeaseTracker:
         """
         self._is_renewal_scheduled = False
         core = self._driver.core
+        for delivery in self._deliveries.values():
+            self._log_if_overdue(delivery, now)
+
         renewable_stages = {YIELDED, PROCESSING}
         if self._consumption.goes_on():
             renewable_stages.add(WAITING)
@@ -159,7 +192,7 @@ class LeaseTracker:
             if self._is_due(delivery, now)
             and delivery.stage in renewable_stages
             and delivery.generation == self._consumption.entry.generation
-            and now - delivery.since < core.options.held_s_max
+            and self._may_renew(delivery, now)
         ]
         if due and core.consumers.renews and core.link.state == "ready":
             core.consumers.renew(self._consumption.queue, [delivery.offset for delivery in due], now)

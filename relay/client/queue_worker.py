@@ -83,7 +83,7 @@ class QueueWorker:
             return None
 
         if not inspect.isawaitable(result):
-            self._handle_success(delivery)
+            self._handle_success(delivery, result)
             return None
         if self._has_explicit_acks:
             return self._driver.callbacks.guard(self._await_handler(result, delivery), self._description)
@@ -98,19 +98,19 @@ class QueueWorker:
 
     async def _await_and_settle(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
-            await result
+            value = await result
         except self._driver.callbacks._failures as error:
             self._handle_failure(delivery, error)
         except BaseException:
             self._consumption.give_back(delivery, "the handler was cancelled")
             raise
         else:
-            self._handle_success(delivery)
+            self._handle_success(delivery, value)
         finally:
             self._driver.core.consumers.busy -= 1
             self._driver.run(lambda now: None)  # A graceful close may be waiting for this handler.
 
-    def _handle_success(self, delivery: Delivery) -> None:
+    def _handle_success(self, delivery: Delivery, result: Any) -> None:
         if self._has_explicit_acks:
             delivery.stage = UNATTENDED
         else:

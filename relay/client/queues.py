@@ -17,10 +17,13 @@ import msgspec
 
 from relay.client.consumption import REASON_CHARS_MAX, Consumption, Delivery
 from relay.client.events import Extras, compose
+from relay.client.job_attempt import JobPolicy
+from relay.client.job_following import JobCalls
 from relay.client.queue_worker import Worker
 from relay.client.timestamps import set_due
-from relay.errors import BadBody, RelayError
+from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import handshake, kinds
+from relay.wire.job_tracking import JobHandle, create_key, with_tracking
 from relay.wire.message import Fields, Message
 from relay.wire.names import check_name
 
@@ -41,13 +44,18 @@ class Queued(msgspec.Struct, frozen=True):
     Attributes:
         offset: The message's sequence number in the queue.
         repeated: Whether a message with the same idempotency key had already been stored.
+        handle: The handle of a job that was enqueued with ``track``, or "".
     """
 
     offset: int
     repeated: bool = False
+    handle: str = ""
+
+    def __repr__(self) -> str:
+        return f"Queued(offset={self.offset}, repeated={self.repeated})"  # The handle is a secret.
 
 
-class QueueCalls:
+class QueueCalls(JobCalls):
     """The queue methods of ``Client``."""
 
     _driver: Driver
@@ -63,6 +71,8 @@ class QueueCalls:
         filters: Iterable[str] = (),
         deliver_at: int | datetime | None = None,
         delay_s: float | None = None,
+        track: bool = False,
+        handle_secret: str = "",
         timeout_s: float | None = None,
         **extras: Unpack[Extras],
     ) -> Queued:
@@ -72,6 +82,9 @@ class QueueCalls:
             name: The message name that the consumer sees. The default is the queue's name.
             deliver_at: Do not deliver before this time, a timezone-aware ``datetime`` or Unix time in ms.
             delay_s: Do not deliver for this many seconds, measured on this host's clock.
+            track: Return a ``handle``, with which anybody in the realm can follow and cancel the job.
+            handle_secret: Needed with both ``track`` and an ``idempotency_key``: a secret of at least 16 characters,
+                from which a repeated request derives the same handle.
             extras: Optional message fields (see ``Extras``). With an ``idempotency_key`` the message is stored only
                 once, and the client resends it if the session is lost before the response.
 
@@ -96,10 +109,15 @@ class QueueCalls:
         resend = bool(extras.get("idempotency_key"))
         if resend:
             fields["level"] = 2
+        if track:
+            key = create_key(queue, extras.get("idempotency_key"), handle_secret, self._driver.runtime.random_bytes)
+            fields["metadata"] = with_tracking(extras.get("metadata"), key, queue)
 
         message = compose(kinds.PUSH, name or queue, value, fields, codec, (), filters)
         reply = await self._queue_request(message, timeout_s, resend)
-        return Queued(reply.get(kinds.OFFSET, 0), reply.get(kinds.REPEATED, False))
+        offset = reply.get(kinds.OFFSET, 0)
+        handle = str(JobHandle(key, offset, queue)) if track else ""
+        return Queued(offset, reply.get(kinds.REPEATED, False), handle)
 
     def consume(
         self,
@@ -110,6 +128,9 @@ class QueueCalls:
         lease_s: float | None = None,
         ack: Literal["auto", "explicit"] = "auto",
         on_end: Callable[[RelayError | None], Any] | None = None,
+        time_limit_s: float | None = None,
+        track: bool = False,
+        cancellable: bool = False,
     ) -> Consumption:
         """Consume messages from a queue.
 
@@ -126,6 +147,9 @@ class QueueCalls:
             ack: With ``auto``, a message is acknowledged when the handler returns and redelivered later if it
                 raises. With ``explicit``, the handler must settle it.
             on_end: Called when the consumer ends. The argument is the error, or None if there was none.
+            time_limit_s: How long each run of the handler may take. It is then cancelled, and the attempt fails.
+            track: Let the followers of a tracked job see the handler's progress and return value.
+            cancellable: Cancel the handler when its job is cancelled, or is no longer this consumer's.
 
         Returns:
             The consumer. Await it to wait for the server's confirmation.
@@ -133,6 +157,23 @@ class QueueCalls:
         Raises:
             ConfigError: If this client is already consuming ``queue``.
         """
+        policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable)
+        if policy.needs_supervision and handler is None:
+            raise ConfigError("time_limit_s, track and cancellable need a handler: consume(queue, handler, ...)")
+        if track and ack == "explicit":
+            raise ConfigError('track sends the return value with the acknowledgement, so it needs ack="auto"')
+        return self._consume(queue, handler, policy, credits, on_end, lease_s, ack == "explicit")
+
+    def _consume(
+        self,
+        queue: str,
+        handler: Worker | None,
+        policy: JobPolicy,
+        credits: int,
+        on_end: Callable[[RelayError | None], Any] | None,
+        lease_s: float | None = None,
+        explicit: bool = False,
+    ) -> Consumption:
         self._driver._check_caller()
         self._driver._run_cleanups()
         if queue != INBOX:
@@ -140,7 +181,7 @@ class QueueCalls:
         if credits < 1:
             raise BadBody("credits: expected at least 1")
 
-        consumption = Consumption(self._driver, queue, self._core.options.traced(handler), ack == "explicit", on_end)
+        consumption = Consumption(self._driver, queue, self._core.options.traced(handler), explicit, on_end, policy)
         fields: Fields = {kinds.CREDITS: credits}
         if lease_s is not None:
             fields[kinds.LEASE_MS] = max(1, int(lease_s * 1000))

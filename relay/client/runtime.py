@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from relay.client.protocol.reconnect import Address
@@ -101,6 +102,16 @@ class _WrongEventLoop(ConfigError, RuntimeError):
             "this client can only be used in the thread and event loop that connected it, so nothing was sent; "
             f"use relay.backend in synchronous code, or {remedy} while that loop is running"
         )
+
+
+async def sleep(runtime: Runtime, seconds: float) -> None:
+    """Wait on the client's event loop."""
+    waiter = runtime.waiter()
+    timer = runtime.call_at(runtime.now() + seconds, partial(waiter.succeed, None))
+    try:
+        await waiter
+    finally:
+        timer.cancel()
 
 
 class OneShotEvent:

@@ -255,6 +255,9 @@ class TwistedRuntime:
     def report(self, what: str, error: BaseException) -> None:
         log.failure("{what}", Failure(error), what=what)
 
+    def _warn(self, text: str) -> None:
+        log.warn("{text}", text=text)
+
     def open(self, address: Address, line: TransportAdapter) -> Task:
         if address.scheme in SCHEMES:
             opening = DatagramOpening()

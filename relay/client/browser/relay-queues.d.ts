@@ -9,6 +9,12 @@ export interface Delivery<T = Value> extends Incoming<T> {
   /** When the message was enqueued, as Unix time in ms. */
   readonly acceptedAt: number;
   readonly settled: boolean;
+  /** Whether the sender has a handle for this job. */
+  readonly tracked: boolean;
+  /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation if the consumer is `cancellable`. */
+  readonly signal: AbortSignal;
+  /** Shows a JSON value of up to 4 KiB to the job's followers. The consumer needs `track`. */
+  progress(value: unknown): void;
   /** Renews the lease (ack timeout). This happens automatically while the handler runs. */
   renew(): Promise<void>;
   /** Acknowledges the message, and resolves when the server has stored that. */
@@ -27,6 +33,12 @@ export interface ConsumeOptions {
   leaseMs?: number;
   /** If true, the handler must call `ack` or `nack` itself, even if it throws. */
   explicit?: boolean;
+  /** How long each run of the handler may take. Its `signal` is then aborted, and the attempt fails. */
+  timeLimitMs?: number;
+  /** Lets the followers of a tracked job see the handler's progress and return value. */
+  track?: boolean;
+  /** Aborts the `signal` when the job is cancelled, or is no longer this consumer's. */
+  cancellable?: boolean;
 }
 
 export interface EnqueueOptions extends Fields {
@@ -40,6 +52,10 @@ export interface EnqueueOptions extends Fields {
   /** Messages with the same key are stored only once within the queue's deduplication window. */
   idempotencyKey?: string;
   idempotency_key?: string;
+  /** Returns a `handle`, with which anybody in the realm can follow and cancel the job. */
+  track?: boolean;
+  /** Needed with both `track` and `idempotencyKey`: a secret of at least 16 characters, from which the handle is derived. */
+  handleSecret?: string;
 }
 
 export type Op = "info" | "peek" | "dead" | "requeue" | "remove" | "purge" | "pause" | "resume";
@@ -47,6 +63,9 @@ export type Op = "info" | "peek" | "dead" | "requeue" | "remove" | "purge" | "pa
 /** The work queue API. Create one instance per client. */
 export class Queues {
   constructor(client: Client);
+  /** Adds a tracked job to a queue. */
+  enqueue<T = Value>(queue: string, value: T, options: EnqueueOptions & { track: true }):
+    Promise<{ offset: number; handle: string; readonly repeated: boolean }>;
   /** Adds a message to a queue. Resolves once it is stored; `repeated` is true for a duplicate idempotency key. */
   enqueue<T = Value>(queue: string, value?: T, options?: EnqueueOptions):
     Promise<{ offset: number; readonly repeated: boolean }>;
@@ -54,7 +73,7 @@ export class Queues {
    * Consumes a queue, or the user's own `$inbox`. A message is acknowledged when the handler resolves, and redelivered
    * later if it throws. Rejects if this client is already consuming the queue.
    */
-  consume<T = Value>(queue: string, handler: (delivery: Delivery<T>) => void | Promise<void>,
+  consume<T = Value>(queue: string, handler: (delivery: Delivery<T>) => unknown,
     options?: ConsumeOptions): Promise<{ stop(): Promise<void> }>;
   /** Inspects or manages a queue. The operation `dead` lists its dead letters. */
   command(queue: string, op: Op, keys?: { after?: number; limit?: number; offsets?: number[] }):

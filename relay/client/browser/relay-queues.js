@@ -9,6 +9,8 @@
 // If a handler throws, its message is redelivered later. A resumed session keeps its unsettled messages. A new session
 // restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/reference/protocol.md
 // section 9 for the protocol.
+//
+// Applications copy this file, or proxy it by name, so it must not import any further module.
 
 import { RequestError, bodyOf, describeThrown, fieldsOf, incoming, resultOf } from "./relay-form.js";
 
@@ -17,6 +19,124 @@ const AGAIN_MS = 1000;
 const REASON_MAX = 200;
 const HELD_MAX_MS = 3_600_000;
 const DONE_MAX = 1000;
+const TIMER_MS_MAX = 2 ** 31 - 1;
+const TRACKING_LABEL = "job-handle-sha256";
+const RESULT_BYTES_MAX = 65_536;
+const PROGRESS_BYTES_MAX = 4096;
+/** An upper bound for the size of an acknowledgement without its result. */
+const ENVELOPE_BYTES = 512;
+/** The shortest time between two reports of an attempt, and the time between two that say the same. */
+const PROGRESS_MS = 200;
+const REPORT_MS = 1000;
+/** A consumer ends when this many of its handlers are still running although their jobs have been returned. */
+const ABANDONED_MAX = 100;
+const SECRET_CHARS_MIN = 16;
+const KEY_CHARS = 43;
+
+async function sha256(text) {
+  const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(text));
+  return Array.from(new Uint8Array(digest), (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+/** Returns the key for a new job's handle. A repeated request gets the same one. */
+async function createKey(queue, idempotencyKey, secret = "") {
+  if (!globalThis.crypto?.subtle) {
+    throw new RequestError("track needs Web Crypto; serve the page over HTTPS, or enqueue in your back end", 12, false, "not_done");
+  }
+  if (idempotencyKey && secret.length < SECRET_CHARS_MIN) {
+    const text = `a tracked job with an idempotencyKey needs a handleSecret of at least ${SECRET_CHARS_MIN} characters`;
+    throw new RequestError(text, 14, false, "not_done");
+  }
+  const seed = idempotencyKey ? `${queue}\n${idempotencyKey}\n${secret}` : crypto.getRandomValues(new Uint8Array(32)).join();
+  const digest = await sha256(seed);
+  return `relay_${digest.slice(0, KEY_CHARS).toUpperCase()}`;
+}
+
+/** Returns a job's progress or result as JSON. Throws if it has no such form, or is too large. */
+function encodeReport(client, what, value, bytesMax) {
+  const text = JSON.stringify(value) ?? "null";
+  const size = new TextEncoder().encode(text).length;
+  const allowed = Math.min(bytesMax, (client.welcome?.limits?.frame_bytes_max || Infinity) - ENVELOPE_BYTES);
+  if (size > allowed) {
+    const message = `the job's ${what} has ${size} bytes; at most ${allowed} are allowed, so store it elsewhere`;
+    throw new RequestError(message, 41, false, "not_done");
+  }
+  return text;
+}
+
+/**
+ * Supervises one run of a handler: enforces its time limit, sends its progress and passes on a cancellation.
+ *
+ * Progress travels in a renewal of the lease, whose reply says whether the job was cancelled. The server keeps progress
+ * only in memory, so every renewal repeats it.
+ */
+class Attempt {
+  constructor(consumer, delivery, leaseMs) {
+    this.consumer = consumer;
+    this.delivery = delivery;
+    this.leaseMs = leaseMs;
+    this.controller = new AbortController();
+    this.isTracked = consumer.options.track && delivery.tracked;
+    this.progress = this.reportedProgress = undefined;
+    this.reportedAt = performance.now();
+    this.hasEnded = false;
+
+    const { timeLimitMs, cancellable } = consumer.options;
+    this.deadline = performance.now() + (timeLimitMs ?? Infinity);
+    if (timeLimitMs) this.limitTimer = setTimeout(() => this.limitReached(), timeLimitMs);
+    if (this.isTracked || cancellable) this.scheduleReport();
+  }
+
+  limitReached() {
+    this.limitTimer = setTimeout(() => this.consumer.abandon(this.delivery), Math.min(this.leaseMs, TIMER_MS_MAX));
+    this.controller.abort(new DOMException("time limit", "TimeoutError"));
+  }
+
+  /** Stops supervising, and returns the reason if the handler was interrupted. */
+  end() {
+    // A handler that blocks the event loop also blocks the timer.
+    if (performance.now() >= this.deadline) this.controller.abort(new DOMException("time limit", "TimeoutError"));
+    this.hasEnded = true;
+    clearTimeout(this.limitTimer);
+    clearTimeout(this.reportTimer);
+    return this.controller.signal.reason;
+  }
+
+  scheduleReport() {
+    this.reportTimer = setTimeout(() => this.reportIfDue(), PROGRESS_MS);
+  }
+
+  async reportIfDue() {
+    const { client, options } = this.consumer;
+    if (this.delivery.settled || client.state === "closed" || !this.consumer.mayRenew(this.delivery)) return;
+    const needsRepeating = (this.progress || options.cancellable) && performance.now() - this.reportedAt >= REPORT_MS;
+    const isDue = this.progress !== this.reportedProgress || needsRepeating;
+    if (isDue && client.state === "open" && client.welcome.features?.includes("renew")) {
+      try {
+        await this.report();
+      } catch (error) {
+        // The next report makes up for one that has met an outage.
+        if (!error.temporary) client._complain({ kind: "renew", name: this.delivery.queue }, error);
+      }
+    }
+    if (!this.hasEnded) this.scheduleReport();
+  }
+
+  async report() {
+    const { consumer, delivery } = this;
+    const generation = delivery._generation;
+    this.reportedProgress = this.progress;
+    this.reportedAt = performance.now();
+    const body = { progress: this.progress && JSON.parse(this.progress) };
+    const reply = await consumer.client._request({ kind: "renew", name: delivery.queue, offset: delivery.offset, body });
+    if (!consumer.options.cancellable || delivery.settled || this.hasEnded) return;
+
+    // A new session usually gets the job again, and the attempt then simply goes on.
+    const mayReturn = generation !== consumer.generation && performance.now() < delivery._until;
+    if (reply.body?.cancelled) this.controller.abort(new DOMException("cancelled", "AbortError"));
+    else if (reply.body?.missing && !mayReturn) this.controller.abort(new DOMException("lease lost", "AbortError"));
+  }
+}
 
 /** A message from a queue. Settle it once with `ack()` or `nack()`, which resolve when the server has stored that. */
 class Delivery {
@@ -31,6 +151,26 @@ class Delivery {
     this._generation = consumer.generation;
     this._busy = true; // Whether its handler is running.
     this._since = performance.now();
+    this._until = this._since + (message.lease_ms || Infinity); // When its lease expires.
+    this._isOverdue = false;
+    this._attempt = undefined;
+  }
+
+  get tracked() {
+    return Boolean(this.metadata?.[TRACKING_LABEL]);
+  }
+
+  /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation if the consumer is `cancellable`. */
+  get signal() {
+    return (this._attempt?.controller ?? new AbortController()).signal;
+  }
+
+  /** Shows a JSON value to the job's followers. */
+  progress(value) {
+    const { client, options } = this._consumer;
+    if (!options.track) throw new RequestError("progress needs a consumer with track: true", 2, false, "not_done");
+    const text = encodeReport(client, "progress", value, PROGRESS_BYTES_MAX);
+    if (this._attempt.isTracked) this._attempt.progress = text;
   }
 
   ack() {
@@ -55,6 +195,7 @@ class Delivery {
     const lost = this._generation !== generation;
     const reply = lost ? null : await client._request({ kind: "renew", name: this.queue, offset: this.offset });
     if (lost || reply.body?.missing) throw new RequestError("this consumer no longer holds the message", 35, false, "not_done");
+    this._until = performance.now() + this._consumer.leaseMs;
   }
 
   async _settle(message, wait) {
@@ -63,7 +204,7 @@ class Delivery {
     const { client } = this._consumer;
     const done = message.kind === "ack";
     // A nacked message may be redelivered before the response arrives.
-    if (!done || !wait) this._consumer.forget(this, done);
+    if (!done || !wait) this._consumer.forget(this, done, message.body);
     if (this._generation !== this._consumer.generation) {
       if (wait) throw new RequestError("the session that received this message has ended", 35, false, "not_done");
       return;
@@ -84,7 +225,8 @@ class Delivery {
 }
 
 class Consumer {
-  constructor(client, queue, handler, options) {
+  constructor(client, queue, handler, options, stop) {
+    this.stop = stop;
     this.client = client;
     this.queue = queue;
     this.handler = handler;
@@ -92,29 +234,64 @@ class Consumer {
     this.generation = 0;
     this.stopped = false;
     this.held = new Map(); // offset -> unsettled Delivery
-    this.done = new Set(); // "offset/accepted_at" of messages whose ack the server may have missed.
+    this.done = new Map(); // "offset/accepted_at" -> the body of an ack that the server may have missed.
+    this.abandoned = new Set(); // The deliveries whose handlers ignore their time limit.
+    this.leaseMs = Infinity;
     this.timer = undefined;
   }
 
   /** Returns true if a message duplicates one that is in progress or finished, after dealing with it. */
-  again({ offset, accepted_at }) {
+  again({ offset, accepted_at, deliveries }) {
     const known = this.held.get(offset);
     if (known?._busy && known.acceptedAt === accepted_at) {
+      // A redelivery in the same session shows that the lease has expired, whatever this client's clock says.
+      if (known._generation === this.generation && deliveries > known.deliveries) known._until = 0;
+      this.logIfOverdue(known);
       known._generation = this.generation;
+      known._until = performance.now() + this.leaseMs;
       return true;
     }
     if (!this.done.has(`${offset}/${accepted_at}`)) return false;
     // The first ack may have crossed the redelivery.
-    this.client._request({ kind: "ack", name: this.queue, offset }).catch(() => {});
+    this.client._request({ kind: "ack", name: this.queue, offset, body: this.done.get(`${offset}/${accepted_at}`) }).catch(() => {});
     return true;
   }
 
-  forget(delivery, done) {
+  mayRenew(delivery) {
+    return Boolean(this.options.timeLimitMs) || performance.now() - delivery._since < HELD_MAX_MS;
+  }
+
+  /** Logs once that a handler is still working on a job whose lease has expired. */
+  logIfOverdue(delivery) {
+    if (!delivery._busy || delivery._isOverdue || performance.now() < delivery._until) return;
+    delivery._isOverdue = true;
+    const cause = this.mayRenew(delivery)
+      ? "the event loop was blocked, or the connection was lost"
+      : "it is not renewed after an hour; set timeLimitMs to interrupt such a job, or to give it longer";
+    console.warn(`relay: job ${delivery.offset} of queue ${this.queue} has outlived its lease, and may run twice: ${cause}`);
+  }
+
+  /** Returns the job of a handler that ignores its time limit, so that any consumer can retry it. */
+  async abandon(delivery) {
+    console.warn(`relay: job ${delivery.offset} of queue ${this.queue} ignores its time limit, and may overlap its retry`);
+    this.abandoned.add(delivery);
+    try {
+      if (!delivery.settled) await delivery._settle({ kind: "nack", body: { reason: "time limit" } }, false);
+      if (this.abandoned.size < ABANDONED_MAX || this.stopped) return;
+      await this.stop();
+      throw new RequestError(`${ABANDONED_MAX} handlers ignore their time limit; restart the worker`, 33, false, "unknown");
+    } catch (error) {
+      this.client._complain({ kind: "consume", name: this.queue }, error);
+    }
+  }
+
+  forget(delivery, done, ackBody) {
+    this.logIfOverdue(delivery);
     if (this.held.get(delivery.offset) === delivery) this.held.delete(delivery.offset);
     if (!this.held.size) this.rest();
     if (!done) return;
-    this.done.add(`${delivery.offset}/${delivery.acceptedAt}`);
-    if (this.done.size > DONE_MAX) this.done.delete(this.done.values().next().value);
+    this.done.set(`${delivery.offset}/${delivery.acceptedAt}`, ackBody);
+    if (this.done.size > DONE_MAX) this.done.delete(this.done.keys().next().value);
   }
 
   rest() {
@@ -130,15 +307,17 @@ class Consumer {
       const { client, generation } = this;
       if (client.state === "closed") return;
       const now = performance.now();
+      for (const each of this.held.values()) this.logIfOverdue(each);
       const offsets = [...this.held.values()]
-        .filter((each) => each._busy && each._generation === generation && now - each._since < HELD_MAX_MS)
+        .filter((each) => each._busy && each._generation === generation && this.mayRenew(each))
         .filter((each) => now - each._since > leaseMs * 0.3)
         .map(({ offset }) => offset);
       if (offsets.length && client.state === "open" && client.welcome.features?.includes("renew")) {
         client._transmit({ kind: "renew", name: this.queue, body: { offsets } });
+        for (const offset of offsets) this.held.get(offset)._until = now + leaseMs;
       }
       this.watch(leaseMs);
-    }, Math.min(leaseMs / 3, 2 ** 31 - 1));
+    }, Math.min(leaseMs / 3, TIMER_MS_MAX));
     this.timer.unref?.(); // Do not keep Node.js running for this timer.
   }
 
@@ -168,9 +347,11 @@ class Consumer {
     if (this.again(message)) return;
     const delivery = new Delivery(this, message);
     this.held.set(delivery.offset, delivery);
+    this.leaseMs = message.lease_ms || Infinity;
     this.watch(message.lease_ms);
+    const { timeLimitMs, track, cancellable } = this.options;
     try {
-      await this.handler(delivery);
+      await (timeLimitMs || track || cancellable ? this.supervise(delivery) : this.handler(delivery));
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "ack" }, false);
     } catch (error) {
       this.client._complain({ kind: "push", name: message.name }, error);
@@ -180,6 +361,38 @@ class Consumer {
       delivery._busy = false;
     }
   }
+
+  /** Runs the handler under an `Attempt`. Settles the job if the handler was interrupted or has a result. */
+  async supervise(delivery) {
+    const attempt = new Attempt(this, delivery, this.leaseMs);
+    delivery._attempt = attempt;
+    const run = async () => this.handler(delivery);
+    const [outcome] = await Promise.allSettled([run()]);
+    const interruption = attempt.end();
+    this.abandoned.delete(delivery);
+
+    if (interruption) {
+      // The attempt fails even if the handler has returned normally, because its work may be incomplete.
+      const error = outcome.reason ?? interruption;
+      const isExpected = interruption.message === "cancelled" && error.name === "AbortError";
+      if (!isExpected) this.client._complain({ kind: "push", name: delivery.name }, error);
+      if (!delivery.settled) await delivery._settle({ kind: "nack", body: { reason: interruption.message } }, false);
+    } else if (outcome.status === "rejected") {
+      throw outcome.reason;
+    } else if (attempt.isTracked && !delivery.settled) {
+      await delivery._settle(this.settlementFor(delivery, outcome.value), false);
+    }
+  }
+
+  settlementFor(delivery, result) {
+    try {
+      return { kind: "ack", body: { result: JSON.parse(encodeReport(this.client, "result", result, RESULT_BYTES_MAX)) } };
+    } catch (error) {
+      // A retry would repeat the work, and fail in the same way.
+      this.client._complain({ kind: "push", name: delivery.name }, error);
+      return { kind: "nack", body: { dead: true, reason: describeThrown(error).slice(0, REASON_MAX) } };
+    }
+  }
 }
 
 /** The work queue API. Create one instance per client. */
@@ -187,6 +400,7 @@ export class Queues {
   constructor(client) {
     this.client = client;
     this.consumers = new Map(); // queue -> Consumer
+    this._labelling = Promise.resolve();
     this._stopping = new Set(); // The consumers whose `stop` the server has not confirmed.
     // The server cannot tell which deliveries are still on their way, and would count those as failures.
     client._closingFrames = () => [...this._stopping, ...this.consumers.values()].map(({ queue, held }) => (
@@ -208,18 +422,39 @@ export class Queues {
     });
   }
 
-  /** Adds a message to a queue, and resolves with `{offset}` once it is stored. */
-  async enqueue(queue, value, { name = queue, delayMs, ...options } = {}) {
+  /** Adds a message to a queue, and resolves with `{offset}` once it is stored, or with `track`, `{offset, handle}`. */
+  async enqueue(queue, value, { name = queue, delayMs, track, handleSecret, ...options } = {}) {
     const fields = fieldsOf(options, delayMs);
+    const content = bodyOf(value);
+    const key = track && await this._track(queue, fields, handleSecret);
     const level = fields.idempotency_key ? 2 : undefined;
-    const reply = await this.client._request({ kind: "push", name, queue, level, ...fields, ...bodyOf(value) });
-    return resultOf(reply, { offset: reply.offset });
+    const reply = await this.client._request({ kind: "push", name, queue, level, ...fields, ...content });
+    const { offset } = reply;
+    return resultOf(reply, track ? { offset, handle: `${key}:${offset}:${queue}` } : { offset });
+  }
+
+  /** Labels a job as tracked, and returns its key. Hashing is asynchronous, so jobs take turns to keep their order. */
+  _track(queue, fields, secret) {
+    const label = async () => {
+      const key = await createKey(queue, fields.idempotency_key, secret);
+      fields.metadata = { ...fields.metadata, [TRACKING_LABEL]: await sha256(`${key}:${queue}`) };
+      return key;
+    };
+    this._labelling = this._labelling.then(label, label);
+    return this._labelling;
   }
 
   /** Consumes a queue, calling `handler(delivery)` with at most `credits` messages unsettled. */
-  async consume(queue, handler, { credits = CREDITS, leaseMs, explicit = false } = {}) {
+  async consume(queue, handler, { credits = CREDITS, leaseMs, explicit = false, timeLimitMs, track, cancellable } = {}) {
+    if (timeLimitMs !== undefined && !(Number.isFinite(timeLimitMs) && timeLimitMs > 0 && timeLimitMs <= TIMER_MS_MAX)) {
+      throw new RequestError(`timeLimitMs must be a number from 1 to ${TIMER_MS_MAX}`, 2, false, "not_done");
+    }
+    if (track && explicit) {
+      throw new RequestError("track sends the return value with the acknowledgement, so it excludes explicit", 2, false, "not_done");
+    }
     if (this.consumers.has(queue)) throw new RequestError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
-    const consumer = new Consumer(this.client, queue, handler, { credits, leaseMs, explicit });
+    const options = { credits, leaseMs, explicit, timeLimitMs, track, cancellable };
+    const consumer = new Consumer(this.client, queue, handler, options, () => this._stop(consumer));
     this.consumers.set(queue, consumer);
     try {
       await consumer.ask();
@@ -227,15 +462,15 @@ export class Queues {
       this.consumers.delete(queue);
       throw error;
     }
-    return {
-      stop: async () => {
-        if (consumer.stopped) return;
-        consumer.stopped = true;
-        this.consumers.delete(queue);
-        this._stopping.add(consumer);
-        await this.client._request({ kind: "unconsume", name: queue }).finally(() => this._stopping.delete(consumer));
-      },
-    };
+    return { stop: consumer.stop };
+  }
+
+  async _stop(consumer) {
+    if (consumer.stopped) return;
+    consumer.stopped = true;
+    this.consumers.delete(consumer.queue);
+    this._stopping.add(consumer);
+    await this.client._request({ kind: "unconsume", name: consumer.queue }).finally(() => this._stopping.delete(consumer));
   }
 
   /** Inspects or manages a queue: `info`, `peek`, `dead`, `requeue`, `remove`, `purge`, `pause` or `resume`. */

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 
 from relay.client.driver import Driver
 from relay.client.events import Event, compose
-from relay.client.runtime import OneShotEvent
+from relay.client.runtime import OneShotEvent, sleep
 from relay.client.subscriptions import Replies
 from relay.errors import DeadlineExceeded, RelayError, Unavailable
 from relay.wire import kinds
@@ -121,12 +121,7 @@ class StoreCalls:
 
     async def sleep(self, seconds: float) -> None:
         """Wait on the client's event loop."""
-        waiter = self.runtime.waiter()
-        timer = self.runtime.call_at(self.runtime.now() + seconds, partial(waiter.succeed, None))
-        try:
-            await waiter
-        finally:
-            timer.cancel()
+        await sleep(self.runtime, seconds)
 
 
 def decode_reply(reply: Event, reply_type: type[T]) -> T:

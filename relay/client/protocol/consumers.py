@@ -133,12 +133,12 @@ class Consumers:
             # Forced, so that it works while the client is closing.
             self._requests.ask(message, waiter, now, forced=True)
 
-    def acknowledge_again(self, queue: str, offset: int, now: float) -> None:
+    def acknowledge_again(self, queue: str, offset: int, now: float, body: bytes = b"") -> None:
         """Acknowledge a redelivered message that the application has already finished.
 
         Errors are ignored, because the original acknowledgement may have reached the server in the meantime.
         """
-        message = Message(kinds.ACK, queue, fields={kinds.OFFSET: offset})
+        message = build_ack(queue, offset, body)
         self._requests.ask(message, None, now, fate="drop", forced=True, answer=_ignore)
 
     def renew(self, queue: str, offsets: list[int], now: float) -> None:
@@ -265,6 +265,11 @@ class Consumers:
         self.leave(entry, None, now)
         error = DeadlineExceeded("no answer in time", outcome="unknown" if was_sent else "not_done")
         self._effects.append(Reject(entry.listener, error))
+
+
+def build_ack(queue: str, offset: int, body: bytes) -> Message:
+    """Return the frame that acknowledges one message. ``body`` is JSON, or empty."""
+    return Message(kinds.ACK, queue, body, kinds.JSON if body else kinds.RAW, fields={kinds.OFFSET: offset})
 
 
 def _ignore(result: Message | RelayError, now: float) -> None:

@@ -18,7 +18,7 @@ from relay import errors
 from relay.admin.auth import hash_of
 from relay.backend import Backend, Worker
 from relay.client import ClientOptions, connect
-from relay.test.support.polling import until
+from relay.test.support.polling import until, wait_until
 from relay.testing import RelayServer
 from relay.util.ports import free_port
 
@@ -70,10 +70,10 @@ class WorkerTests(SynchronousTestCase):
         self.addCleanup(self.executor.shutdown)
         self.addCleanup(self.may_finish.set)
 
-    def start_worker(self, handler, *urls, threads=1, **options):
+    def start_worker(self, handler, *urls, threads=1, policy=None, **options):
         """Return a running worker, and the future of its ``run``."""
         worker = Worker(self.backend, *urls, **options)
-        worker.job(self.queue, threads=threads)(handler)
+        worker.job(self.queue, threads=threads, **(policy or {}))(handler)
         self.addCleanup(worker.stop)
         return worker, self.executor.submit(worker.run)
 
@@ -92,6 +92,79 @@ class WorkerTests(SynchronousTestCase):
             self.backend.enqueue(self.queue, number)
 
         barrier.wait()
+
+    def end_of(self, handle):
+        return list(self.backend.follow_job(handle, timeout_s=WAIT_S))[-1]
+
+    def check_until_finished(self, job):
+        self.jobs.put(job)
+        while not self.may_finish.wait(0.02):
+            job.check()
+
+    def test_back_end_follows_progress_and_result(self):
+        def export(job):
+            job.progress({"percent": 40})
+            self.block(job)
+            return {"url": "/export.csv"}
+
+        self.start_worker(export, policy={"track": True})
+        for status in self.backend.follow_job(self.backend.enqueue(self.queue, track=True).handle, timeout_s=WAIT_S):
+            if status.progress == {"percent": 40}:
+                self.may_finish.set()
+        self.assertEqual((status.state, status.result), ("done", {"url": "/export.csv"}))
+
+    def test_repeated_job_has_the_same_handle(self):
+        first, second = (self.backend.enqueue(self.queue, track=True, idempotency_key="7") for _ in range(2))
+        self.assertEqual((second.repeated, second.handle), (True, first.handle))
+
+    def test_unreachable_node_is_not_the_end_of_a_job(self):
+        handle = self.backend.enqueue(self.queue, track=True).handle
+        statuses = Backend(f"http://127.0.0.1:{free_port()}").follow_job(handle, timeout_s=0.2)
+        self.assertEqual(next(statuses).state, "unknown")
+        self.assertRaises(errors.DeadlineExceeded, next, statuses)
+
+    def test_thread_notices_a_cancellation(self):
+        self.start_worker(self.check_until_finished, policy={"cancellable": True})
+        job = self.backend.enqueue(self.queue, track=True, cancel_key="key")
+        self.next_job()
+        self.assertEqual(
+            self.backend.cancel(self.queue, job.offset, cancel_key="key", running=True).outcome, "stopping"
+        )
+        self.assertEqual(self.end_of(job.handle).state, "cancelled")
+
+    def test_thread_that_never_checks_finishes_a_cancelled_job(self):
+        self.start_worker(self.block, policy={"cancellable": True})
+        handle = self.backend.enqueue(self.queue, track=True).handle
+        attempt = self.jobs.get(timeout=WAIT_S)._delivery._attempt
+        self.backend.cancel_job(handle)
+        wait_until(lambda: attempt._interruption, "the cancellation to reach the worker")
+        self.may_finish.set()
+        self.assertEqual(self.end_of(handle).state, "done")
+
+    def test_thread_notices_its_time_limit(self):
+        with self.assertLogs(level="ERROR") as logs:
+            self.start_worker(self.check_until_finished, policy={"time_limit_s": 0.2})
+            self.backend.enqueue(self.queue, "work")
+            self.assertEqual([self.next_job(), self.next_job()], [("work", 1), ("work", 2)])
+        self.assertIn("time limit", logs.output[0])
+
+    def test_coroutine_is_cancelled_at_its_time_limit(self):
+        async def hang_once(job):
+            if job.deliveries == 1:
+                await asyncio.Event().wait()
+            self.jobs.put(job)
+
+        with self.assertLogs(level="ERROR"):
+            self.start_worker(hang_once, policy={"time_limit_s": 0.3})
+            self.backend.enqueue(self.queue, "work")
+            self.assertEqual(self.next_job()[0], "work")
+
+    def test_worker_ends_when_all_threads_ignore_their_time_limit(self):
+        with self.assertLogs(level="ERROR"):
+            options = ClientOptions(close_timeout_s=0.1)
+            _, running = self.start_worker(self.block, policy={"time_limit_s": 0.1}, shutdown_s=0.1, options=options)
+            self.backend.enqueue(self.queue, "work")
+            self.assertRaises(errors.DeadlineExceeded, running.result, WAIT_S)
 
     def test_job_that_exits_is_retried(self):
         def exit_once(job):

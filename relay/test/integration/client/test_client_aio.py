@@ -25,6 +25,7 @@ from relay.test.support.requirements import require
 from relay.test.support.scenarios import (  # noqa: F401 - more scenarios
     client_channel_scenarios,
     client_history_scenarios,
+    client_job_scenarios,
     client_queue_scenarios,
     client_transport_scenarios,
 )

@@ -19,6 +19,7 @@ from relay.client.api import Client
 from relay.test.support.scenarios import (  # noqa: F401 - more scenarios
     client_channel_scenarios,
     client_history_scenarios,
+    client_job_scenarios,
     client_queue_scenarios,
     client_transport_scenarios,
 )

@@ -63,6 +63,9 @@ class BrowserModuleTests(TestCase):
     async def test_queues_work_across_reconnects(self) -> None:
         await self.run_script("queues.mjs", timing=Timing(resume_window_s=1.5))
 
+    async def test_jobs_are_tracked_limited_and_cancelled(self) -> None:
+        await self.run_script("jobs.mjs")
+
     async def test_listeners_share_subscriptions_and_sessions_are_restored(self) -> None:
         """The client behaves as the Python client does for ``skipOwn``, explicit acks and shared channels."""
         await self.run_script("sessions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))

@@ -1,0 +1,225 @@
+"""Supervises one run of a queue's handler: enforces its time limit, sends its progress and passes on a cancellation.
+
+    running ─┬─ the handler ends ──────────────────────────────────────▶ ack with its result, or nack
+             └─ time limit or cancellation ─▶ interrupted ─┬─ it ends ─▶ nack with that reason
+                                                           └─ it goes on for one lease beyond its limit ─▶ abandoned
+
+An interrupted attempt fails even if its handler then returns normally, because the work may be incomplete. Its job is
+returned only when the handler has ended, so that neither a retry nor the next job with the same ordering key overlaps
+it. An abandoned handler is the exception.
+
+Progress travels in a renewal of the lease, whose reply says whether the job was cancelled. The leader keeps progress
+only in memory, so every renewal repeats it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from relay.client.launcher import FINISHED
+from relay.client.queue_leases import ExpiredLeases
+from relay.errors import BadBody, ConfigError, LimitExceeded, RelayError
+from relay.wire import handshake, kinds
+from relay.wire.bodies import encode_body
+from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, JobInterrupted
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.client.consumption import Delivery
+    from relay.client.driver import Driver
+    from relay.client.runtime import Task
+
+PROGRESS_S: Final = 0.2
+"""The shortest time between two reports. Only the latest progress is sent."""
+REPORT_S: Final = 1.0
+"""The time between two reports if the progress has not changed."""
+ENVELOPE_BYTES: Final = 512
+"""An upper bound for the size of an acknowledgement without its result."""
+
+TIME_LIMIT: Final = "time limit"
+CANCELLED: Final = "cancelled"
+LEASE_LOST: Final = "lease lost"
+
+
+class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """What a handler has opted into. ``Client.consume`` explains the first three attributes.
+
+    Attributes:
+        threads: If not 0, the handler runs its jobs in this many threads. It is then never cancelled, and calls
+            ``JobAttempt.start_clock`` itself when a job has got a thread.
+    """
+
+    time_limit_s: float | None = None
+    track: bool = False
+    cancellable: bool = False
+    threads: int = 0
+
+    def __post_init__(self) -> None:
+        if self.time_limit_s is not None and not 0 < self.time_limit_s < math.inf:
+            raise ConfigError(f"time_limit_s: expected a positive number of seconds or None, not {self.time_limit_s}")
+
+    @property
+    def needs_supervision(self) -> bool:
+        """Whether the handler has opted into anything."""
+        return self.time_limit_s is not None or self.track or self.cancellable
+
+
+class JobAttempt:
+    """One supervised run of a handler. Any thread may call ``check`` and ``set_progress``.
+
+    Args:
+        abandon: Is called with the delivery if its handler ignores the time limit.
+
+    Attributes:
+        task: The handler's task, which an interruption cancels.
+    """
+
+    def __init__(
+        self, driver: Driver, delivery: Delivery, policy: JobPolicy, abandon: Callable[[Delivery], None]
+    ) -> None:
+        self._driver = driver
+        self._runtime = driver.runtime
+        self._delivery = delivery
+        self._abandon = abandon
+        self.policy = policy
+        self.task: Task = FINISHED
+        self._deadline = math.inf
+        self._limit_timer: Task = FINISHED
+        self._report_timer: Task = FINISHED
+        self._has_ended = False
+        self._interruption = ""
+        self._was_noticed = False
+        self._progress = self._reported_progress = b""
+        self._reported_at = self._runtime.now()
+        self._reported_generation = delivery.generation
+
+        self._is_tracked = policy.track and delivery.tracked
+        if self._is_tracked or policy.cancellable:
+            self._schedule_report()
+        if not policy.threads:
+            self.start_clock()
+
+    # --- for the handler ----------------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Raise ``JobInterrupted`` if the handler should stop."""
+        # The clock is read here, because a handler that blocks the event loop also blocks the timer.
+        reason = self._interruption or (TIME_LIMIT if self._runtime.now() >= self._deadline else "")
+        if reason:
+            self._was_noticed = True
+            raise JobInterrupted(reason)
+
+    def set_progress(self, value: Any) -> None:
+        """Replace the progress that the next report sends. Raises ``BadBody`` or ``LimitExceeded``."""
+        progress = self._encode("progress", value, PROGRESS_BYTES_MAX)
+        if self._is_tracked:
+            self._progress = progress
+
+    # --- for the consumer ---------------------------------------------------------------------------------------------
+
+    def start_clock(self) -> None:
+        """Start counting towards the time limit."""
+        if self.policy.time_limit_s is not None:
+            self._deadline = self._runtime.now() + self.policy.time_limit_s
+            self._limit_timer = self._runtime.call_at(self._deadline, self._limit_reached)
+
+    def end(self) -> str:
+        """Stop supervising, and return why the attempt was interrupted, or "". Further calls return ""."""
+        if self._has_ended:
+            return ""
+        self._has_ended = True
+        self._limit_timer.cancel()
+        self._report_timer.cancel()
+        if self._was_noticed and self._interruption:
+            return self._interruption
+        # A thread that never learned of a cancellation has done all of its work.
+        return TIME_LIMIT if self._runtime.now() >= self._deadline else ""
+
+    def acknowledgement_body(self, result: Any) -> bytes:
+        """Return the body of the ack for a handler's return value. Raises ``BadBody`` or ``LimitExceeded``."""
+        if result is None or not self._is_tracked:
+            return b""
+        return b'{"result":%b}' % self._encode("result", result, RESULT_BYTES_MAX)
+
+    def _encode(self, what: str, value: Any, bytes_max: int) -> bytes:
+        try:
+            encoded = encode_body(value, kinds.JSON)
+        except BadBody as error:
+            raise BadBody(f"the job's {what} must be a JSON value: {error}") from None
+        frame_bytes_max = self._driver.core.outbound.frame_bytes_max
+        if frame_bytes_max:
+            bytes_max = min(bytes_max, frame_bytes_max - ENVELOPE_BYTES)
+        if len(encoded) > bytes_max:
+            raise LimitExceeded(
+                f"the job's {what} has {len(encoded)} bytes; at most {bytes_max} are allowed, so store it elsewhere"
+            )
+        return encoded
+
+    # --- interruptions ------------------------------------------------------------------------------------------------
+
+    def _limit_reached(self) -> None:
+        now = self._runtime.now()
+        self._deadline = min(self._deadline, now)  # A timer can fire slightly early.
+        lease_s = self._delivery.message.get(kinds.LEASE_MS, 0) / 1000
+        self._limit_timer = self._runtime.call_at(now + lease_s, lambda: self._abandon(self._delivery))
+        self._interrupt(TIME_LIMIT)
+
+    def _interrupt(self, reason: str) -> None:
+        self._interruption = self._interruption or reason
+        if not self.policy.threads:
+            self._was_noticed = True
+            self.task.cancel()
+
+    # --- reports ------------------------------------------------------------------------------------------------------
+
+    def _schedule_report(self) -> None:
+        self._report_timer = self._runtime.call_at(self._runtime.now() + PROGRESS_S, self._report_if_due)
+
+    def _report_if_due(self) -> None:
+        core = self._driver.core
+        now = self._runtime.now()
+        if self._delivery.settled or self._driver.closed is not None:
+            return
+        if not self._delivery._consumption.holdings._may_renew(self._delivery, now):
+            return  # A report would renew the lease.
+
+        needs_repeating = (self._progress or self.policy.cancellable) and now - self._reported_at >= REPORT_S
+        is_due = self._progress != self._reported_progress or needs_repeating
+        if is_due and core.consumers.renews and core.link.state == "ready":
+            self._driver.run(self._send_report)
+        else:
+            self._schedule_report()
+
+    def _send_report(self, now: float) -> None:
+        progress = self._reported_progress = self._progress
+        self._reported_at = now
+        body = b'{"progress":%b}' % progress if progress else b"{}"
+        delivery = self._delivery
+        self._reported_generation = delivery.generation
+        message = Message(kinds.RENEW, delivery.queue, body, kinds.JSON, fields={kinds.OFFSET: delivery.offset})
+        self._driver.core.requests.ask(message, None, now, fate="done", forced=True, answer=self._report_answered)
+
+    def _report_answered(self, reply: Message | RelayError, now: float) -> None:
+        # This is called inside the protocol's state machine, where the application's code must not run.
+        if not self._has_ended:
+            self._report_timer = self._runtime.call_at(now, lambda: self._handle_reply(reply))
+
+    def _handle_reply(self, reply: Message | RelayError) -> None:
+        self._schedule_report()  # It also makes up for this one if that has failed.
+        delivery = self._delivery
+        if not isinstance(reply, Message) or not self.policy.cancellable or self._interruption or delivery.settled:
+            return
+
+        leases = handshake.read(reply, ExpiredLeases)
+        # A new session usually gets the job again, and the attempt then simply goes on.
+        is_new_session = delivery.generation != delivery._consumption.entry.generation
+        may_return = is_new_session and self._runtime.now() < delivery.until
+        has_returned = delivery.generation != self._reported_generation
+        if leases.cancelled:
+            self._interrupt(CANCELLED)
+        elif leases.missing and not may_return and not has_returned:
+            self._interrupt(LEASE_LOST)
