@@ -23,7 +23,7 @@ const LONE_SURROGATE = /\p{Surrogate}/u;
 export const fromBase64 = (data) => Uint8Array.from(atob(data), (character) => character.charCodeAt(0));
 
 /** @param {Uint8Array} bytes */
-export const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
 
 /** @param {Uint8Array} bytes */
 const toHex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join(" ");

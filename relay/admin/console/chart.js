@@ -34,7 +34,7 @@ const SYMBOLS = { start: "M-4 4 0-4 4 4z", stop: "M-3.5-3.5h7v7h-7z", pause: "M-
  * Return the mean of the last few values, which is steadier than the last value alone.
  * @param {readonly number[]} values
  */
-export function recentMean(values) {
+function recentMean(values) {
   const last = values.slice(-5).filter(Number.isFinite);
   return last.reduce((sum, each) => sum + each, 0) / (last.length || 1);
 }

@@ -41,6 +41,14 @@ function lastError({ reason, last_error }) {
   return errors.length ? errors.map((text) => h("span", { class: "reason", dir: "auto" }, text)) : [named("")];
 }
 
+/** @param {QueuedShown} job */
+function progress({ progress: value }) {
+  if (value === undefined) return false;
+  const text = JSON.stringify(value).slice(0, PREVIEW_CHARS);
+  const { percent } = Object(value);
+  return Number.isFinite(percent) ? h("progress", { max: 100, value: percent, title: text }) : h("small", {}, text);
+}
+
 export class JobTable {
   /**
    * @param {() => void} selectionChanged
@@ -100,7 +108,7 @@ export class JobTable {
       { "data-id": offset },
       h("td", {}, h("label", { class: "tick" }, box)),
       h("th", { scope: "row" }, title, content(job)),
-      h("td", { "data-title": "State" }, h("span", { class: stateClass }, job.state)),
+      h("td", { "data-title": "State" }, h("span", { class: stateClass }, job.state), progress(job)),
       h("td", { "data-title": "Attempts" }, count(job.deliveries ?? 0)),
       h("td", { "data-title": "Last error" }, ...lastError(job)),
       h("td", { "data-title": "Next run" }, nextRun(job, queue)),

@@ -19,6 +19,8 @@ const PAGE = 20;
 const REQUESTS_MAX = 10;
 /** A search that examines more jobs than this is not repeated by itself. */
 const LIVE_EXAMINED_MAX = 2000;
+/** Counting reads the jobs, so it is repeated only after this long for each one. */
+const COUNT_MS_PER_JOB = 3;
 const STATES = /** @type {const} */ (["", "waiting", "running", "retrying", "delayed", "dead"]);
 const TITLES = { "": "All queued", waiting: "Waiting", running: "Running", retrying: "Retrying", delayed: "Delayed", dead: "Dead" };
 const OFFSET = /^#([1-9]\d{0,14})$/;
@@ -49,6 +51,9 @@ export class JobBrowser {
     /** Counts the searches, so that an overtaken one is not shown. */
     this.searches = 0;
     this.isLive = true;
+    /** @type {JobPage | undefined} */
+    this.counted = undefined;
+    this.countAt = 0;
     /** The node that serves the console, if each node has its own queues. */
     this.localNode = "";
     /** The node of the jobs that are shown. On another one, the same offset may be a different job. */
@@ -104,20 +109,29 @@ export class JobBrowser {
     this.node.hidden = !nodes.length;
     this.#drawStates();
     if (this.isLive) await this.#find();
+    if (Date.now() >= this.countAt) await this.#count();
+  }
+
+  /** Count the jobs by state. The search has shown any error, except that of an earlier version, which cannot count. */
+  async #count() {
+    this.counted = await ask("queue.jobs", { ...this.#target, only_counts: true }).catch(() => undefined);
+    this.countAt = Date.now() + COUNT_MS_PER_JOB * (this.counted?.examined ?? 0);
+    this.#drawStates();
   }
 
   #drawStates() {
     const { waiting = 0, in_flight = 0, retrying = 0, dead = 0 } = this.summary ?? {};
-    /** @type {Record<string, number | undefined>} the node counts only these, and may not have loaded the jobs that are retrying */
+    /** @type {Record<string, number | undefined>} the node may not have loaded the jobs that are retrying */
     const counts = { "": waiting, running: in_flight, retrying: retrying || undefined, dead };
     update(this.states, ...STATES.map((state) => {
-      const number = counts[state];
+      const number = counts[state] ?? this.counted?.counts[state];
+      const more = counts[state] === undefined && this.counted?.next ? "+" : "";
       const choose = () => {
         this.state = state;
         this.#restart();
       };
       return h("button", { type: "button", "data-id": state || "all", "aria-pressed": String(state === this.state), click: choose },
-        TITLES[state], number !== undefined && h("span", { class: state === "dead" && number ? "bad" : "none" }, ` ${count(number)}`));
+        TITLES[state], number !== undefined && h("span", { class: state === "dead" && number ? "bad" : "none" }, ` ${count(number)}${more}`));
     }));
   }
 
@@ -162,7 +176,7 @@ export class JobBrowser {
 
   /**
    * @param {() => boolean} isCurrent
-   * @returns {Promise<Omit<JobPage, "node">>}
+   * @returns {Promise<Omit<JobPage, "node" | "counts">>}
    */
   async #read(isCurrent) {
     const offset = OFFSET.exec(this.term)?.[1];
@@ -186,7 +200,7 @@ export class JobBrowser {
     return { jobs, next, examined };
   }
 
-  /** @param {Omit<JobPage, "node">} page */
+  /** @param {Omit<JobPage, "node" | "counts">} page */
   #draw({ jobs, next, examined }) {
     const { cursors } = this;
     const nothing = examined ? `No match among ${several(examined, "job")}${next ? "; more follow" : ""}.` : "No jobs.";

@@ -14,7 +14,7 @@ from typing import Any, Final
 from relay.backend import Backend
 from relay.cli._config_generator import LOOPBACK
 from relay.cli._demo.cluster import Cluster
-from relay.client import connect
+from relay.client import Delivery, connect
 from relay.client.api import Client
 from relay.client.options import ClientOptions, DirectSettings
 from relay.client.tunnels.options import Exposure
@@ -157,15 +157,21 @@ class Traffic:
         """Add jobs to a queue."""
         async with await self._connect("website", enqueue=["mails"]) as client:
             while True:
-                await client.enqueue("mails", {"to": "ann"})
+                await client.enqueue("mails", {"to": "ann"}, track=True)
                 await asyncio.sleep(INTERVAL_S)
 
     async def _worker(self) -> None:
-        """Take the jobs from the queue, and acknowledge them."""
+        """Take the jobs from the queue, and report their progress."""
+
+        async def send_mail(job: Delivery) -> None:
+            for percent in range(0, 100, 25):
+                job.progress({"percent": percent})
+                await asyncio.sleep(INTERVAL_S)
+            self.counts["jobs"] += 1
+
         async with await self._connect("worker", consume=["mails"]) as client:
-            async for delivery in client.consume("mails"):
-                async with delivery:
-                    self.counts["jobs"] += 1
+            await client.consume("mails", send_mail, track=True)
+            await client.wait_closed()
 
     async def _tunnel(self) -> None:
         """Serve a page, and make it reachable through a port of the cluster."""

@@ -501,6 +501,23 @@ class QueuePageTests(ConsoleCase):
         self.assertEqual((state, attempts, error), ("retrying", "1", HTML_NAME))
         self.assertRegex(next_run, r"^in \d")
 
+    def test_progress_and_counts_are_shown(self):
+        courier = Talker(self.node.stream, "courier")
+        self.addCleanup(courier.close)
+        courier.ask(kind="consume", name="parcels", credits=2, lease_ms=600_000)
+        for progress in ({"percent": 40}, HTML_NAME):
+            operate(self.node, "enqueue", {"queue": "parcels", "track": True})
+            offset = courier.hear("push")["offset"]
+            courier.ask(kind="renew", name="parcels", offset=offset, body={"progress": progress})
+        for deliver_at in (0, 0, int(time.time() + 3600) * 1000):
+            operate(self.node, "enqueue", {"queue": "parcels", "deliver_at": deliver_at})
+
+        sign_in(self.tab, self.node, "queues/parcels")
+        self.wait_for(".tabs [data-id=waiting]", "Waiting 2")
+        self.wait_for(".tabs [data-id=delayed]", "Delayed 1")
+        self.wait_for("[data-title=State] small", f'"{HTML_NAME}"')
+        self.assertEqual(self.tab.one(".jobs progress").get_property("value"), 40)
+
     def test_only_the_selected_jobs_are_cancelled(self):
         self.fail_jobs(False, False, False)
         self.select(1, 3)
