@@ -42,6 +42,7 @@ from relay.test.campaigns.faults.schedules import Schedules
 from relay.test.campaigns.faults.settings import DAY_S
 from relay.test.campaigns.faults.subscriptions import Broadcasts, Patterns
 from relay.test.campaigns.faults.terms import Terms
+from relay.test.campaigns.faults.tracked_jobs import TrackedJobs
 from relay.test.campaigns.faults.wills import Wills
 
 HOUR_S: Final = 3600
@@ -72,6 +73,7 @@ WORKLOADS: Final = {
     "patterns": Patterns,
     "broadcasts": Broadcasts,
     "jobs": Jobs,
+    "tracked": TrackedJobs,
     "retained": RetainedValues,
     "documents": ConfigDocuments,
     "terms": Terms,

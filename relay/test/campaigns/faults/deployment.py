@@ -55,6 +55,7 @@ class Deployment:
         "patterns",
         "broadcasts",
         "jobs",
+        "tracked",
         "retained",
         "documents",
     )

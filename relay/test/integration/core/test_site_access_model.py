@@ -4,6 +4,7 @@ import sys
 from functools import partial
 
 from relay.test.support.access.comparison import run
+from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
@@ -18,6 +19,14 @@ class KeyModelTests(ModelCase):
     def test_sessions_and_api_keys(self):
         run(KeyMachine, self.search, seed=1, examples=8, steps=8)
         self.assert_exercised("call for keys", "$admin for keys", "HTTP kv.list", "HTTP kv.save")
+
+
+class JobModelTests(ModelCase):
+    create_nodes = staticmethod(partial(JobNodes, "one", sys.executable))
+
+    def test_handles_and_reports(self):
+        run(JobMachine, self.search, seed=1, examples=12, steps=15)
+        self.assert_exercised("status by session", "status by key", "cancel by session", "report")
 
 
 class SiteModelTests(ModelCase):

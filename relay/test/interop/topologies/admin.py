@@ -127,6 +127,15 @@ async def enqueue_for_tomorrow(endpoint, queue, body, **options):
 
 
 @behaviour("queues and inboxes")
+async def tracked_job_is_followed_anywhere(fleet):
+    async with await fleet.b.client() as worker, await fleet.c.client() as follower:
+        await worker.consume("jobs.tracked", lambda job: job.value + 1, track=True)
+        handle = (await fleet.a.api("enqueue", queue="jobs.tracked", body=1, track=True))["handle"]
+        statuses = [status async for status in follower.follow_job(handle)]
+    assert_equal((statuses[-1].state, statuses[-1].result), ("done", 2))
+
+
+@behaviour("queues and inboxes")
 async def one_job_is_found_cancelled_or_run_anywhere(fleet):
     queue = "jobs.single"
     values = await fleet.b.consume(queue)

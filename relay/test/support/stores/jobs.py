@@ -11,6 +11,7 @@ from relay.test.support.stores.nodes import TICK_S, milliseconds
 from relay.wire import kinds
 
 CANCEL_KEY = "the key that cancels a job"
+HANDLE_SECRET = "the secret from which handles are derived"
 
 
 class Request(NamedTuple):
@@ -30,6 +31,7 @@ class Jobs(Comparison):
         self._queue = Queue()
         self._offsets = {}
         self._cancellable = set()
+        self._handles = {}  # by offset
         self._ready_before = []
 
     def close(self):
@@ -53,6 +55,11 @@ class Jobs(Comparison):
         if request.way == "frame":
             reply = writer.request("push", "job", request.value, level=2 if request.key else 1, **fields)
             return reply.get(kinds.OFFSET), reply.get(kinds.REPEATED, False)
+        if request.way == "tracked":
+            fields |= {"track": True, "handle_secret": HANDLE_SECRET}
+            result = writer.call("$admin.enqueue", name="job", body=request.value, **fields)
+            compare("handle", self._handles.setdefault(result["offset"], result["handle"]), result["handle"])
+            return result["offset"], result.get("repeated", False)
         if request.way == "enqueue":
             fields["cancel_key"] = CANCEL_KEY
         result = writer.call(f"$admin.{request.way}", name="job", body=request.value, **fields)
@@ -100,17 +107,20 @@ class Jobs(Comparison):
             self._queue.has_worker = False
             self.release()
 
-    def work(self, count):
+    def work(self, count, has_result):
         for _ in range(count):
             self.start_worker()
             self._check_delivery()
             if self._queue.running is not None:
-                self._about_running_job("ack")
-                self._queue.acknowledge()
+                result = f"the result of {self._queue.running.value}" if has_result else None
+                self._about_running_job("ack", {"result": result} if has_result else None)
+                self._queue.acknowledge(result)
 
-    def renew(self):
-        if self._queue.running is not None:
-            compare("lost leases", [], (body_of(self._about_running_job("renew")) or {}).get("missing", []))
+    def renew(self, progress):
+        if job := self._queue.running:
+            expected = {"cancelled": [self._offsets[job]]} if job.is_stopping else None
+            compare("renewal", expected, body_of(self._about_running_job("renew", {"progress": progress})))
+            job.progress = progress
 
     def release(self):
         if self._queue.running is not None:
@@ -138,14 +148,29 @@ class Jobs(Comparison):
             result = body_of(self.sessions.writer.request("queue", self._name, {"op": operation, **arguments}))
         return sum(result.values())
 
-    def cancel(self, number, with_key):
+    def cancel(self, number, with_key, running):
         if job := pick(list(self._offsets), number):
             if with_key:
-                answer = self._operate("withdraw", offset=self._offsets[job], cancel_key=CANCEL_KEY)
+                answer = self._operate("withdraw", offset=self._offsets[job], cancel_key=CANCEL_KEY, running=running)
             else:
-                answer = self._operate("cancel", offset=self._offsets[job])
-            expected = "gone" if with_key and job not in self._cancellable else self._queue.cancel(job)
+                answer = self._operate("cancel", offset=self._offsets[job], running=running)
+            expected = "gone" if with_key and job not in self._cancellable else self._queue.cancel(job, running)
             compare("cancellation", expected, answer["outcome"])
+
+    def _tracked_jobs(self):
+        return [job for job, offset in self._offsets.items() if offset in self._handles]
+
+    def _present_handle(self, operation, job, by_operator=False):
+        handle = self._handles[self._offsets[job]]
+        if by_operator:
+            return self.sessions.writer.call(f"$admin.job.{operation}", handle=handle)
+        return body_of(self.sessions.writer.request("queue", "$job", {"op": operation, "handle": handle}))
+
+    def cancel_tracked(self, number, by_operator):
+        tracked = self._tracked_jobs()
+        if job := self._queue.running if self._queue.running in tracked else pick(tracked, number):
+            answer = self._present_handle("cancel", job, by_operator)
+            compare("cancellation by handle", self._queue.cancel(job, running=True), answer["outcome"])
 
     def run_now(self, number):
         # Such a job's lifetime would no longer end in the middle of a tick.
@@ -201,6 +226,10 @@ class Jobs(Comparison):
         shown = [row for row in listed if row["state"] == "retrying"]
         compare("failed deliveries", {job.value: job.failures for job in retrying}, _column(shown, "deliveries"))
         compare("last errors", {job.value: job.last_error for job in retrying}, _column(shown, "last_error"))
+
+        for job in self._tracked_jobs():
+            status = self._present_handle("status", job)
+            compare("status", queue.status_of(job), (status["state"], status.get("progress"), status.get("result")))
 
     def _check_delivery(self):
         queue = self._queue

@@ -72,7 +72,7 @@ JOB = step(
     delay_ticks=OPTIONAL_TICKS,
     ttl_ticks=st.sampled_from([0, 0, 0, 0, 0, 1, 2]),
     key=st.sampled_from([UNIQUE, ""]),
-    way=st.sampled_from(["frame", "enqueue", "push"]),
+    way=st.sampled_from(["frame", "enqueue", "push", "tracked", "tracked"]),
 )
 STEPS = {
     Channels: weighted(
@@ -94,11 +94,12 @@ STEPS = {
         (1, step(Jobs.reuse_key, number=NUMBER)),
         (2, step(Jobs.start_worker)),
         (1, step(Jobs.stop_worker)),
-        (5, step(Jobs.work, count=st.integers(1, 4))),
-        (1, step(Jobs.renew)),
+        (5, step(Jobs.work, count=st.integers(1, 4), has_result=FLAG)),
+        (3, step(Jobs.renew, progress=UNIQUE)),
         (1, step(Jobs.release)),
         (6, step(Jobs.fail, reason=UNIQUE, delay_ticks=LIFETIME, is_final=FLAG)),
-        (4, step(Jobs.cancel, number=NUMBER, with_key=FLAG)),
+        (4, step(Jobs.cancel, number=NUMBER, with_key=FLAG, running=FLAG)),
+        (4, step(Jobs.cancel_tracked, number=NUMBER, by_operator=FLAG)),
         (2, step(Jobs.run_now, number=NUMBER)),
         (2, step(Jobs.requeue, number=NUMBER, by_operator=FLAG)),
         (2, step(Jobs.remove_dead, by_operator=FLAG)),

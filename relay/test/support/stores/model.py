@@ -11,6 +11,7 @@ IDLE_TICKS = 1
 KEY_TICKS = 3
 """How long an idempotency key is certainly remembered."""
 DELIVERIES_MAX = 3
+RESULT_TICKS = 2
 
 
 class ChannelRule(NamedTuple):
@@ -105,6 +106,14 @@ class Job:
     is_in_order: bool
     failures: int = 0
     last_error: str = ""
+    is_stopping: bool = False
+    progress: str | None = None
+
+
+class JobEnd(NamedTuple):
+    state: str
+    result: str | None
+    ends_at: float
 
 
 class Queue(Model):
@@ -114,6 +123,7 @@ class Queue(Model):
         super().__init__()
         self.jobs = []
         self.dead = []
+        self.ends = {}
         self.running = None
         self.has_worker = False
         self.is_paused = False
@@ -174,17 +184,35 @@ class Queue(Model):
             return first.priority < second.priority
         return first.is_in_order and second.is_in_order and self.jobs.index(first) < self.jobs.index(second)
 
-    def acknowledge(self):
-        self.jobs.remove(self.running)
+    def status_of(self, job):
+        """Return the state, progress and result that a tracked job's handle shows."""
+        if job in self.jobs:
+            return "stopping" if job.is_stopping else self.state_of(job), job.progress, None
+        if job in self.dead:
+            return "dead", None, None
+        end = self.ends.get(job)
+        return ("gone", None, None) if end is None or end.ends_at <= self.now else (end.state, None, end.result)
+
+    def _end(self, job, state, result=None):
+        self.jobs.remove(job)
+        self.ends[job] = JobEnd(state, result, self.end_of(RESULT_TICKS))
+
+    def acknowledge(self, result):
+        self._end(self.running, "done", result)
         self.running = None
 
     def release(self):
+        if self.running.is_stopping:
+            self._end(self.running, "cancelled")
         self.running.is_in_order = False
+        self.running.progress = None
         self.running = None
 
     def fail(self, reason, delay_ticks, is_final):
         job = self.running
         self.release()
+        if job.is_stopping:
+            return
         job.failures += 1
         job.last_error = reason
         job.due_at = self.now + delay_ticks
@@ -192,12 +220,13 @@ class Queue(Model):
             self.jobs.remove(job)
             self.dead.append(job)
 
-    def cancel(self, job):
+    def cancel(self, job, running):
         if job not in self.jobs:
             return "gone"
         if job is self.running:
-            return "running"
-        self.jobs.remove(job)
+            job.is_stopping |= running
+            return "stopping" if running else "running"
+        self._end(job, "cancelled")
         return "cancelled"
 
     def run_now(self, job):

@@ -63,6 +63,7 @@ def _settings(kind):
                 "lease_s": 3600,
                 "lease_s_max": 3600,
                 "deliveries_max": model.DELIVERIES_MAX,
+                "result_ttl_s": seconds(model.RESULT_TICKS),
                 "idempotency_s": seconds(model.KEY_TICKS),
             }
         ],
