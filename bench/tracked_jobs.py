@@ -1,0 +1,194 @@
+"""Measures what a tracked job costs, and checks that the space of its result is freed.
+
+    python bench/tracked_jobs.py cost REVISION [--rounds 11]
+    python bench/tracked_jobs.py space [--jobs 100000]
+
+``cost`` runs all sides at the same time, with their nodes on one core and their clients on the other, so that the
+machine's changing speed affects them alike. Each client enqueues and consumes, with its own revision's library.
+``space`` exits with status 1 if more than a twentieth of the results' space is still in use after they have expired.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import os
+import shutil
+import sqlite3
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, pin_to_cores
+from relay.client import Delivery, connect
+from relay.test.support.servers.redis_process import RedisProcess
+
+ROOT: Final = Path(__file__).resolve().parents[1]
+IN_FLIGHT: Final = 16
+ROUND_S: Final = 3.0
+BODY: Final = {"text": "x" * 117}
+RESULT: Final = {"url": "x" * 90}
+CLEANUP_S: Final = 120
+"""How long a store may take to delete the results once the last one has expired."""
+
+
+class Cost(NamedTuple):
+    """The CPU time for one job, in µs."""
+
+    node: float
+    client: float
+
+
+async def run_jobs(url: str, mode: str, in_flight: int, is_finished: Callable[[int], bool]) -> int:
+    """Enqueue and run jobs that are ``untracked``, ``tracked`` or ``followed``, and return their number."""
+    options = {} if mode == "untracked" else {"track": True}
+    handled = asyncio.Semaphore(0)
+    count = 0
+
+    def handle(job: Delivery) -> object:
+        handled.release()
+        return RESULT
+
+    async def produce() -> None:
+        nonlocal count
+        while not is_finished(count):
+            count += 1
+            job = await client.enqueue("jobs", BODY, **options)
+            await handled.acquire()
+            if mode == "followed":
+                statuses = [status async for status in client.follow_job(job.handle)]
+                assert statuses[-1].result == RESULT, statuses
+
+    async with await connect(url) as client:
+        await client.consume("jobs", handle, credits=in_flight, **options)
+        await asyncio.gather(*(produce() for _ in range(in_flight)))
+    return count
+
+
+def generate_load(url: str, mode: str) -> None:
+    """Run a round for each line of input, and print its number of jobs and this process's CPU time."""
+    pin_to_cores(divide_cores()[1])
+    for _ in sys.stdin:
+        ends_at = time.monotonic() + ROUND_S
+        cpu_before = time.process_time()
+        count = asyncio.run(run_jobs(url, mode, IN_FLIGHT, lambda count, ends_at=ends_at: time.monotonic() > ends_at))
+        print(count, time.process_time() - cpu_before, flush=True)
+
+
+def measure_round(sides: dict[str, tuple[Server, subprocess.Popen[str]]]) -> dict[str, Cost]:
+    """Run one round on all sides."""
+    cpu_before = {name: cpu_s(node.pid) for name, (node, _) in sides.items()}
+    for _, client in sides.values():
+        print(file=client.stdin, flush=True)
+    costs = {}
+    for name, (node, client) in sides.items():
+        assert client.stdout is not None
+        count, client_s = map(float, client.stdout.readline().split())
+        costs[name] = Cost(1e6 * (cpu_s(node.pid) - cpu_before[name]) / count, 1e6 * client_s / count)
+    return costs
+
+
+def compare_costs(revision: str, rounds: int) -> None:
+    """Print the median cost of each side, and the median of its ratios to the revision's."""
+    import beside  # Imported here, because it needs more than an earlier revision's package has.
+
+    name, folder = beside.sources(revision, ROOT / "bench" / ".build")
+    plans = {name: (folder, "untracked"), f"{name} again": (folder, "untracked")}
+    plans |= {mode: (ROOT, mode) for mode in ("untracked", "tracked", "followed")}
+    with contextlib.ExitStack() as stack:
+        sides = {}
+        for side, (source, mode) in plans.items():
+            node = stack.enter_context(benchmark_node(source=source))
+            command = [sys.executable, __file__, "load", node.addresses["tcp"], mode]
+            environment = os.environ | {"PYTHONPATH": str(source)}
+            client = subprocess.Popen(
+                command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            )
+            sides[side] = node, stack.enter_context(client)
+        measure_round(sides)  # This one only warms up.
+        results = [measure_round(sides) for _ in range(rounds)]
+
+    for side in plans:
+        columns = []
+        for index, part in enumerate(Cost._fields):
+            cost_us = statistics.median(costs[side][index] for costs in results)
+            ratio = statistics.median(costs[side][index] / costs[name][index] for costs in results)
+            columns.append(f"{part} {cost_us:5.0f} µs ({ratio:.3f})")
+        print(f"{side:16}", *columns, sep="   ")
+
+
+def sqlite_bytes(node: Server) -> int:
+    """Return the size of the pages in use. It reads a copy, because no other program may open a node's database."""
+    with tempfile.TemporaryDirectory() as folder:
+        for path in (node.directory / "data").glob("relay.db*"):
+            shutil.copy(path, folder)
+        with contextlib.closing(sqlite3.connect(Path(folder, "relay.db"))) as copy:
+            query = "SELECT (page_count - freelist_count) * page_size"
+            return int(
+                copy.execute(f"{query} FROM pragma_page_count, pragma_freelist_count, pragma_page_size").fetchone()[0]
+            )
+
+
+def check_space(store: str, node: Server, used_bytes: Callable[[], int], jobs: int, ttl_s: float) -> bool:
+    """Print the space that ``jobs`` results take before and after they expire, and return whether it was freed."""
+    asyncio.run(run_jobs(node.addresses["tcp"], "followed", 1, bool))
+    empty = used_bytes()
+    began_at = time.monotonic()
+    asyncio.run(run_jobs(node.addresses["tcp"], "tracked", 500, lambda count: count >= jobs))
+    if time.monotonic() - began_at > ttl_s:
+        raise SystemExit("the first results expired before the last were stored; raise --ttl")
+    time.sleep(3)  # The last results may still be on their way to the store.
+    full = used_bytes() - empty
+
+    time.sleep(ttl_s + 15)
+    deadline = time.monotonic() + CLEANUP_S
+    while (left := used_bytes() - empty) > full / 20 and time.monotonic() < deadline:
+        time.sleep(5)
+    print(f"{store}: {full / 1e6:.1f} MB for {jobs} results, and {left / 1e6:.2f} MB after they have expired")
+    return left <= full / 20
+
+
+def check_stores(jobs: int, ttl_s: float) -> bool:
+    """Check SQLite and Redis."""
+    rules = {"queues": [{"pattern": "jobs", "result_ttl_s": ttl_s}]}
+    with benchmark_node(more=rules) as node:
+        is_freed = check_space("SQLite", node, partial(sqlite_bytes, node), jobs, ttl_s)
+    with contextlib.closing(RedisProcess().start()) as redis:
+        settings = {**rules, "redis": {"address": redis.address}, "store": {"kind": "redis"}}
+        with benchmark_node(more=settings) as node:
+            is_freed &= check_space("Redis", node, lambda: int(redis.info("INFO")["used_memory"]), jobs, ttl_s)
+    return is_freed
+
+
+def main() -> None:
+    """Run the command that the arguments name."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    commands = parser.add_subparsers(dest="command", required=True)
+    cost = commands.add_parser("cost")
+    cost.add_argument("revision")
+    cost.add_argument("--rounds", type=int, default=11)
+    space = commands.add_parser("space")
+    space.add_argument("--jobs", type=int, default=100_000)
+    space.add_argument("--ttl", type=float, default=90, help="the queue's result_ttl_s")
+    load = commands.add_parser("load", help="a client of `cost`")
+    load.add_argument("url")
+    load.add_argument("mode")
+
+    arguments = parser.parse_args()
+    if arguments.command == "cost":
+        compare_costs(arguments.revision, arguments.rounds)
+    elif arguments.command == "load":
+        generate_load(arguments.url, arguments.mode)
+    elif not check_stores(arguments.jobs, arguments.ttl):
+        raise SystemExit(1)
+
+
+if __name__ == "__main__":
+    main()
