@@ -474,8 +474,8 @@ class SafetyTests(FastPathCase):
 
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)
-        measure()
-        measure()
+        for _ in range(4):  # On Python 3.15, memory takes this long to level off.
+            measure()
         (before, counts) = measure()
         (after, later) = measure()
         self.assertLess(after - before, 1200)  # an int of each round would be 1600
