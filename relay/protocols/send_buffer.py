@@ -12,15 +12,14 @@ which absorb bursts at no cost.
 
 from __future__ import annotations
 
-import socket
 from contextlib import suppress
 from typing import Any, Final
 
 from twisted.internet.abstract import FileDescriptor
 from twisted.protocols.policies import ProtocolWrapper
 
-_OPTION: Final = getattr(socket, "TCP_NOTSENT_LOWAT", None)
-"""The socket option TCP_NOTSENT_LOWAT, which is available on Linux and macOS."""
+from relay.util.platforms import limit_unsent_bytes
+
 TWISTED_BUFFER_BYTES: Final = 4096
 """Twisted's transports pause the producer above this size. They also read this much at once, so it cannot be 0."""
 
@@ -38,7 +37,7 @@ def shrink_send_buffer(io: Any, unsent_bytes_max: int) -> None:
     elif hasattr(io, "bufferSize"):
         io.bufferSize = 0  # relay's transports then pause the producer when the kernel is full.
     handle = getattr(io, "getHandle", None)
-    if _OPTION is not None and handle is not None:
-        # This fails for a closed socket, and for a Unix socket, which buffers unread rather than unsent data.
+    if handle is not None:
+        # This fails on Windows, for a closed socket, and for a Unix socket, which has no unsent data.
         with suppress(OSError, AttributeError):
-            handle().setsockopt(socket.IPPROTO_TCP, _OPTION, unsent_bytes_max)
+            limit_unsent_bytes(handle(), unsent_bytes_max)

@@ -6,7 +6,6 @@ identifies its session by presenting a ticket in the handshake.
 
 from __future__ import annotations
 
-import socket
 import typing
 from collections.abc import Callable
 from contextlib import suppress
@@ -21,6 +20,7 @@ from zope.interface import implementer
 
 from relay.protocols.listener_context import PendingConnection, SetupProtocol, switch_protocol
 from relay.util.iteration_end import iteration_end_scheduler
+from relay.util.platforms import limit_unsent_bytes
 from relay.wire.tunnels.frames import HELLO, WELCOME
 from relay.wire.tunnels.mux import UNSENT_BYTES_MAX
 
@@ -141,7 +141,7 @@ class MuxProtocol(protocol.Protocol):
         while isinstance(transport, ProtocolWrapper):
             transport = transport.transport
         with suppress(AttributeError, OSError):  # not TCP, or the OS lacks the option
-            transport.getHandle().setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+            limit_unsent_bytes(transport.getHandle(), UNSENT_BYTES_MAX)
 
     def dataReceived(self, data: bytes) -> None:
         """Pass data to the session.

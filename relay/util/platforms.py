@@ -66,6 +66,8 @@ _STAT_BLOCK_BYTES: Final = 512
 _GET_GENERATION: Final = 0x80087601
 """The ioctl FS_IOC_GETVERSION from <linux/fs.h>."""
 _POLL_PEER_CLOSED: Final = getattr(select, "POLLRDHUP", 0)
+_LINUX_TCP_NOTSENT_LOWAT: Final = 25
+"""A Python that was built for old kernels, as conda-forge's is, has no constant for this option."""
 _LINE_BYTES_MAX: Final = 4096
 _WINDOWS_SPECIAL_NAME: Final = re.compile(
     r"""
@@ -237,6 +239,14 @@ def allow_rebinding(sock: socket.socket) -> None:
     """
     if IS_POSIX:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+
+
+def limit_unsent_bytes(sock: socket.socket, size: int) -> None:
+    """Limit the unsent data that the kernel buffers. Raises ``OSError`` on Windows, and if ``sock`` is not TCP."""
+    option = _LINUX_TCP_NOTSENT_LOWAT if HAS_LINUX_SOCKET_OPTIONS else getattr(socket, "TCP_NOTSENT_LOWAT", None)
+    if option is None:
+        raise OSError(errno.ENOPROTOOPT, "this system has no TCP_NOTSENT_LOWAT")
+    sock.setsockopt(socket.IPPROTO_TCP, option, size)
 
 
 def message_receiver(sock: socket.socket) -> Callable[[Sequence[bytearray], int], tuple[int, list[Any], int, Any]]:

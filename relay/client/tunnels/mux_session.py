@@ -6,7 +6,6 @@ It connects to the same port on the node as the client's main connection.
 from __future__ import annotations
 
 import asyncio
-import socket
 import time
 from contextlib import suppress
 from typing import cast
@@ -19,6 +18,7 @@ from relay.client.transports.websocket import Framing
 from relay.client.tunnels._framing import as_message, carrier_framing
 from relay.client.tunnels.service import reason_of
 from relay.errors import ConfigError, Gone, RelayError, Unavailable
+from relay.util.platforms import limit_unsent_bytes
 from relay.wire.tunnels.frames import HELLO, PREFACE, WELCOME
 from relay.wire.tunnels.messages import Lease
 from relay.wire.tunnels.mux import PING_S, SILENCE_S, UNSENT_BYTES_MAX, Mux, StreamAcceptor
@@ -143,7 +143,7 @@ class _MuxConnection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         with suppress(AttributeError, OSError):  # Not a TCP socket, or the option is unsupported.
             handle = transport.get_extra_info("socket")
-            handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+            limit_unsent_bytes(handle, UNSENT_BYTES_MAX)
         self._transport.write(self._hello if self._framing is None else self._framing.opening)
 
     def data_received(self, data: bytes) -> None:

@@ -27,7 +27,6 @@ EXCEPTIONS = {
     "relay.cli.bench": ({"os.getloadavg"}, "the command is refused"),
     "relay.cli.event_loop": ({"uvloop"}, "it falls back on asyncio's loop"),
     "relay.cli.raft_locks_run": ({"os.killpg"}, "it tests IS_POSIX"),
-    "relay.client.tunnels.mux_session": ({"socket.TCP_NOTSENT_LOWAT"}, "it suppresses AttributeError"),
     "relay.node.checks.preflight": ({"socket.SO_REUSEPORT"}, "reuse_port is refused"),
     "relay.node.process.early_signals": ({"signal.pthread_sigmask"}, "Windows has no signals to defer"),
     "relay.node.process.main": ({"os.geteuid"}, "twistd has no --uid on Windows"),
@@ -36,7 +35,6 @@ EXCEPTIONS = {
     "relay.node.process.systemd_notify": ({"socket.AF_UNIX"}, "only systemd sets NOTIFY_SOCKET"),
     "relay.protocols.datagram.sockets": ({"socket.SO_REUSEPORT", "sendmsg"}, "they need options that are not set"),
     "relay.protocols.listener": ({"socket.AF_UNIX", "socket.SO_REUSEPORT"}, "unix: and reuse_port are refused"),
-    "relay.protocols.tunnel": ({"socket.TCP_NOTSENT_LOWAT"}, "it suppresses AttributeError"),
 }
 """The other modules that mention such names, and why Windows does not stumble over them."""
 
