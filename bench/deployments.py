@@ -55,6 +55,14 @@ ROOM_STREAM = {
 """A JetStream stream that does the work of relay's durable rooms. It delivers each message once that is stored."""
 SYNCED = "sync_interval: always"
 API_KEY = "relay_" + secrets.token_urlsafe(32)
+API_KEYS = [{"name": "bench", "role": "publish", "hash": "sha256$" + hashlib.sha256(API_KEY.encode()).hexdigest()}]
+PEER_PROGRAMS = ROOT / "bench" / "peers"
+SHOP_OPTIONS: dict[str, object] = {"channel": "room", "procedure": "shop.bill"}
+WORKER_ARGUMENTS = {
+    "relay": ["-c", "from python_jobs import worker; worker.run()"],
+    "celery": ["-m", "celery", "--app=python_jobs", "worker", "--concurrency=8", "--loglevel=warning"],
+    "dramatiq": ["-m", "dramatiq", "python_jobs", "--processes=1", "--threads=8"],
+}
 JOB_PACKAGES = {"bullmq": "6.9.0", "ioredis": "6.2.0", "ws": "8.23.4"}
 
 
@@ -68,6 +76,8 @@ class Deployment:
         issue: Returns a user's token, or is None if clients are anonymous.
         stores: The servers that hold its data. Their CPU time counts too.
         options: Further options for the load generator.
+        job_workers: The processes that run its jobs. Their CPU time counts too.
+        client: A program to run instead of ``bench/load``.
     """
 
     name: str
@@ -78,6 +88,8 @@ class Deployment:
     issue: credentials.Issue | None = None
     stores: Sequence[Server] = ()
     options: dict[str, object] = attrs.field(factory=dict)
+    job_workers: Sequence[Server] = ()
+    client: Sequence[str] = ()
 
     def address(self, transport: str) -> str:
         """Return the URLs of all nodes, joined by commas."""
@@ -112,7 +124,7 @@ def responds(url: str) -> bool:
 
 def relay_command(source: Path, config: Path) -> list[str]:
     """Return the command that runs a node from any checkout, with the plugins in ``bench/peers`` on the path."""
-    path = f"PYTHONPATH={source}:{ROOT / 'bench' / 'peers'}"
+    path = f"PYTHONPATH={source}:{PEER_PROGRAMS}"
     twistd = str(Path(sys.executable).with_name("twistd"))
     return ["env", path, sys.executable, twistd, "--nodaemon", "--pidfile=", "relay", f"--config={config}"]
 
@@ -243,9 +255,7 @@ def relay_beside_centrifugo(nodes: int = 1, **sections: Any) -> Iterator[Deploym
     secret = secrets.token_hex(32)
     permissions = credentials.PERMISSIONS | {"presence": ["room.**"]}
     auth = {"jwt": [{"algorithms": ["HS256"], "secret": secret, "permissions": permissions}]}
-    key_hash = "sha256$" + hashlib.sha256(API_KEY.encode()).hexdigest()
-    api = {"keys": [{"name": "bench", "role": "publish", "hash": key_hash}]}
-    with relay(nodes, auth=auth, api=api, **sections) as deployment:
+    with relay(nodes, auth=auth, api={"keys": API_KEYS}, **sections) as deployment:
         yield attrs.evolve(deployment, issue=functools.partial(credentials.hs256_token, secret))
 
 
@@ -425,13 +435,13 @@ def centrifugo(
 
 
 @contextlib.contextmanager
-def redis_server() -> Iterator[Deployment]:
+def redis_server(appendfsync: str = "everysec") -> Iterator[Deployment]:
     """Run Redis with an append-only file. It is never rewritten, because that would burden an arbitrary round."""
     program = peers.executable("redis-server")
     version = peers.output(program, "--version").partition(" v=")[2].split()[0]
     port = free_port()
     command = [program, "--bind", LOCAL, "--port", str(port), "--save", ""]
-    command += ["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"]
+    command += ["--appendonly", "yes", "--appendfsync", appendfsync, "--auto-aof-rewrite-percentage", "0"]
     with running_process(command, {"tcp": f"tcp://{LOCAL}:{port}"}) as server:
         yield Deployment("Redis", version, [server], dialects={})
 
@@ -463,6 +473,65 @@ def mosquitto() -> Iterator[Deployment]:
         with Server([program, "-c", "mosquitto.conf"], {"tcp": f"tcp://{LOCAL}:{port}"}, directory) as server:
             version = peers.mosquitto_version(program)
             yield Deployment("Mosquitto", version, [server], {"tcp": "mqtt"}, issue=lambda user: password)
+
+
+# --- applications in Python -------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def shop_on_relay(plugin: str, dialect: str = "relay-json", source: Path = ROOT) -> Iterator[Deployment]:
+    """Run the plain case with a plugin from ``peers/shop_relay.py``."""
+    with relay(production=False, source=source, handlers={"plugins": [f"shop_relay:{plugin}"]}) as deployment:
+        yield attrs.evolve(deployment, dialects={"ws": dialect}, options=SHOP_OPTIONS)
+
+
+@contextlib.contextmanager
+def shop_on_uvicorn(name: str, module: str, dialect: str, path: str) -> Iterator[Deployment]:
+    """Run an ASGI application from ``peers`` in one process, with uvicorn's fast loop and parser."""
+    port = free_port()
+    command = [peers.python_for_peers(), "-m", "uvicorn", f"{module}:app", f"--app-dir={PEER_PROGRAMS}"]
+    command += [f"--host={LOCAL}", f"--port={port}", "--loop=uvloop", "--http=httptools", "--log-level=warning"]
+    with running_process(command, {"ws": f"ws://{LOCAL}:{port}{path}"}) as server:
+        version = f"{peers.required_version(name)} on uvicorn {peers.required_version('uvicorn')}"
+        yield Deployment(name, version, [server], {"ws": dialect}, options=SHOP_OPTIONS)
+
+
+@contextlib.contextmanager
+def jobs_on_relay(source: Path = ROOT) -> Iterator[Deployment]:
+    """Run a node with the default store, and a ``Worker``. The clients come from ``source`` too."""
+    auth = {"jwt": [{"algorithms": ["HS256"], "secret": API_KEY, "permissions": {"consume": ["receipts"]}}]}
+    with relay(production=False, source=source, auth=auth, api={"keys": API_KEYS}) as node:
+        url = node.address("ws").replace("ws://", "http://").removesuffix("/ws")
+        with _with_job_worker(node, sys.executable, url, source) as deployment:
+            yield deployment
+
+
+@contextlib.contextmanager
+def jobs_on_redis(name: str) -> Iterator[Deployment]:
+    """Run a worker of Celery or Dramatiq, and a Redis that syncs every write, as relay's store does."""
+    with redis_server(appendfsync="always") as redis:
+        broker = attrs.evolve(redis, name=name, version=f"{peers.required_version(name)} on Redis {redis.version}")
+        url = redis.address("tcp").replace("tcp://", "redis://")
+        with _with_job_worker(broker, peers.python_for_peers(), url) as deployment:
+            yield deployment
+
+
+@contextlib.contextmanager
+def _with_job_worker(broker: Deployment, python: str, url: str, source: Path = ROOT) -> Iterator[Deployment]:
+    """Add the worker and the producer of ``peers/python_jobs.py`` to ``broker``. The worker may use every core."""
+    library = broker.name.lower()
+    with temp_directory() as directory:
+        variables = {
+            "PYTHONPATH": f"{source}:{PEER_PROGRAMS}",
+            "JOBS_LIBRARY": library,
+            "JOBS_URL": url,
+            "JOBS_SECRET": API_KEY,
+            "JOBS_TALLY": directory / "tally",
+        }
+        command = ["env", *(f"{name}={value}" for name, value in variables.items()), python]
+        producer = [*command, str(PEER_PROGRAMS / "python_jobs.py")]
+        with Server([*command, *WORKER_ARGUMENTS[library]], {}, directory, pinned=False) as worker:
+            yield attrs.evolve(broker, dialects={"tcp": library}, job_workers=[worker], client=producer)
 
 
 Starter = Callable[..., AbstractContextManager[Deployment]]
@@ -507,6 +576,16 @@ STARTERS: dict[str, Starter] = {
     "centrifugo-web": lambda: centrifugo(history_messages=WEB_HISTORY_MESSAGES),
     "mosquitto": mosquitto,
     "redis": redis_server,
+    "relay-shop": functools.partial(shop_on_relay, "OnTwisted"),
+    "relay-shop-sdk": functools.partial(shop_on_relay, "OnTwisted", "relay-json-sdk"),
+    "relay-shop-asyncio": functools.partial(shop_on_relay, "OnAsyncio"),
+    "relay-worker": jobs_on_relay,
+    "fastapi": lambda: shop_on_uvicorn("FastAPI", "shop_fastapi", "relay-json", "/ws"),
+    "python-socketio": lambda: shop_on_uvicorn(
+        "python-socketio", "shop_socketio", "socketio", "/socket.io/?EIO=4&transport=websocket"
+    ),
+    "celery": lambda: jobs_on_redis("Celery"),
+    "dramatiq": lambda: jobs_on_redis("Dramatiq"),
 }
 STARTERS_ON_REDIS: dict[str, Starter] = {
     "relay-redis": functools.partial(relay_on_redis, nodes=2),
@@ -524,6 +603,7 @@ STARTERS_ON_REDIS: dict[str, Starter] = {
 FOR_REVISIONS = (
     *("relay", "relay-cluster", "relay-hs256", "relay-durable-rooms", "relay-redis", "relay-redis-4"),
     *(name for name in STARTERS | STARTERS_ON_REDIS if name.startswith("relay-web")),
+    *("relay-shop", "relay-shop-sdk", "relay-shop-asyncio", "relay-worker"),
 )
 """The deployments that another revision can run too."""
 

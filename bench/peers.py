@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -24,6 +25,8 @@ from relay.util.version import installed_version
 HERE = Path(__file__).parent
 BUILD = HERE / ".build"
 VENV = BUILD / "venv" / "bin"
+PYTHON_PEERS = BUILD / "python-peers"
+REQUIREMENTS = HERE / "peers" / "requirements.txt"
 NPM = BUILD / "npm" / "node_modules" / "socket.io"
 SBIN = "/usr/sbin:/usr/local/sbin"
 FAILED_MAX = 200
@@ -77,6 +80,24 @@ def venv() -> Path:
     if not (VENV / "crossbar").exists():
         subprocess.run([VENV / "pip", "install", "-q", "crossbar", "socketify"], check=False, stdout=subprocess.DEVNULL)
     return VENV
+
+
+@functools.cache
+def python_for_peers() -> str:
+    """Return an interpreter of the same build as this one that has ``REQUIREMENTS``. Raises ``Missing``."""
+    python = PYTHON_PEERS / "bin" / "python"
+    if not python.exists() or not python.samefile(sys.executable):
+        subprocess.run([sys.executable, "-m", "venv", "--clear", PYTHON_PEERS], check=True)
+    pip = subprocess.run([python, "-m", "pip", "install", "-q", "-r", REQUIREMENTS], capture_output=True, text=True)
+    if pip.returncode:
+        raise Missing(f"pip cannot install {REQUIREMENTS}: {pip.stderr[-FAILED_MAX:]}")
+    return str(python)
+
+
+def required_version(name: str) -> str:
+    """Return the version of a package in ``REQUIREMENTS``."""
+    versions = dict(line.split("==") for line in REQUIREMENTS.read_text().split())
+    return versions[name.lower()]
 
 
 @contextlib.contextmanager

@@ -60,6 +60,9 @@ SCATTER = {"workload": "scatter", "window": 200, "users": 1}
 EVENTS = {"workload": "events", "connections": 500, "window": 20, "users": 501}
 WEB = {"workload": "post", "connections": 200, "members": 1, "window": 16, "users": 200, "api-key": API_KEY}
 NOTIFY = {"workload": "notify", "connections": 200, "members": 1, "window": 16, "users": 400}
+HANDLER_CALLS = {"workload": "echo", "connections": 16, "window": 1, "users": 16}
+HANDLER_BROADCASTS = {"workload": "bursts", "connections": 500, "window": 1, "publish-by": "shop.share", "users": 501}
+SINGLE_JOBS = {"workload": "jobs", "users": 1}
 PEAK = {"window": 128}
 JOBS = {"window": 100, "users": 2}
 WARMUP_JOBS = 10_000
@@ -233,6 +236,12 @@ def describe_load(options: Options) -> str:
     window, connections, members = (int(str(options.get(name, 1))) for name in ("window", "connections", "members"))
     in_flight = f"{window:,} in flight"
     match options.get("workload"):
+        case "echo":
+            return f"{in_flight} on each of {connections} connections"
+        case "jobs":
+            return "One synchronous producer, and up to 8 jobs running"
+        case "bursts" if window == 1:
+            return f"{in_flight} on 1 channel with {_count(connections, 'subscriber')}"
         case "bursts" | "events":
             return f"**Batches** of {window} to one channel with {_count(connections, 'subscriber')}"
         case "scatter":
@@ -327,6 +336,17 @@ def _python(name: str, title: str, workload: Options, target: Target) -> Row:
     return Comparison(name, title, workload, target, *sides, "tcp", client=PYTHON_CLIENTS)
 
 
+def _handler(
+    name: str, title: str, workload: Options, peer: str, target: Target | None = None, relay: str = "relay-shop"
+) -> Row:
+    return Comparison(name, title, workload, target, Side(relay), Side(peer), "ws")
+
+
+def _single_jobs(peer: str, target: Target) -> Row:
+    sides = Side("relay-worker"), Side(peer)
+    return Comparison(f"jobs-{peer}", "Durable job", SINGLE_JOBS, target, *sides, "tcp", is_end_to_end=True)
+
+
 def _redis_history(name: str, title: str, workload: Options, has_target: bool = True) -> Row:
     sides = Side("relay-redis"), Side("centrifugo-redis")
     # Fill the histories first, so that each publication also evicts one.
@@ -379,6 +399,29 @@ _MQTT = {"baseline": Side("mosquitto"), "transport": "tcp"}
 _METADATA = Side("relay-plain", {"metadata": True})
 
 GROUPS: dict[str, Sequence[Row]] = {
+    "frameworks": (
+        _handler("call-fastapi", "Call to a handler", HANDLER_CALLS, "fastapi", Target(1.6, 2.5)),
+        _handler(
+            "call-sdk-fastapi",
+            "Call to a handler, with a deadline and resumption",
+            HANDLER_CALLS,
+            "fastapi",
+            relay="relay-shop-sdk",
+        ),
+        _handler(
+            "call-asyncio-fastapi",
+            "Call to a handler with `@use_asyncio`",
+            HANDLER_CALLS,
+            "fastapi",
+            Target(0.9, 1.3),
+            "relay-shop-asyncio",
+        ),
+        _handler("call-socketio", "Call to a handler", HANDLER_CALLS, "python-socketio"),
+        _handler("broadcast-fastapi", "Broadcast from a handler", HANDLER_BROADCASTS, "fastapi", Target(1.45, 3)),
+        _handler("broadcast-socketio", "Broadcast from a handler", HANDLER_BROADCASTS, "python-socketio"),
+        _single_jobs("celery", Target(1.7, 2.7)),
+        _single_jobs("dramatiq", Target(0.65, 1)),
+    ),
     "production": (
         Comparison("stream", "Stream", STREAM, Target(1.2, 2)),
         Comparison("pairs", "Pairs", PAIRS, Target(1.0, 1.3)),

@@ -101,7 +101,7 @@ def connected(
         if deployment.issue is not None:
             flags["logins"] = credentials.write_logins(Path(directory, "logins"), deployment.issue, users, prefix)
         argv = [
-            *(command or load.choose_generator()[0]),
+            *(command or deployment.client or load.choose_generator()[0]),
             "-rounds",
             *(f"-{name}={value}" for name, value in flags.items()),
         ]
@@ -110,7 +110,8 @@ def connected(
             argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True, preexec_fn=lambda: pin_to_cores(core)
         )
         try:
-            generator = Generator(process, [server.pid for server in (*deployment.servers, *deployment.stores)])
+            measured = (*deployment.servers, *deployment.stores, *deployment.job_workers)
+            generator = Generator(process, [server.pid for server in measured])
             generator.wait_for("open")
             yield generator
             process.communicate(timeout=TIMEOUT_S)

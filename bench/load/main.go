@@ -115,6 +115,7 @@ func main() {
 	flag.StringVar(&r.user, "user", "u", "what names of users begin with")
 	flag.StringVar(&r.channel, "channel", "bench", "channel")
 	flag.StringVar(&r.procedure, "procedure", "bench.echo", "procedure")
+	flag.StringVar(&r.publishBy, "publish-by", "", "bursts: instead of publishing, call this procedure, which publishes to CHANNEL.0")
 	flag.IntVar(&r.connections, "connections", 100, "connections, subscribers or pairs")
 	flag.IntVar(&r.window, "window", 1, "in flight: per connection (echo) or in all")
 	flag.IntVar(&r.payload, "payload", 128, "bytes of a body, at least 16")

@@ -326,6 +326,7 @@ func number(text []byte, at int) (value, next int) {
 }
 
 // socketIO is Socket.IO 5 over Engine.IO 4 on a WebSocket, with the events of bench/peers/socketio_server.js.
+// A call is an event that asks for an acknowledgement, and needs -json.
 type socketIO struct{}
 
 func (s socketIO) event(dst []byte, name string, values ...string) []byte {
@@ -351,7 +352,7 @@ func (s socketIO) push(dst []byte, user string, body []byte) []byte {
 }
 
 func (s socketIO) call(dst []byte, procedure string, seq uint32, body []byte) []byte {
-	panic("not provided")
+	return fmt.Appendf(dst, `42%d["%s",%s]`, seq, procedure, body)
 }
 
 func (s socketIO) reply(dst []byte, to *event, body []byte) []byte { panic("not provided") }
@@ -362,6 +363,11 @@ func (s socketIO) message(data []byte, ev *event) error {
 	switch {
 	case bytes.HasPrefix(data, []byte(`42["m","`)):
 		ev.kind, ev.body = delivery, data[8:len(data)-2]
+	case bytes.HasPrefix(data, []byte(`42["m",{`)):
+		ev.kind, ev.body = delivery, data[7:len(data)-1]
+	case bytes.HasPrefix(data, []byte("43")):
+		ev.kind = response
+		_, ev.body, _ = bytes.Cut(data[:len(data)-1], []byte("["))
 	case bytes.HasPrefix(data, []byte(`42["k"`)):
 		ev.kind = ack
 	case bytes.HasPrefix(data, []byte("40")):

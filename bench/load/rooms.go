@@ -29,6 +29,7 @@ func (r *run) publishInTurn(subscribers []*conn, members, burst int, next func(w
 	})
 	go func() {
 		var out, body []byte
+		seq := uint32(1)
 		for write := 0; !r.ending.Load(); write++ {
 			needed.Store(int64((write+1)*burst-r.window) * int64(members))
 			for r.count.Load() < needed.Load() {
@@ -38,7 +39,12 @@ func (r *run) publishInTurn(subscribers []*conn, members, burst int, next func(w
 			out = out[:0]
 			for range burst {
 				body = r.stamp(body, r.now())
-				out = c.speak.publish(out, channel, body)
+				if r.publishBy == "" {
+					out = c.speak.publish(out, channel, body)
+				} else {
+					seq++
+					out = c.speak.call(out, r.publishBy, seq, body)
+				}
 			}
 			r.sent.Add(int64(burst))
 			r.check(c.send(out))

@@ -20,6 +20,7 @@ type run struct {
 
 	address, source              string
 	user, channel, procedure     string
+	publishBy                    string
 	newDialect                   func(options) dialect
 	options                      options
 	roots                        *x509.CertPool
