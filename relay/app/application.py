@@ -308,7 +308,7 @@ class Application:
             if type(result) is bytes and len(result) <= bytes_max and elapsed_s < slow_s:
                 seconds[label] += elapsed_s
                 return result
-            return partial(self._reply_when_ready, method, result, codec, context, timer.now() - elapsed_s)
+            return partial(self._reply_when_ready, method, result, codec, context, timer.fast_clock() - elapsed_s)
 
         return direct
 
@@ -356,7 +356,7 @@ class Application:
         self, method: Method, session: Session, message: Message, answer: IResponder, context: contextvars.Context
     ) -> None:
         timer = self._timer
-        started_at = timer.now()
+        started_at = timer.fast_clock()
         try:
             ctx = self._begin_call(method, session, message)
             from_wamp = message.fields is not None and FROM_WAMP in message.fields
@@ -364,10 +364,10 @@ class Application:
             # Fast path: the result is ready and needs no encoding.
             if type(result) is bytes:
                 answer.reply(result, kinds.RAW)
-                timer.record_duration(method.label, timer.now() - started_at)
+                timer.record_duration(method.label, timer.fast_clock() - started_at)
                 return
         except HANDLER_EXCEPTIONS as error:
-            timer.record_duration(method.label, timer.now() - started_at)
+            timer.record_duration(method.label, timer.fast_clock() - started_at)
             answer.fail(self._report_and_convert(method, error, context))
             return
         self._reply_when_ready(method, result, message.codec, context, started_at, session, answer)
@@ -404,7 +404,7 @@ class Application:
             answer.fail(self._report_and_convert(method, error, context))
             return
         finally:
-            timer.record_duration(method.label, timer.now() - started_at)
+            timer.record_duration(method.label, timer.fast_clock() - started_at)
 
         method.limit.add(result, method.label, self._caller_of(method, session))
         answer.on_cancel = result.cancel
@@ -429,7 +429,7 @@ class Application:
 
     def _push(self, method: Method, session: Session, message: Message, context: contextvars.Context) -> None:
         ctx = self._begin_call(method, session, message)
-        started_at = self._timer.now()
+        started_at = self._timer.fast_clock()
         try:
             result = context.run(method.arguments.call, method.function, message.body, message.codec, ctx)
             if isinstance(result, CoroutineType):
@@ -438,7 +438,7 @@ class Application:
             method.entry.report_if_unexpected(error, context)
             raise
         finally:
-            self._timer.record_duration(method.label, self._timer.now() - started_at)
+            self._timer.record_duration(method.label, self._timer.fast_clock() - started_at)
 
         # The push has been accepted, so from here on its sender does not learn of errors.
         if type(result) is not Invocation and hasattr(result, "__await__"):

@@ -304,7 +304,7 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
         return value, kinds.RAW
     if codec == kinds.MSGPACK and not isinstance(value, (bytes, bytearray, memoryview)):
         return encode_msgpack(value), kinds.MSGPACK
-    if isinstance(value, str) and codec != kinds.JSON:
+    if codec != kinds.JSON and isinstance(value, str):
         return value.encode(), kinds.TEXT
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), kinds.RAW

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
+from contextvars import Context
 from typing import Any, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -67,14 +68,15 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
 
     def send(self, value: Any) -> Any:
         """Run the coroutine until it next suspends."""
-        return self._step(self._coroutine.send, value)
+        self._waiter = None
+        return self._adapt(self._coroutine.send(value))
 
     def throw(self, error: Any, *details: Any) -> Any:
         """Raise ``error`` in the coroutine, and run it until it next suspends."""
         waiter = self._waiter
         if waiter is not None and waiter.done() and not waiter.cancelled():
             return self._deliver_result_before(error)
-        return self._step(self._coroutine.throw, error, *details)
+        return self._raise_inside(error, *details)
 
     def close(self) -> None:
         """Close the coroutine."""
@@ -95,9 +97,12 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
             task.cancel(*cancellation.args)
         return awaited
 
-    def _step(self, resume: Callable[..., Any], *args: Any) -> Any:
+    def _raise_inside(self, error: Any, *details: Any) -> Any:
         self._waiter = None
-        awaited = resume(*args)
+        return self._adapt(self._coroutine.throw(error, *details))
+
+    def _adapt(self, awaited: object) -> Any:
+        """Return what the task must wait for, now that the coroutine has yielded ``awaited``."""
         if not isinstance(awaited, Deferred):
             return awaited
         self._waiter = DeferredWaiter(awaited)
@@ -130,6 +135,18 @@ def allow_deferreds_in_tasks(loop: asyncio.AbstractEventLoop) -> None:
     factory = loop.get_task_factory()
     if not isinstance(factory, _TaskFactory):
         loop.set_task_factory(_TaskFactory(factory))
+
+
+def create_task(
+    loop: asyncio.AbstractEventLoop, coroutine: DeferredAwareCoroutine[T], name: str, context: Context
+) -> asyncio.Task[T]:
+    """Create a task that runs in a copy of ``context``."""
+    factory = loop.get_task_factory()
+    if type(factory) is _TaskFactory and factory._previous is None:
+        # This is all that the factory would do, since the coroutine is wrapped already.
+        return asyncio.Task(coroutine, loop=loop, name=name, context=context.copy())
+    # Passing the context as an argument would break a task factory that lacks that parameter.
+    return context.run(loop.create_task, coroutine, name=name)
 
 
 def running_task() -> asyncio.Task[Any] | None:

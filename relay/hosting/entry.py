@@ -18,7 +18,7 @@ from relay.hosting.asyncio_choice import is_asyncio_misuse
 from relay.hosting.contexts import CURRENT_TRACE, CURRENT_WORK
 from relay.hosting.error_log import ErrorKind
 from relay.hosting.error_records import without_forwarding
-from relay.hosting.invocation import Invocation, as_coroutine, current_invocation
+from relay.hosting.invocation import Invocation, current_invocation
 from relay.hosting.sentry_scopes import copy_with_own_scopes
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ class Entry:
         if context is None:
             context = self.new_context()
         timer = self.timer
-        started_at = 0.0 if timer is None else timer.now()
+        started_at = 0.0 if timer is None else timer.fast_clock()
         try:
             result = context.run(function, *args)
             if result is not None and waits and inspect.isawaitable(result):
@@ -148,7 +148,7 @@ class Entry:
             raise
         finally:
             if timer is not None:
-                timer.record_duration(self.label, timer.now() - started_at)
+                timer.record_duration(self.label, timer.fast_clock() - started_at)
 
     def start(self, function: Callable[..., Any], *args: Any, secrets: tuple[str, ...] = ()) -> Invocation:
         """Like ``invoke``, but always return an ``Invocation``. With asyncio, even a plain function runs in a task."""
@@ -185,8 +185,8 @@ class Entry:
         This is the second half of ``invoke``, for a caller that has inlined the first. That caller must report an
         exception that is raised here.
         """
-        coroutine = as_coroutine(awaitable)
-        if self.loop is not None and isinstance(awaitable, CoroutineType | asyncio.Future):
+        coroutine = awaitable if isinstance(awaitable, CoroutineType) else _wait_for(awaitable)
+        if self.loop is not None and (coroutine is awaitable or isinstance(awaitable, asyncio.Future)):
             invocation = self._invocation_in(context, secrets)
             invocation.start_task(self.loop, coroutine, context)
             return invocation
@@ -258,6 +258,10 @@ class Entry:
         failure = error if isinstance(error, Failure) else Failure(error)
         with without_forwarding(exception) if self.owner else nullcontext():
             self._log.failure("{text}{advice}", failure, text=text, advice=self.advice_for(exception))
+
+
+async def _wait_for(awaitable: Awaitable[Any]) -> Any:
+    return await awaitable
 
 
 async def _call_and_wait(function: Callable[..., Any], args: tuple[Any, ...]) -> Any:

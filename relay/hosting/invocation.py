@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-import operator
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
 from functools import partial
-from types import CoroutineType
 from types import coroutine as generator_coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, final
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.python.failure import Failure
 
-from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, running_task
+from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, create_task, running_task
 from relay.hosting.contexts import CURRENT_WORK
 from relay.util.coroutines import CANCELLATIONS
 
@@ -26,7 +24,10 @@ if TYPE_CHECKING:
 
 Steps = Coroutine[Any, Any, Any]
 
+_TASK_ENDINGS: Final = (StopIteration, asyncio.CancelledError, GeneratorExit)
 
+
+@final
 class Invocation(Deferred[Any]):
     """A Deferred for the outcome of one call. An unexpected exception has been reported by the time that it fires.
 
@@ -105,9 +106,7 @@ class Invocation(Deferred[Any]):
     def start_task(self, loop: asyncio.AbstractEventLoop, coroutine: Steps, context: Context) -> None:
         """Run a coroutine as an asyncio task."""
         self._begin_waiting(coroutine, context)
-        # The task takes a copy. Passing the context instead would break a task factory that lacks that parameter.
-        wrapped = DeferredAwareCoroutine(self._run_in_task(coroutine))
-        task = context.run(loop.create_task, wrapped, name=self.entry.label or None)
+        task = create_task(loop, _TaskCoroutine(coroutine, self), self.entry.label, context)
         self._cancel_code = partial(_cancel_once_started, task, coroutine)  # The loop refers to a task only weakly.
         task.add_done_callback(self._task_done)
 
@@ -173,31 +172,16 @@ class Invocation(Deferred[Any]):
         timer = self.entry.timer
         if timer is None:
             return run(resume, value)
-        resumed_at = timer.now()
+        resumed_at = timer.fast_clock()
         try:
             return run(resume, value)
         finally:
-            timer.record_duration(self.entry.label, timer.now() - resumed_at)
+            timer.record_duration(self.entry.label, timer.fast_clock() - resumed_at)
 
     def _take_interruption(self) -> BaseException | None:
         interruption = self._interruption
         self._interruption = None
         return interruption
-
-    async def _run_in_task(self, coroutine: Steps) -> Any:
-        """Return the coroutine's result or ``Failure``. Some exceptions would stop the event loop if they left it."""
-        try:
-            try:
-                awaited = self._step(operator.call, coroutine.send, None)
-            except StopIteration as stop:
-                return stop.value
-            return await self._run_steps(coroutine, awaited, operator.call)
-        except (asyncio.CancelledError, GeneratorExit):
-            raise
-        except BaseException:  # noqa: BLE001 - reported when the task is done
-            return Failure()
-        finally:
-            self.context = copy_context()
 
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         if task.cancelled():
@@ -241,10 +225,45 @@ class Invocation(Deferred[Any]):
                 self._end_waiters.pop(0).callback(None)
 
 
+class _TaskCoroutine(DeferredAwareCoroutine[Any]):
+    """The coroutine of an invocation's task. It times each step, and returns the code's result or ``Failure``."""
+
+    __slots__ = ("_invocation",)
+
+    def __init__(self, coroutine: Steps, invocation: Invocation) -> None:
+        self._coroutine = coroutine
+        self._waiter = None
+        self._invocation = invocation
+
+    def send(self, value: Any, error: BaseException | None = None) -> Any:
+        """Run the code until it next suspends. If there is an ``error``, raise that in it."""
+        invocation = self._invocation
+        timer = invocation.entry.timer
+        resumed_at = 0.0 if timer is None else timer.fast_clock()
+        self._waiter = None
+        try:
+            awaited = self._coroutine.send(value) if error is None else self._coroutine.throw(error)
+        except BaseException as ending:
+            invocation.context = copy_context()
+            error = None  # Its traceback refers to this frame.
+            if isinstance(ending, _TASK_ENDINGS):
+                raise
+            # Some exceptions would stop the event loop if they left the task. This one is reported when it is done.
+            raise StopIteration(Failure()) from None
+        finally:
+            if timer is not None:
+                timer.record_duration(invocation.entry.label, timer.fast_clock() - resumed_at)
+        return self._adapt(awaited)
+
+    def _raise_inside(self, error: Any, *details: Any) -> Any:
+        return self.send(None, self._invocation._take_interruption() or error)
+
+
 def current_invocation() -> Invocation | None:
     """Return the invocation whose code is running, or None outside the application's code."""
     work = CURRENT_WORK.get()
-    if work is None or isinstance(work, Invocation):
+    # ``isinstance`` is slow here, because a Deferred has an abstract base class.
+    if work is None or type(work) is Invocation:
         return work
     invocation = Invocation(work)
     CURRENT_WORK.set(invocation)
@@ -254,7 +273,7 @@ def current_invocation() -> Invocation | None:
 def current_entry() -> Entry | None:
     """Return the entry whose code is running, or None outside the application's code."""
     work = CURRENT_WORK.get()
-    return work.entry if isinstance(work, Invocation) else work
+    return work.entry if type(work) is Invocation else work
 
 
 def current_loop() -> asyncio.AbstractEventLoop | None:
@@ -266,15 +285,6 @@ def current_loop() -> asyncio.AbstractEventLoop | None:
 
 def discard_reported(failure: Failure) -> None:
     """Discard the failure of an invocation whose result is unused. Its entry has reported it, if it was unexpected."""
-
-
-def as_coroutine(awaitable: Awaitable[Any]) -> Steps:
-    """Return a coroutine that waits for ``awaitable``."""
-    return awaitable if isinstance(awaitable, CoroutineType) else _wait_for(awaitable)
-
-
-async def _wait_for(awaitable: Awaitable[Any]) -> Any:
-    return await awaitable
 
 
 def _cancel_once_started(task: asyncio.Task[Any], coroutine: Steps) -> None:
