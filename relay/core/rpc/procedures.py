@@ -156,8 +156,9 @@ class ProcedureRouter:
             if kinds.USER in fields or kinds.SESSION in fields:
                 self.call_session(session, message, deadline_s)
                 return
-            name = fields.get(kinds.PROCEDURE, name)
-            hub.channel_rule(name)
+            if kinds.PROCEDURE in fields:
+                name = fields[kinds.PROCEDURE]
+                hub.channel_rule(name)
 
         authorize(session, "call", "procedure", name)
         if name != message.name:

@@ -124,6 +124,13 @@ class ObjectTests(TestCase):
         else:
             self.assertFalse(is_doubled)
 
+    def test_a_deadline_of_zero_is_kept(self) -> None:
+        self.assertEqual(decode_json(b'{"kind":"pull","deadline_ms":0}').fields, {kinds.DEADLINE_MS: 0})
+
+    def test_a_malformed_or_doubled_deadline_is_refused(self) -> None:
+        for value in (b"-1", b'"1"', b"null", b"%d" % 2**64, b'1,"deadline_ms":2', b'1,"!deadline_ms":2'):
+            self.assertRaises(RemoteProtocolError, decode_json, b'{"kind":"pull","deadline_ms":%b}' % value)
+
     @given(fields(3), st.binary(max_size=8))
     @runs(100)
     def test_the_fast_path_agrees_with_the_complete_one(self, extra: Fields | None, body: bytes) -> None:
