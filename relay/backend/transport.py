@@ -42,6 +42,11 @@ _ERRORS_BY_STATUS: Final[dict[int, type[errors.RelayError]]] = {
 Such responses come from the HTTP layer or from a proxy.
 """
 
+_Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
+"""Checks a socket with one system call, where the default selector needs four."""
+
+_decode_reply: Final = msgspec.json.Decoder(dict[str, Any]).decode
+
 
 class _Problem(msgspec.Struct):
     """An error response (RFC 9457)."""
@@ -51,6 +56,25 @@ class _Problem(msgspec.Struct):
     temporary: bool = False
     outcome: str = ""
     at: str = ""
+
+
+class _Connection(HTTPConnection):
+    """Sends a request with one write. ``http.client`` writes the head and then the body, and each wakes the node."""
+
+    _unsent_body = b""
+
+    def endheaders(self, message_body: Any = None, *, encode_chunked: bool = False) -> None:
+        self._unsent_body = message_body
+        super().endheaders()
+
+    def send(self, data: Any) -> None:
+        body = self._unsent_body
+        self._unsent_body = b""
+        super().send(data + body)
+
+
+class _TlsConnection(_Connection, HTTPSConnection):
+    """A ``_Connection`` over TLS."""
 
 
 class _IdleConnection(NamedTuple):
@@ -112,7 +136,7 @@ class HttpTransport:
         if status != 200:
             raise self._response_error(status, body)
         try:
-            return msgspec.json.decode(body, type=dict[str, Any])
+            return _decode_reply(body)
         except msgspec.DecodeError:
             message = f"{self._url} did not respond with a JSON object; check that this is the URL of a relay node"
             raise errors.RemoteProtocolError(message, outcome="unknown") from None
@@ -137,7 +161,8 @@ class HttpTransport:
                 if response.length:
                     raise HTTPException("the response is incomplete")
                 reusable = response.isclosed() and not response.will_close
-            return response.status, response.getheader("Location", ""), body
+            location = "" if response.status == 200 else response.getheader("Location", "")
+            return response.status, location, body
         except TimeoutError:
             raise errors.DeadlineExceeded(f"{self._url} did not respond within {self._timeout_s:g} s") from None
         except (OSError, HTTPException) as error:
@@ -150,9 +175,9 @@ class HttpTransport:
 
     def _connect(self) -> HTTPConnection:
         if self._tls is None:
-            connection = HTTPConnection(self._host, self._port, self._timeout_s)
+            connection = _Connection(self._host, self._port, self._timeout_s)
         else:
-            connection = HTTPSConnection(self._host, self._port, timeout=self._timeout_s, context=self._tls)
+            connection = _TlsConnection(self._host, self._port, timeout=self._timeout_s, context=self._tls)
 
         try:
             connection.connect()
@@ -198,7 +223,7 @@ class HttpTransport:
 
 def _is_closed_by_peer(connection: HTTPConnection) -> bool:
     """Return whether an idle connection is readable, which means that the server has closed it."""
-    with selectors.DefaultSelector() as selector:
+    with _Selector() as selector:
         selector.register(connection.sock, selectors.EVENT_READ)
         return bool(selector.select(0))
 

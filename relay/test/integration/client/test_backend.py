@@ -13,6 +13,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
@@ -213,6 +214,19 @@ class TransportTests(SynchronousTestCase):
 
     def echo(self, handler, body):
         handler.reply(200, b'{"port": %d, "path": "%b"}' % (handler.client_address[1], handler.path.encode()))
+
+    def test_request_is_sent_with_one_write(self):
+        backend = self.backend(self.echo)
+        writes = []
+        send = HTTPConnection.send
+
+        def record_and_send(connection, data):
+            writes.append(data)
+            send(connection, data)
+
+        self.patch(HTTPConnection, "send", record_and_send)
+        backend.request("publish", channel="news")
+        self.assertEqual([data.partition(b"\r\n\r\n")[2] for data in writes], [b'{"channel":"news"}'])
 
     def test_fork(self):
         """A child opens a connection of its own, and the parent keeps using the old one."""
