@@ -377,8 +377,10 @@ def _is_active(native: Native) -> bool:
 
 
 def _run_from_thread(function: Callable[..., Any], args: tuple[object, ...], kwargs: dict[str, object]) -> None:
-    with _log.failuresHandled("while handling thread call"):
+    try:
         function(*args, **kwargs)
+    except BaseException:  # noqa: BLE001 - logged, as by Twisted's reactors
+        _log.failure("while handling thread call")
 
 
 def _log_loop_error(loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:

@@ -8,6 +8,10 @@ While that many settlements are pending, delivery pauses.
 
 Messages with the same ordering key are acknowledged one at a time, which would take a commit each. An ack that unblocks
 another message and needs no reply therefore waits up to ``ACK_DELAY_S`` for further ones.
+
+In a steady flow of single messages, puts and acks would take turns at the disk, each waiting behind the other's commit.
+Once that happens, an ack that needs no reply waits in the same way for the next put, and shares its commit. This ends
+as soon as an ack has waited in vain.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ from relay.core.queues.tracking.ends import JobEnds
 from relay.core.queues.tracking.followers import Followers
 from relay.core.queues.window import OVERHEAD_BYTES, MemoryUsage
 from relay.interfaces.records import END_LOG_PREFIX, RETRY, QueuePut, QueueSettlement, QueueState
+from relay.util.iteration_end import next_iteration_scheduler
 from relay.util.log_throttle import LogThrottle
 from relay.wire import names
 
@@ -95,7 +100,9 @@ class QueueRegistry:
         self._puts: list[QueuePut] = []
         self._settlements: list[QueueSettlement] = []
         self._scheduled = False
+        self._call_in_next_iteration = next_iteration_scheduler(hub.clock)
         self._delayed_flush: IDelayedCall | None = None
+        self._has_steady_flow = False
         self.putting = 0
         self.putting_bytes = 0
         self.settling = 0
@@ -208,6 +215,8 @@ class QueueRegistry:
         put.context = (queue, done)
         self._puts.append(put)
         if not self._scheduled:
+            if self.settling:
+                self._has_steady_flow = True
             self._schedule()
 
     def _recount(self, queue: Queue) -> None:
@@ -239,6 +248,15 @@ class QueueRegistry:
     def fail_settlement(self, settlement: QueueSettlement) -> None:
         """Treat a settlement that is counted in ``settling``, and has its ``error`` set, as if the store had failed."""
         self._settled(self.clock.seconds(), [settlement])
+
+    def may_ack_wait_for_put(self, queue: Queue) -> bool:
+        """Return whether an ack for ``queue`` should wait for the next put, and share its commit."""
+        if not self._has_steady_flow or self.freshness is not None:
+            return False
+        # The message counts towards the queue's limits until its ack is stored, which must not get that put rejected.
+        count = queue.waiting + queue.putting
+        size = queue.bytes + queue.putting_bytes
+        return 2 * count < queue.rule.messages_max and 2 * size < queue.rule.bytes_max
 
     def is_store_backlogged(self, queue: Queue) -> bool:
         """Return whether delivery must pause because too many settlements, such as acks, are waiting to be stored.
@@ -273,7 +291,7 @@ class QueueRegistry:
 
     def _schedule(self) -> None:
         self._scheduled = True
-        self._hub.clock.callLater(0, self.flush)
+        self._call_in_next_iteration(self.flush)
 
     def flush(self) -> None:
         """Submit the buffered puts and settlements to the store."""
@@ -288,6 +306,8 @@ class QueueRegistry:
         if puts:
             self._puts = []
             self.store.put(puts, partial(self._put_done, sent_at_s))
+        else:
+            self._has_steady_flow = False
         if settlements:
             self._settlements = []
             self.store.settle(settlements, partial(self._settled, sent_at_s))

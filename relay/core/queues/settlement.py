@@ -222,7 +222,8 @@ class SettlementHandler:
         queue = entry.queue
         assert queue.window is not None
         unblocked = queue.window.settle(entry)
-        may_wait = unblocked is not None and action == ACKED and done is None
+        is_unawaited_ack = action == ACKED and done is None
+        may_wait = is_unawaited_ack and (unblocked is not None or self._registry.may_ack_wait_for_put(queue))
         settlement = QueueSettlement(queue.realm, queue.name, entry.number, action, entry.deliveries, 0, reason)
         self._submit(settlement, entry, done, may_wait)
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Final
 
 from relay.errors import Unavailable
@@ -42,7 +43,8 @@ class SqliteThreads:
         self._wal_bytes = wal_bytes
         self._call_in_loop = call_in_loop
         self._stopping = False
-        self._write_submitted = threading.Condition()
+        # Unlike a Condition, this queue runs no Python code, which a lone write would pay for in both threads.
+        self._writer_wakeups: SimpleQueue[None] = SimpleQueue()
         self._is_writer_waiting = False
         self._read_submitted = threading.Condition()
         self._is_reader_waiting = False
@@ -64,15 +66,14 @@ class SqliteThreads:
     def stop(self) -> None:
         """Finish pending work and exit. ``store.closed`` is called in the reactor after the last thread ends."""
         self._stopping = True
-        with self._write_submitted:
-            self._write_submitted.notify()
+        self._writer_wakeups.put(None)
 
     def wake_writer(self) -> None:
         """Wake the writer thread if it is waiting for work."""
         # No wake-up is lost: the writer sets the flag before checking the queue, and we append before checking it.
         if self._is_writer_waiting:
-            with self._write_submitted:
-                self._write_submitted.notify()
+            self._is_writer_waiting = False
+            self._writer_wakeups.put(None)
 
     def wake_reader(self) -> None:
         """Wake the reader thread if it is waiting for work."""
@@ -111,14 +112,14 @@ class SqliteThreads:
     def _wait_for_work(self) -> bool:
         """Wait for work. Return False when the store is stopping and none is left."""
         store = self._store
-        if store.has_work():
-            return True
-        with self._write_submitted:
+        while not store.has_work():
+            if self._stopping:
+                return store.has_work()  # The last write may have been submitted since the check above.
             self._is_writer_waiting = True
-            while not store.has_work() and not self._stopping:
-                self._write_submitted.wait()
+            if not store.has_work():
+                self._writer_wakeups.get()
             self._is_writer_waiting = False
-        return store.has_work()
+        return True
 
     def _checkpoint_if_due(self) -> None:
         writer = self._store.writer

@@ -140,3 +140,84 @@ class AckDelayTests(SynchronousTestCase):
     def test_ack_that_needs_a_reply_is_not_delayed(self):
         self.acknowledge(1, seq=7)
         self.assertEqual(self.stored_numbers(), [2, 3])
+
+
+class SharedCommitTests(SynchronousTestCase):
+    """Jobs arrive one at a time at a store that takes a while for each write."""
+
+    def start(self, **limits):
+        self.core = QueueCore(QueueRule(pattern="jobs", **limits), later=True)
+        self.store = self.core.later
+        self.store.advance()
+        self.producer = self.core.connect("ann")
+        self.worker = self.core.worker()
+        self.store.answer()
+        self.put_and_commit()
+
+    def start_steady_flow(self, **limits):
+        """Leave the worker with job 2, which has arrived while the ack of job 1 was being stored."""
+        self.start(**limits)
+        self.acknowledge(1)
+        self.put_and_commit()
+
+    def put_and_commit(self):
+        self.core.put(self.producer, body=bytes(1000))
+        self.store.advance()
+
+    def acknowledge(self, number, seq=0):
+        self.worker.send(kinds.ACK, "jobs", offset=number, seq=seq)
+        self.core.turn()
+
+    def assert_stored_after_commit(self, numbers):
+        self.store.advance()
+        items = []
+        self.core.queue_store.load("default", "jobs", after=0, limit=10, dead=False, done=items.extend)
+        self.assertEqual([item.number for item in items], numbers)
+
+    def test_ack_is_stored_with_the_next_put(self):
+        self.start_steady_flow()
+        self.acknowledge(2)
+        self.assert_stored_after_commit([2])
+        self.core.put(self.producer)
+        self.assert_stored_after_commit([3])
+
+    def test_ack_is_stored_after_the_delay_if_no_put_follows(self):
+        self.start_steady_flow()
+        self.acknowledge(2)
+        self.core.clock.advance(ACK_DELAY_S)
+        self.assert_stored_after_commit([])
+
+    def test_acks_stop_waiting_once_one_has_waited_in_vain(self):
+        self.start_steady_flow()
+        self.put_and_commit()
+        self.acknowledge(2)
+        self.core.clock.advance(ACK_DELAY_S)
+        self.acknowledge(3)
+        self.assert_stored_after_commit([])
+
+    def test_ack_of_an_occasional_job_is_not_delayed(self):
+        self.start()
+        self.acknowledge(1)
+        self.assert_stored_after_commit([])
+
+    def test_ack_that_needs_a_reply_is_not_delayed(self):
+        self.start_steady_flow()
+        self.acknowledge(2, seq=7)
+        self.assert_stored_after_commit([])
+
+    def test_ack_is_not_delayed_if_another_node_could_take_over(self):
+        self.start_steady_flow()
+        self.core.queues.registry.freshness = object()  # Only a delivery would use it.
+        self.acknowledge(2)
+        self.assert_stored_after_commit([])
+
+    def test_ack_is_not_delayed_near_the_limit_on_messages(self):
+        self.start_steady_flow(messages_max=2)
+        self.acknowledge(2)
+        self.assert_stored_after_commit([])
+
+    def test_ack_is_not_delayed_near_the_limit_on_bytes(self):
+        self.start_steady_flow(bytes_max=4000)
+        self.put_and_commit()
+        self.acknowledge(2)
+        self.assert_stored_after_commit([3])
