@@ -116,6 +116,22 @@ def for_manual(figures: Sequence[Figure]) -> list[str]:
     return [report.table(head, lines) for head, lines in tables.items() if lines]
 
 
+def framework_table(figures: Sequence[Figure]) -> str:
+    """Return the manual's table of the peers in Python."""
+    rows = [
+        (
+            each.title,
+            each.baseline,
+            each.load,
+            each.measured.removesuffix(" µs"),
+            each.baseline_measured.removesuffix(" µs"),
+            _ratio(each),
+        )
+        for each in figures
+    ]
+    return report.table(("Workload", "Peer", "Load", "µs", "Peer, µs", "Ratio"), rows)
+
+
 def deployment_table(figures: Sequence[Figure]) -> str:
     """Return the manual's table of deployments."""
     rows = [

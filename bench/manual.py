@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,6 +17,30 @@ from figures import Figure
 
 from relay.errors import ConfigError
 
+PAGES = {
+    "frameworks": "internals/benchmarks.md",
+    "production": "internals/benchmarks.md",
+    "deployments": "deployment/scaling.md",
+}
+"""The page for each group that has its own part of the manual. All other groups are a part of "production"."""
+MARK = "\N{DAGGER}"
+README_ROWS = {
+    "call-fastapi": "Typed call to a handler, 16 in flight | FastAPI",
+    "call-asyncio-fastapi": "The same with `@use_asyncio` | FastAPI",
+    "broadcast-fastapi": "Broadcast from a handler to 500 clients | FastAPI",
+    "broadcast-socketio": "Broadcast from a handler to 500 clients | python-socketio",
+    "jobs-celery": "Jobs, one at a time, counting the producer and the worker | Celery, synced",
+    "jobs-dramatiq": "Jobs, one at a time, counting the producer and the worker | Dramatiq, synced",
+    "broadcast": "Fan-out to 1,000 subscribers, in batches | nats-server",
+    "pairs": "One-to-one messages, 50 in flight | nats-server",
+    "web-single": "HTTP publishing to users, with history in memory, 16 in flight | Centrifugo",
+    "calls-16k-tcp": "Calls of 16 KiB over TCP, 16 in flight | nats-server",
+    "redis-web": "HTTP publishing to users, with history in Redis, 16 in flight | Centrifugo",
+    "durable-3-16": "Durable cluster of three, 16 in flight on 200 channels with subscribers | JetStream, synced",
+    "redis-4-logins": "New sessions, four nodes on Redis, 16 at a time | Centrifugo",
+}
+"""The first two cells of each row in the README's table."""
+
 
 @attrs.frozen
 class _Result:
@@ -24,11 +50,75 @@ class _Result:
     run: dict[str, Any]
 
 
-def update(paths: Sequence[Path], docs: Path = report.DOCS) -> list[str]:
+def update(paths: Sequence[Path], docs: Path = report.DOCS, keep: bool = False) -> list[str]:
     """Replace the tables for which the files have any row, and return the names of the rows that they lack.
 
     If several files have a row, the last one counts. Raises ``ConfigError``.
+
+    Args:
+        keep: Whether a table keeps the rows that the files lack. The new rows are then marked.
     """
+    by_row = _read_results(paths)
+    by_part: defaultdict[str, list[_Result]] = defaultdict(list)
+    for group, rows in production.GROUPS.items():
+        part = group if group in PAGES else "production"
+        by_part[part] += [by_row[row.name] for row in rows if row.name in by_row]
+
+    for part, results in by_part.items():
+        if not results:
+            continue
+        page = docs / PAGES[part]
+        conditions = _conditions(part, results)
+        if part == "production":
+            blocks = [conditions, *figures.for_manual([figure for result in results for figure in result.figures])]
+        else:
+            create_table = figures.deployment_table if part == "deployments" else figures.framework_table
+            blocks = [create_table([result.figures[0] for result in results]), conditions]
+        text = "\n\n".join(blocks)
+        if keep:
+            text = _merge(report.read(part, page), text, conditions)
+        report.write(part, text, page=page)
+    return [name for name in production.ROWS if name not in by_row]
+
+
+def update_readme(paths: Sequence[Path], readme: Path = report.DOCS.parent / "README.md") -> None:
+    """Replace those ratios in the README's table that the files have. Raises ``ConfigError``."""
+    by_row = _read_results(paths)
+    text = readme.read_text("utf-8")
+    for name in README_ROWS.keys() & by_row.keys():
+        cells = f"| {README_ROWS[name]} | "
+        ratio = by_row[name].figures[0].median
+        text, count = re.subn(rf"{re.escape(cells)}[\d.]+", f"{cells}{ratio:.2f}", text)
+        if not count:
+            raise ConfigError(f"{readme} has no row that begins with {cells!r}; update README_ROWS in bench/manual.py")
+    readme.write_text(text, "utf-8")
+
+
+def _merge(old: str, new: str, conditions: str) -> str:
+    """Return the text ``old`` with the table rows of ``new``, which are marked, and their ``conditions``."""
+    old = old.partition(f"\n\n{MARK}")[0]
+    old_rows = _table_rows(old)
+    new_rows = _table_rows(new)
+    kept = [line for key, line in old_rows.items() if key not in new_rows]
+    if not kept:
+        return new
+    if any(MARK in line for line in kept):
+        raise ConfigError(f"some rows marked {MARK} would lose their conditions; measure those again too")
+
+    for key, line in new_rows.items():
+        if key not in old_rows:
+            raise ConfigError(f"the manual has no row {key} yet; measure its whole table, and leave out --keep")
+        old = old.replace(old_rows[key], f"{line.removesuffix('|')}{MARK} |")
+    return f"{old}\n\n" + report.paragraph(f"{MARK} From a later run: {conditions}")
+
+
+def _table_rows(text: str) -> dict[tuple[str, ...], str]:
+    """Return the rows of all tables in ``text``, by the one or two cells that name each."""
+    tables = [block.splitlines() for block in text.split("\n\n") if block.startswith("|")]
+    return {tuple(line.split(" | ")[:-1][:2]): line for table in tables for line in table[2:]}
+
+
+def _read_results(paths: Sequence[Path]) -> dict[str, _Result]:
     by_row: dict[str, _Result] = {}
     runs = [_read_run(path) for path in paths]
     for run in runs:
@@ -38,18 +128,7 @@ def update(paths: Sequence[Path], docs: Path = report.DOCS) -> list[str]:
         by_row |= found
     if len({run["machine"] for run in runs}) > 1:
         raise ConfigError("the files come from different machines or Python builds; leave some out")
-
-    results = [by_row[name] for name in production.ROWS if name in by_row]
-    deployments = [result for result in results if result.figures[0].kind == "deployment"]
-    others = [result for result in results if result.figures[0].kind != "deployment"]
-    if deployments:
-        table = figures.deployment_table([result.figures[0] for result in deployments])
-        conditions = _conditions("bench/compare --only deployments", deployments)
-        report.write("deployments", table, conditions, page=docs / "deployment/scaling.md")
-    if others:
-        tables = figures.for_manual([figure for result in others for figure in result.figures])
-        report.write("production", _conditions("bench/compare", others), *tables, page=docs / "internals/benchmarks.md")
-    return [name for name in production.ROWS if name not in by_row]
+    return by_row
 
 
 def _read_run(path: Path) -> dict[str, Any]:
@@ -62,7 +141,8 @@ def _read_run(path: Path) -> dict[str, Any]:
     return run
 
 
-def _conditions(command: str, results: Sequence[_Result]) -> str:
+def _conditions(part: str, results: Sequence[_Result]) -> str:
+    command = "bench/compare" if part == "production" else f"bench/compare --only {part}"
     runs = [result.run for result in results]
     rounds = " or ".join(map(str, sorted({run["rounds"] for run in runs})))
     load = max(run["load_average"] for run in runs)

@@ -1,6 +1,6 @@
 """Compares how fast relay and Centrifugo drain the same PostgreSQL outbox table into channels with a history.
 
-    python bench/outbox.py [--rows 20000] [--rounds 3] [--partitions 1 8] [--batch ROWS] [--redis]
+    python bench/outbox.py [--rows 20000] [--rounds 3] [--partitions 1 8] [--batch ROWS] [--redis] [--also REVISION]
 
 Each round commits all rows at once and waits until the table is empty. The servers take turns, are woken by NOTIFY, and
 use their default batch sizes unless ``--batch`` is given. Histories are in memory, or in Redis. The cost of a row is
@@ -12,6 +12,7 @@ import json
 import statistics
 from contextlib import ExitStack, closing
 
+import beside
 import peers
 
 from relay.bench.server import cpu_s
@@ -37,8 +38,8 @@ INSERT_ROWS = """
 """
 
 
-def start_relay(stack, dsn, redis, batch):
-    source = {"name": "app", "topic": "relay", "format": "centrifugo", "notify_channel": "relay"}
+def start_relay(stack, dsn, redis, batch, table="relay", checkout=beside.ROOT):
+    source = {"name": "app", "topic": table, "format": "centrifugo", "notify_channel": table}
     if batch:
         source["batch_max"] = batch
     history = {"kind": "redis" if redis else "memory", "messages_max": HISTORY_MESSAGES}
@@ -47,8 +48,9 @@ def start_relay(stack, dsn, redis, batch):
         "channels": [{"pattern": "**", "history": history}],
     }
     if redis:
-        settings["redis"] = {"address": redis.address}
-    return stack.enter_context(RelayServer(settings))
+        settings["redis"] = {"address": redis.address, "prefix": table}
+    # Without PYTHONSAFEPATH, a checkout in the working directory would be imported instead.
+    return stack.enter_context(RelayServer(settings, env={"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}))
 
 
 def start_centrifugo(stack, dsn, redis, batch, partitions):
@@ -95,6 +97,8 @@ def measure_cost(connection, table, rows, partitions, processes):
 
 def compare(options, postgres, partitions):
     costs = {"relay": [], "centrifugo": []}
+    if options.also:
+        costs["revision"] = []
     with ExitStack() as stack:
         connection = stack.enter_context(postgres.connect())
         for table in costs:
@@ -103,21 +107,29 @@ def compare(options, postgres, partitions):
         redis = stack.enter_context(closing(RedisProcess())).start() if options.redis else None
         relay = start_relay(stack, postgres.dsn, redis, options.batch)
         centrifugo = start_centrifugo(stack, postgres.dsn, redis, options.batch, partitions)
+        servers = {"relay": relay, "centrifugo": centrifugo}
+        if options.also:
+            _, checkout = beside.sources(options.also, peers.BUILD)
+            servers["revision"] = start_relay(stack, postgres.dsn, redis, options.batch, "revision", checkout)
 
         for _ in range(options.rounds):
-            for table, server in (("relay", relay), ("centrifugo", centrifugo)):
+            for table, server in servers.items():
                 processes = [server, redis] if redis else [server]
                 costs[table].append(measure_cost(connection, table, options.rows, partitions, processes))
         # Both servers also remove the rows that they reject.
-        assert "relay_failed" not in relay.log, relay.log
+        for table, server in servers.items():
+            assert f"{table}_failed" not in server.log, server.log
         assert '"level":"error"' not in centrifugo.log, centrifugo.log
 
-    relay_us, centrifugo_us = map(statistics.median, costs.values())
+    relay_us = statistics.median(costs["relay"])
+    centrifugo_us = statistics.median(costs["centrifugo"])
     print(
         f"{partitions} partitions: relay {relay_us:.0f} µs, Centrifugo {centrifugo_us:.0f} µs, "
         f"ratio {centrifugo_us / relay_us:.2f}",
         flush=True,
     )
+    if options.also:
+        print(f"  gain over {options.also}: {statistics.median(costs['revision']) / relay_us:.2f}", flush=True)
 
 
 def main():
@@ -127,6 +139,7 @@ def main():
     parser.add_argument("--partitions", type=int, nargs="+", default=[1, 8])
     parser.add_argument("--batch", type=int)
     parser.add_argument("--redis", action="store_true")
+    parser.add_argument("--also", metavar="REVISION", help="measure this revision of relay too")
     options = parser.parse_args()
     with closing(PostgresProcess()) as postgres:
         postgres.start()

@@ -29,14 +29,25 @@ def paragraph(text: str) -> str:
     return textwrap.fill(text, WIDTH, break_long_words=False, break_on_hyphens=False)
 
 
+def read(part: str, page: Path = PAGE) -> str:
+    """Return the text between the two comments that mark ``part``."""
+    _, text, _ = _split(part, page)
+    return text.strip()
+
+
 def write(part: str, *blocks: str, page: Path = PAGE) -> None:
     """Replace the text between the two comments that mark ``part``."""
+    before, _, after = _split(part, page)
+    page.write_text("\n".join([before, "\n\n".join(blocks), after]), "utf-8")
+
+
+def _split(part: str, page: Path) -> tuple[str, str, str]:
     begin, end = f"<!-- {part} -->", f"<!-- end of {part} -->"
     before, _, rest = page.read_text("utf-8").partition(begin)
-    _, found, after = rest.partition(end)
+    text, found, after = rest.partition(end)
     if not found:
         raise SystemExit(f"{page} has no place for these figures; add the lines {begin} and {end}")
-    page.write_text("\n".join([before + begin, "\n\n".join(blocks), end + after]), "utf-8")
+    return before + begin, text, end + after
 
 
 def machine() -> str:

@@ -92,8 +92,8 @@ class ManualTests(SynchronousTestCase):
         path.write_text(json.dumps(run | changes))
         return path
 
-    def write(self, *paths):
-        code = "import sys, manual, pathlib; docs, *runs = map(pathlib.Path, sys.argv[1:]); manual.update(runs, docs)"
+    def write(self, *paths, call="update(runs, docs)"):
+        code = f"import sys, manual, pathlib; docs, *runs = map(pathlib.Path, sys.argv[1:]); manual.{call}"
         command = [sys.executable, "-c", code, self.docs, *paths]
         return subprocess.run(command, cwd=CHECKOUT / "bench", capture_output=True, text=True, timeout=300)
 
@@ -106,6 +106,26 @@ class ManualTests(SynchronousTestCase):
         self.assertEqual(self.write(first, second).stderr, "")
         self.assertEqual(self.ratios_in("internals/benchmarks.md"), [("stream", "5.00"), ("calls", "3.00")])
         self.assertEqual(self.ratios_in("deployment/scaling.md"), [("web-single", "2.00")])
+
+    def measure_calls_again(self):
+        self.write(self.save_run(("stream", "ratio", 1), ("calls", "ratio", 2)))
+        self.write(self.save_run(("calls", "ratio", 3), machine="other"), call="update(runs, docs, keep=True)")
+
+    def test_kept_rows_and_new_ones_have_their_own_conditions(self):
+        self.measure_calls_again()
+        self.assertEqual(self.ratios_in("internals/benchmarks.md"), [("stream", "1.00"), ("calls", "3.00")])
+        text = (self.docs / "internals/benchmarks.md").read_text("utf-8")
+        self.assertRegex(text, r"\| stream [^†]*\n\| calls .* † \|\n\n† .* other, load average")
+
+    def test_marked_row_is_not_given_the_conditions_of_another_run(self):
+        self.measure_calls_again()
+        result = self.write(self.save_run(("stream", "ratio", 4)), call="update(runs, docs, keep=True)")
+        self.assertIn("would lose their conditions", result.stderr)
+
+    def test_readme_gets_the_ratio(self):
+        shutil.copy(CHECKOUT / "README.md", self.docs)
+        self.write(self.save_run(("jobs-celery", "ratio", 77)), call="update_readme(runs, docs / 'README.md')")
+        self.assertIn("| Celery, synced | 77.00 |", (self.docs / "README.md").read_text("utf-8"))
 
     def test_run_against_another_revision_is_refused(self):
         result = self.write(self.save_run(("calls", "ratio", 1), is_for_manual=False))
