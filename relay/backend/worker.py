@@ -13,8 +13,7 @@ import sys
 import threading
 import warnings
 from collections.abc import Callable, Coroutine, Mapping
-from concurrent.futures import Future
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -229,15 +228,14 @@ class Worker:
                 attempt.check()  # The job may have been cancelled while it waited for a thread.
                 attempt.start_clock()
 
-            outcome: Future[object] = Future()
-            outcome.set_running_or_notify_cancel()
+            outcome = asyncio.get_running_loop().create_future()
             context = contextvars.copy_context()
             run = partial(context.run, _run_job, handler, job, outcome)
             # Unlike an executor's threads, a daemon thread cannot keep the process alive after shutdown_s.
             threading.Thread(target=run, name=delivery.queue, daemon=True).start()
             self._running_count += 1
             try:
-                return await asyncio.wrap_future(outcome)
+                return await outcome
             except RuntimeError:
                 # The client logs the failure in this task, which is the job's own. A tracker reads the variables then.
                 for variable, value in context.items():
@@ -247,24 +245,35 @@ class Worker:
                 self._running_count -= 1
 
 
-def _run_job(handler: Callable[[Job], object], job: Job, outcome: Future[object]) -> None:
+def _run_job(handler: Callable[[Job], object], job: Job, outcome: asyncio.Future[object]) -> None:
     try:
         result = handler(job)
         if asyncio.iscoroutine(result):  # An ``async def`` handler has not done its work yet.
             result = asyncio.run(_cancel_if_interrupted(result, job) if isinstance(job, _SupervisedJob) else result)
     except JobInterrupted as interruption:
-        outcome.set_exception(interruption)
+        _complete_from_thread(outcome, outcome.set_exception, interruption)
     except BaseException as error:  # noqa: BLE001 - the client logs it and returns the job to its queue
         # It is wrapped, because asyncio treats some exceptions specially, such as SystemExit and StopIteration.
         failure = RuntimeError(f"the job failed with {error!r}")
         failure.__cause__ = error
-        outcome.set_exception(failure)
+        _complete_from_thread(outcome, outcome.set_exception, failure)
     else:
-        outcome.set_result(result)
+        _complete_from_thread(outcome, outcome.set_result, result)
     finally:
         django_db = sys.modules.get("django.db")
         if django_db is not None:
             django_db.connections.close_all()
+
+
+def _complete_from_thread(future: asyncio.Future[object], setter: Callable[[Any], None], value: object) -> None:
+    """Call ``setter(value)`` in the loop of ``future``, unless the worker has stopped waiting for the job."""
+
+    def complete() -> None:
+        if not future.cancelled():
+            setter(value)
+
+    with suppress(RuntimeError):  # The loop is closed if the job has outlasted shutdown_s.
+        future.get_loop().call_soon_threadsafe(complete)
 
 
 async def _cancel_if_interrupted(coroutine: Coroutine[Any, Any, object], job: Job) -> object:

@@ -13,6 +13,7 @@ import math
 import os
 import random
 import socket
+import threading
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -37,6 +38,7 @@ log = logging.getLogger("relay.client")
 
 COALESCE_S: Final = 0.001
 """Writes that follow a send within this many seconds are combined into as few packets as possible."""
+_READ_BYTES_MAX: Final = 256 * 1024
 _TCP_CORK: Final[int | None] = getattr(socket, "TCP_CORK", None)  # Only Linux has it.
 
 
@@ -153,8 +155,22 @@ def _describe_error(error: Exception) -> str:
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 
-class _StreamProtocol(asyncio.Protocol):
-    """Forwards a stream connection's data and flow control events to a ``TransportAdapter``."""
+class _ReadBuffer(threading.local):
+    """The memory into which all of a thread's connections read. Each read is copied out before the next begins."""
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(_READ_BYTES_MAX))
+
+
+_read_buffer: Final = _ReadBuffer()
+
+
+class _StreamProtocol(asyncio.Protocol, asyncio.BufferedProtocol):
+    """Forwards a stream connection's data and flow control events to a ``TransportAdapter``.
+
+    It offers a buffer, because asyncio otherwise allocates 256 KiB for each read, which can take three system calls.
+    uvloop and packet sockets call ``data_received`` instead.
+    """
 
     def __init__(self, adapter: TransportAdapter) -> None:
         self._adapter = adapter
@@ -165,8 +181,14 @@ class _StreamProtocol(asyncio.Protocol):
         self._output = _Output(cast(asyncio.Transport, transport), asyncio.get_running_loop().call_soon)
         self._adapter.opened(self._output)
 
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return _read_buffer.view
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(_read_buffer.view[:nbytes].tobytes())
+
     def data_received(self, data: bytes) -> None:
-        self._adapter.received(bytes(data))  # On Windows, Python 3.11 passes a bytearray.
+        self._adapter.received(data)
         self._output.flush()  # The responses to one read are complete, so waiting would gain nothing.
 
     def connection_lost(self, error: Exception | None) -> None:

@@ -108,7 +108,8 @@ class QueueWorker:
             self._handle_success(delivery, value)
         finally:
             self._driver.core.consumers.busy -= 1
-            self._driver.run(lambda now: None)  # A graceful close may be waiting for this handler.
+            if self._driver.core.closing:
+                self._driver.run(lambda now: None)  # A graceful close may be waiting for this handler.
 
     def _handle_success(self, delivery: Delivery, result: Any) -> None:
         if self._has_explicit_acks:

@@ -1,0 +1,54 @@
+"""Tests the places where the asyncio client and the ``Worker`` meet other threads."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.backend.worker import Job, _run_job
+from relay.client.aio import _StreamProtocol
+
+
+class ReadBufferTests(SynchronousTestCase):
+    def setUp(self):
+        self.received = []
+        self.protocol = _StreamProtocol(SimpleNamespace())
+        self.protocol.data_received = self.received.append
+
+    def read_into_buffer(self, data):
+        self.protocol.get_buffer(-1)[: len(data)] = data
+
+    def test_later_read_does_not_change_an_earlier_one(self):
+        for data in (b"first", b"next"):
+            self.read_into_buffer(data)
+            self.protocol.buffer_updated(len(data))
+        self.assertEqual(self.received, [b"first", b"next"])
+
+    def test_read_in_another_thread_does_not_interfere(self):
+        self.read_into_buffer(b"ours")
+        with ThreadPoolExecutor() as threads:
+            threads.submit(self.read_into_buffer, b"theirs").result()
+        self.protocol.buffer_updated(len(b"ours"))
+        self.assertEqual(self.received, [b"ours"])
+
+
+class AbandonedJobTests(SynchronousTestCase):
+    def setUp(self):
+        self.loop = asyncio.new_event_loop()
+        self.addCleanup(self.loop.close)
+        self.outcome = self.loop.create_future()
+        self.outcome.cancel()
+
+    def test_job_ends_quietly_while_the_worker_closes(self):
+        reports = []
+        self.loop.set_exception_handler(lambda loop, report: reports.append(report))
+        _run_job(repr, Job(value=1), self.outcome)
+        self.loop.run_until_complete(asyncio.sleep(0))
+        self.assertEqual(reports, [])
+
+    def test_job_ends_quietly_after_the_worker_has_closed(self):
+        self.loop.close()
+        jobs = []
+        _run_job(jobs.append, Job(value=1), self.outcome)
+        self.assertEqual(jobs, [Job(value=1)])
