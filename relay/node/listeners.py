@@ -255,6 +255,7 @@ class ListenersService(NodeService, MultiService):
             demuxes=direct.demuxes,
             turn=lambda: direct.turn,
             udp_endpoint=self._foreign_udp_endpoint,
+            are_logins_backed_up=self._are_logins_backed_up,
         )
         self._complete_context(config, service)
         return service
@@ -289,6 +290,10 @@ class ListenersService(NodeService, MultiService):
         context.on_cookie_issued = self._node[AuthService].cookies.cookie_replaced
         if listener.secure is not None:
             context.identity = load_identity(Path(config.data))
+
+    def _are_logins_backed_up(self) -> bool:
+        migrations = self._core.hub.migrations
+        return migrations is not None and migrations.is_backed_up
 
     def _client_routes(self, config: Config, listener: Listener) -> list[Route]:
         """Return the routes that an HTTP listener has and an admin listener does not."""

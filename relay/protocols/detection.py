@@ -198,9 +198,14 @@ class ProtocolDetector(SetupProtocol):
         assert tls is not None
         self.pending.secure = True
         transport = self.transport
+        takes_turns = getattr(transport, "takes_turns", False)
+        if takes_turns and self.pending.listener_context.are_logins_backed_up():
+            # Clients that wait before their handshake cost little. If they give up after it, they need another.
+            transport.turn.pause_setups()
+
         protocol = TlsProtocol(tls, ProtocolDetector(self.pending))
         switch_protocol(transport, protocol, data)
-        if getattr(transport, "takes_turns", False) and not transport.disconnected and is_exchanging_keys(protocol):
+        if takes_turns and not transport.disconnected and is_exchanging_keys(protocol):
             switch_protocol(transport, HandshakeInTurns(protocol))
 
 

@@ -185,6 +185,7 @@ class ListenerService(Service):
             service does not close an existing socket.
         answers: A function that returns a Deferred for the table of gRPC methods.
         udp_endpoint: A function that returns the endpoint of another system's UDP transport, or None to use relay's.
+        are_logins_backed_up: A function that returns whether TLS handshakes should slow down.
     """
 
     def __init__(
@@ -204,6 +205,7 @@ class ListenerService(Service):
         demuxes: DatagramDemuxRegistry | None = None,
         turn: Callable[[], TurnServer | None] = lambda: None,
         udp_endpoint: Callable[[Listener, socket.socket | None], IStreamServerEndpoint | None] = lambda *_: None,
+        are_logins_backed_up: Callable[[], bool] = lambda: False,
     ) -> None:
         """Load the certificates without listening yet. May raise ``ConfigError``."""
         self.setName(listener.name or listener.address)  # type: ignore[no-untyped-call]  # Service has no types
@@ -227,6 +229,7 @@ class ListenerService(Service):
             addresses or AddressCounter(),
             demuxes=demuxes or DatagramDemuxRegistry(),
             turn=turn,
+            are_logins_backed_up=are_logins_backed_up,
         )
         self.factory = ProtocolDetectorFactory(self.listener_context)
         # An application may open its port before the node has started.

@@ -167,6 +167,7 @@ class ListenerContext:
         on_dropped: Records a message that a protocol adapter rejected or dropped. See ``RejectionLog.message``.
         on_cookie_issued: Called for each new WAMP login cookie. See ``CookieLogins.cookie_replaced``.
         header_filter: Selects the request headers that a connection keeps for the auth webhooks and HTTP hooks.
+        are_logins_backed_up: Returns whether many returning clients are waiting for their sessions from other nodes.
         address_resolver: Determines the real address of an HTTP client, which may be behind a proxy.
     """
 
@@ -208,6 +209,7 @@ class ListenerContext:
     on_dropped: Callable[..., None] | None = None
     on_cookie_issued: Callable[[str, LoginCookie, bytes, str], None] = lambda *arguments: None
     header_filter: HeaderFilter = attrs.field(factory=HeaderFilter)
+    are_logins_backed_up: Callable[[], bool] = lambda: False
     address_resolver: ClientAddressResolver = attrs.field(init=False)
     _log_throttle: LogThrottle = attrs.field(init=False)
     _warning_throttle: LogThrottle = attrs.field(init=False)

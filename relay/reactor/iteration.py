@@ -43,6 +43,9 @@ LARGE_READS_S = 0.002
 #: The time after which a handshake stops counting as open, so that silent clients cannot keep others from starting.
 OPEN_SETUP_S = 0.5
 
+#: The interval between handshakes while logins are backed up. Some must go on, because not all lead to such a login.
+SETUP_PAUSE_S = 0.02
+
 #: The number of lost connections that share an entry of the read queue. uvloop closes all reset sockets in one
 #: iteration, so whatever is done for each of them at that time adds up to a stall.
 CLOSINGS_PER_ENTRY = 16
@@ -180,6 +183,16 @@ class LoopIteration:
         self.read_queue.count_open_setups(1)
         self.loop.call_later(OPEN_SETUP_S, close)
         return close
+
+    def pause_setups(self) -> None:
+        """Start no further handshake for ``SETUP_PAUSE_S``. Those that have begun continue."""
+        self.read_queue.set_setups_paused(True)
+        self.loop.call_later(SETUP_PAUSE_S, self._resume_setups)
+
+    def _resume_setups(self) -> None:
+        self.read_queue.set_setups_paused(False)
+        if self.read_queue.size and not self.scheduled:
+            self.schedule()
 
     def continue_setup(self, function: Callable[[], object]) -> None:
         """Call ``function``, which is a later step of a handshake, before any new handshake starts."""

@@ -99,19 +99,28 @@ class _FairQueue:
 class _SetupQueue:
     """Returns new connections in order of arrival, or the newest first while the oldest is stale.
 
-    The connections in ``started`` go before both. New ones are hidden while ``open_count`` is at its limit.
+    The connections in ``started`` go before both. New ones are hidden unless ``admits_new`` is true.
     """
 
-    __slots__ = ("_entries", "_seconds", "open_count", "started")
+    __slots__ = ("_entries", "_seconds", "is_paused", "open_count", "started")
 
     def __init__(self, seconds: Callable[[], float]) -> None:
         self._entries: deque[_Entry] = deque()
         self._seconds = seconds
         self.started: deque[_Entry] = deque()
         self.open_count = 0
+        self.is_paused = False
+
+    @property
+    def admits_new(self) -> bool:
+        return self.open_count < OPEN_SETUPS_MAX and not self.is_paused
+
+    @property
+    def has_paused_entries(self) -> bool:
+        return self.is_paused and bool(self._entries)
 
     def __len__(self) -> int:
-        return len(self.started) + (len(self._entries) if self.open_count < OPEN_SETUPS_MAX else 0)
+        return len(self.started) + (len(self._entries) if self.admits_new else 0)
 
     def append(self, entry: _Entry) -> None:
         self._entries.append(entry)
@@ -162,12 +171,18 @@ class ReadQueue:
     @property
     def admits_setups(self) -> bool:
         """Whether another handshake may start."""
-        return self._setups.open_count < OPEN_SETUPS_MAX
+        return self._setups.admits_new
 
     def count_open_setups(self, change: int) -> None:
         """Change the number of handshakes that have their expensive step ahead of them."""
         self.size -= len(self._setups)
         self._setups.open_count += change
+        self.size += len(self._setups)
+
+    def set_setups_paused(self, is_paused: bool) -> None:
+        """Keep new handshakes from starting, or let them start again."""
+        self.size -= len(self._setups)
+        self._setups.is_paused = is_paused
         self.size += len(self._setups)
 
     def add_started_setup(self, function: Callable[[], object]) -> None:
@@ -177,11 +192,11 @@ class ReadQueue:
 
     def delay_s(self) -> float:
         """Return how long the oldest callback has been waiting."""
-        if not self.size:
-            return 0.0
         now = self._seconds()
         added_times = [queue.oldest().added_at for queue in self._queues.values() if queue]
-        return now - min(added_times)
+        if self._setups.has_paused_entries:
+            added_times.append(self._setups.oldest().added_at)
+        return now - min(added_times, default=now)
 
     def serve(self, send_output: Callable[[], object]) -> None:
         """Run one iteration's share of the callbacks.

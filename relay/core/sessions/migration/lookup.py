@@ -276,6 +276,8 @@ class SessionLookup:
                 challenged_s=self._challenges.get(node_mask),
             )
             migrations.arriving[name] = IncomingMigration(migrations, node_mask, request, self._on_migrated)
+            if self._connection is not None:
+                migrations.arriving_clients += 1
 
     def _join_queue(self) -> None:
         """Wait until another migration may start, or refuse the client if that would take too long."""
@@ -351,11 +353,16 @@ class SessionLookup:
 
     def _on_migrated(self, session: Session | None, error: errors.RelayError | None) -> None:
         migrations = self._migrations
+        # While the node is backed up, the queue is in front of the TLS handshakes.
+        is_saturated = bool(migrations.queued_lookups) or migrations.is_backed_up
         del migrations.arriving[self._request.name]
+        if self._connection is not None:
+            migrations.arriving_clients -= 1
+
         self._obstacle = str(error)
         duration_s = migrations.hub.clock.seconds() - self._requested_s
         if session is not None or duration_s > TARGET_S:  # A quick rejection says nothing about the load.
-            migrations.limit.record(duration_s, is_saturated=bool(migrations.queued_lookups))
+            migrations.limit.record(duration_s, is_saturated)
         while migrations.queued_lookups and not migrations.at_capacity:
             next(iter(migrations.queued_lookups))._leave_queue()
 

@@ -91,6 +91,8 @@ class MigrationManager:
         self.pattern_repairs = PatternRepairs(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
+        self.arriving_clients = 0
+        """The number of those migrations that a client has asked for. A stopping node has offered the others."""
         self.queued_lookups: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
         """The lookups that are waiting because too many migrations are in progress, each with its timeout."""
         self.limit = MigrationLimit(lambda: hub.config.limits.moving_sessions_max)
@@ -110,6 +112,14 @@ class MigrationManager:
     def at_capacity(self) -> bool:
         """Whether the limit on concurrent incoming migrations has been reached."""
         return len(self.arriving) >= self.limit.concurrent_max
+
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether so many clients are waiting for their sessions that listeners should slow down TLS handshakes.
+
+        That starts at half of the limit, which leaves room for the clients whose handshakes have already begun.
+        """
+        return 2 * self.arriving_clients >= self.limit.concurrent_max
 
     @property
     def is_overloaded(self) -> bool:

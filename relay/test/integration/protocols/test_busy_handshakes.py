@@ -204,6 +204,50 @@ class LaterStepTests(BusyTlsTestCase):
         self.drive(body)
 
 
+class BackedUpLoginTests(BusyTlsTestCase):
+    def setUp(self):
+        super().setUp()
+        self.context.are_logins_backed_up = lambda: True
+
+    async def connect_two_clients(self):
+        """Return a function that counts the handshakes that the server has answered."""
+        port = self.reactor.listenTCP(0, self.listener.factory, interface="127.0.0.1")
+        recorders = Recorders()
+        for _ in range(2):
+            self.reactor.connectSSL("127.0.0.1", port.getHost().port, recorders, CertificateOptions())
+        clients = [await recorders.next() for _ in range(2)]
+        return lambda: sum(client.wire.getHandle().get_cipher_name() is not None for client in clients)
+
+    def test_second_handshake_waits_and_counts_as_delayed(self):
+        self.patch(iteration, "SETUP_PAUSE_S", 60)
+
+        async def body():
+            count_answered = await self.connect_two_clients()
+            await until_twisted(self.reactor, count_answered)
+            await self.turns(20)
+            self.assertEqual(count_answered(), 1)
+            self.assertGreater(self.reactor.turn.read_queue.delay_s(), 0)
+
+        self.drive(body)
+
+    def test_handshakes_go_on_even_if_the_backlog_lasts(self):
+        async def body():
+            count_answered = await self.connect_two_clients()
+            await until_twisted(self.reactor, lambda: count_answered() == 2)
+
+        self.drive(body)
+
+    def test_no_handshake_waits_without_a_backlog(self):
+        self.patch(iteration, "SETUP_PAUSE_S", 3600)
+        self.context.are_logins_backed_up = lambda: False
+
+        async def body():
+            count_answered = await self.connect_two_clients()
+            await until_twisted(self.reactor, lambda: count_answered() == 2)
+
+        self.drive(body)
+
+
 class LinkPriorityTests(ReactorTestCase):
     def handshake(self, node, dialled=0):
         def build_hello(to):

@@ -8,6 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cluster.routing.remote_presence import HOLD_S, with_encoded_info
 from relay.config import Config, Limits, Timing
 from relay.core.channels.presence import member_of
+from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationLimit, SharedRequest
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
@@ -348,6 +349,46 @@ class HeldMemberTests(RaceTestCase):
         self.release()
         self.all.settle(0.5)
         self.assertEqual(self.changes(), [(kinds.LEFT, "ann")])
+
+
+class BacklogTests(RaceTestCase):
+    """Node 2 allows four migrations at once, and has one in progress."""
+
+    config = Config(limits=Limits(moving_sessions_max=4))
+
+    def setUp(self):
+        super().setUp()
+        self.migrations = migrations_of(self.all.cores[2])
+        send_resume(MigratingClient(self.all, 1, "joe"), 2)
+
+    def test_node_is_backed_up_while_half_of_the_limit_is_in_use(self):
+        send_resume(self.ann, 2)
+        self.assertTrue(self.migrations.is_backed_up)
+        self.all.settle(1.0)
+        self.assertFalse(self.migrations.is_backed_up)
+
+    def test_session_without_a_client_does_not_count(self):
+        self.migrations.fetch(TakeoverRequest(self.ann.welcome.session), lambda session: None)
+        self.assertEqual(len(self.migrations.arriving), 2)
+        self.assertFalse(self.migrations.is_backed_up)
+
+
+class LimitGrowthTests(RaceTestCase):
+    def test_limit_grows_if_migrations_are_quick_while_the_node_is_backed_up(self):
+        clients = [MigratingClient(self.all, 1, f"user{number}") for number in range(CONCURRENT_MIN)]
+        limit = migrations_of(self.all.cores[2]).limit
+        record = limit.record
+        limits = []
+
+        def record_and_observe(duration_s, is_saturated):
+            record(duration_s, is_saturated)
+            limits.append(limit.concurrent_max)
+
+        self.patch(limit, "record", record_and_observe)
+        for client in clients:
+            send_resume(client, 2)
+        self.all.settle(1.0)
+        self.assertGreater(max(limits), CONCURRENT_MIN)
 
 
 class RefusalTests(RaceTestCase):
