@@ -18,7 +18,7 @@ class SlotSimulationTests(SynchronousTestCase):
         self.assertEqual(failures, {})
 
     def test_changing_the_placement_of_leaders_violates_nothing(self):
-        self.assertEqual(World(5).run(), [])
+        self.assertEqual(World(10).run(), [])
 
     def test_a_bug_is_found(self):
         """The simulation notices if idempotency keys are ignored."""
