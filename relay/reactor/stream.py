@@ -425,8 +425,8 @@ class Stream(CoalescedOutput):
 
     def fileno(self) -> int:
         """Return the descriptor, or -1 when the connection is lost."""
-        handle = None if self.disconnected else borrow_socket(self.uv)
-        return -1 if handle is None else handle.fileno()
+        handle = None if self.disconnected else self.uv.get_extra_info("socket")
+        return -1 if handle is None else int(handle.fileno())
 
     def logPrefix(self) -> str:
         """Return the prefix for messages logged while the protocol runs."""
