@@ -320,7 +320,7 @@ class Backend:
             return self.request("job.status", handle=handle, version=version, wait_s=wait_s)
         except RelayError as error:
             # During an upgrade, some nodes behind the URL do not have the operation yet.
-            is_earlier_version = isinstance(error, NotFound) and "job.status" in str(error)
+            is_earlier_version = isinstance(error, NotFound) and "no such operation" in str(error)
             if not error.temporary and not is_earlier_version:
                 raise
             return None

@@ -6,7 +6,7 @@ from asyncio import CancelledError
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final
 
-from relay.client.job_attempt import CANCELLED, TIME_LIMIT, JobAttempt, JobPolicy
+from relay.client.job_attempt import LEASE_LOST, TIME_LIMIT, JobAttempt, JobPolicy
 from relay.client.queue_worker import QueueWorker, Worker
 from relay.errors import BadBody, DeadlineExceeded, LimitExceeded
 from relay.wire.job_tracking import JobInterrupted
@@ -79,11 +79,15 @@ class SupervisedWorker(QueueWorker):
         if not reason:
             return False
 
-        if reason != CANCELLED or not _is_interruption(error):
+        if reason == TIME_LIMIT or not _is_interruption(error):
             interruption = JobInterrupted(reason)
             interruption.__cause__ = error  # Its traceback shows where the handler was.
             self._driver.callbacks.note_failed_job(delivery.queue, interruption)
             self._driver.callbacks.log_error(f"{self._description} was interrupted", interruption)
+        elif reason == LEASE_LOST:
+            self._driver.callbacks._warn(
+                f"{self._description} was interrupted, because it has lost job {delivery.offset}"
+            )
         self._consumption.give_back(delivery, reason)
         return True
 

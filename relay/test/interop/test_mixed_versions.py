@@ -4,6 +4,7 @@ These are the combinations that ``docs/reference/compatibility.md`` promises. Th
 shown by ``test_data_formats``.
 """
 
+import asyncio
 import functools
 import shutil
 import subprocess
@@ -11,11 +12,15 @@ import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.backend import Backend
+from relay.client import connect
 from relay.test.campaigns import redis_upgrade, upgrade
 from relay.test.support.doc_samples import with_ports
 from relay.test.support.installing import scratch_directory
 from relay.test.support.paths import DATA, ROOT
 from relay.test.support.requirements import require
+from relay.test.support.scenarios.client_queue_scenarios import until_empty
+from relay.test.support.servers.cluster_processes import QUEUES, ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, twistd_command
 
 RELEASES = ("5983718", "f7e17f4", "74fe0f7d", "d7422b0b", "021dae59", "0ee5e3be")
@@ -158,6 +163,48 @@ class PreviousNodeTests(ClientCase):
 
     def test_go(self):
         self.check_go_client(ROOT)
+
+
+class TrackedJobTests(SynchronousTestCase):
+    """Tracked jobs in a cluster whose first node runs 0.6, which knows nothing about them."""
+
+    def setUp(self):
+        require("history")
+        self.cluster = ClusterProcesses(api={"this_machine": "publish"})
+        self.addCleanup(self.cluster.close)
+        self.old, self.new, _ = self.cluster.nodes.values()
+        self.old.inside = lambda _: twistd_command(self.old.file, previous_python())
+        for node in self.cluster.nodes.values():
+            node.start()
+        asyncio.run(self.cluster.leader())
+        self.old.stop()  # This leaves at least some of the groups to the new nodes.
+        self.old.start()
+
+    def status_through(self, node, handle):
+        with Backend(node.page, timeout_s=60) as backend:
+            return next(backend.follow_job(handle))
+
+    async def run_jobs(self):
+        """Run a job in every Raft group through the old node. Return the handles, and what a subscriber there got."""
+        events = []
+        async with await connect(self.old.tcp) as client:
+            await client.subscribe("**", events.append)
+            handles = []
+            for queue in QUEUES:
+                handles.append((await client.enqueue(queue, track=True)).handle)
+                await client.consume(queue, lambda job: "the result", track=True)
+                await until_empty(client, queue)
+            self.assertEqual((await anext(client.follow_job(handles[0]))).state, "unknown")
+        return handles, events
+
+    def test_handle_may_know_less_but_is_never_wrong(self):
+        handles, events = asyncio.run(self.run_jobs())
+        self.assertEqual(events, [])
+        self.assertEqual(self.status_through(self.old, handles[0]).state, "unknown")
+
+        statuses = [self.status_through(self.new, handle) for handle in handles]
+        shown = {(status.state, status.result) for status in statuses}
+        self.assertEqual(shown - {("unknown", None), ("gone", None)}, {("done", "the result")})
 
 
 class RollingUpgradeTests(SynchronousTestCase):
