@@ -53,21 +53,18 @@ async def cancel_job(queue: Queue, number: int, key_digest: str | None = None, r
         item = await _read_job(queue, number)
         entry = queue.find_entry(number)
         # The store hides a job that has expired since it started, so this does not depend on the item.
-        if running and entry is not None and entry.state == LEASED and _has_digest(entry.frame, key_digest):
+        if running and entry is not None and _may_be_running(entry) and _has_digest(entry.frame, key_digest):
             return await _mark_cancelled(queue, entry)
         # A wrong key gets the same answer as a missing job, so that it reveals nothing about the queue.
         if item is None or not _has_digest(item.frame, key_digest):
             return {"outcome": "gone"}
+        if running and item.last_error == CANCELLED_MARK:
+            return {"outcome": "stopping"}
 
         holder = holder_of(queue, number) or _earlier_holder_of(queue, number)
         takeover = queue.takeover
         if holder is None and (takeover is None or not takeover.covers(item)):
             return await _delete(queue, item)
-        has_lost_lease = holder is not None and entry is not None and entry.state in (READY, RETRYING)
-        if running and has_lost_lease and not item.ordering_key:
-            # Its holder may never respond. With an ordering key, the next job could overlap this one.
-            deletion = await _delete(queue, item)
-            return deletion if deletion["outcome"] == "gone" else {"outcome": "stopping"}
 
     if holder is not None:
         return await _report_running(queue, holder, number)
@@ -79,11 +76,16 @@ async def cancel_job(queue: Queue, number: int, key_digest: str | None = None, r
     return await cancel_job(queue, number, key_digest, running)
 
 
+def _may_be_running(entry: WindowEntry) -> bool:
+    return entry.state in (LEASED, READY, RETRYING) and holder_of(entry.queue, entry.number) is not None
+
+
 async def _mark_cancelled(queue: Queue, entry: WindowEntry) -> dict[str, Any]:
     # This precedes the write, because a failure of the attempt meanwhile would replace the mark with its own error.
     entry.is_cancelled = True
-    failures = entry.deliveries - 1
-    mark = QueueSettlement(queue.realm, queue.name, entry.number, RETRY, failures, reason=CANCELLED_MARK)
+    if entry.state != LEASED:
+        queue.registry.settlement_handler.wait_for_stop(entry)
+    mark = QueueSettlement(queue.realm, queue.name, entry.number, RETRY, entry.deliveries, reason=CANCELLED_MARK)
     try:
         await _store(queue, mark)
     except errors.RelayError as error:

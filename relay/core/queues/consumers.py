@@ -20,6 +20,7 @@ from relay.core.sessions.pacing import has_capacity, when_ready
 from relay.core.sessions.session import Session
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
+from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -145,6 +146,7 @@ class SessionConsumer(Consumer):
         elif kinds.FILTERS in fields:
             stored = self.session.hub.adapt_filters(stored, self.session)
             fields = stored.fields = dict(stored.fields or {})
+        entry.may_be_tracked = kinds.METADATA in fields and TRACKING_LABEL in fields[kinds.METADATA]
         fields[kinds.QUEUE] = self.name
         fields[kinds.OFFSET] = entry.number
         fields[kinds.DELIVERIES] = entry.deliveries

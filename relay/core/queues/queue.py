@@ -22,7 +22,6 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues.expiry import NEVER_MS, UNKNOWN_MS
-from relay.core.queues.tracking.reports import finish_job
 from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, QueueWindow, WindowEntry
 from relay.interfaces.records import ACKED
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
@@ -316,7 +315,7 @@ class Queue:
             if self.withheld and entry.number in self.withheld:
                 return  # Delivery continues as soon as the change has been stored.
             if entry.is_cancelled:
-                finish_job(entry, "cancelled", None)
+                registry.settlement_handler.wait_for_stop(entry)
                 continue
             if 0 < entry.expires_ms <= now_ms:
                 registry.metrics.queue_expired += 1

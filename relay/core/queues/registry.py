@@ -296,21 +296,25 @@ class QueueRegistry:
     def flush(self) -> None:
         """Submit the buffered puts and settlements to the store."""
         self._scheduled = False
-        if self._delayed_flush is not None and self._delayed_flush.active():
-            self._delayed_flush.cancel()
+        delayed_flush = self._delayed_flush
         self._delayed_flush = None
+        if delayed_flush is not None and delayed_flush.active():
+            delayed_flush.cancel()
+            self._submit_settlements()  # They have waited, and may free the quota that the puts need.
 
         puts = self._puts
-        settlements = self._settlements
-        sent_at_s = self.clock.seconds()
         if puts:
             self._puts = []
-            self.store.put(puts, partial(self._put_done, sent_at_s))
+            self.store.put(puts, partial(self._put_done, self.clock.seconds()))
         else:
             self._has_steady_flow = False
+        self._submit_settlements()
+
+    def _submit_settlements(self) -> None:
+        settlements = self._settlements
         if settlements:
             self._settlements = []
-            self.store.settle(settlements, partial(self._settled, sent_at_s))
+            self.store.settle(settlements, partial(self._settled, self.clock.seconds()))
 
     def _put_done(self, sent_at_s: float, batch: Sequence[QueuePut]) -> None:
         metrics = self.metrics

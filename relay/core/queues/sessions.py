@@ -329,14 +329,12 @@ class QueueSessions:
         missing = []
         cancelled = []
         for offset in offsets:
-            if consumer is None or not self._registry.settlement_handler.extend(consumer, offset):
+            entry = None if consumer is None else consumer.queue.find_entry(offset)
+            if entry is not None and entry.is_cancelled:
+                cancelled.append(offset)  # A handler that has outlived its session must learn this too.
+            if consumer is None or entry is None or not self._registry.settlement_handler.extend(consumer, offset):
                 missing.append(offset)
-                continue
-            entry = consumer.queue.find_entry(offset)
-            assert entry is not None
-            if entry.is_cancelled:
-                cancelled.append(offset)
-            if renewal.progress is not None and offset == message.get(kinds.OFFSET):
+            elif renewal.progress is not None and offset == message.get(kinds.OFFSET):
                 report_progress(entry, encode_body(renewal.progress, kinds.JSON))
         if message.seq:
             _reply_with_offsets(self._hub, session, message.seq, missing=missing, cancelled=cancelled)

@@ -5,7 +5,9 @@
             └─ final attempt, or nack with dead ───▶ settling ─▶ dead, published on the dead-letter channel
 
 Recording the result of a delivery is called *settling* the message. If a settlement cannot be stored, the message is
-delivered again. A job that was cancelled while it ran is deleted however its delivery ends.
+delivered again.
+
+A job that was cancelled while it ran is deleted when its consumer responds, or by ``wait_for_stop`` if none does.
 """
 
 from __future__ import annotations
@@ -15,9 +17,8 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.queues.cluster.claims import reassign
-from relay.core.queues.tracking.labels import LABEL_BYTES
 from relay.core.queues.tracking.reports import finish_job
-from relay.core.queues.window import DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
+from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
 from relay.util.backoff import backoff_s
 
@@ -55,7 +56,7 @@ class SettlementHandler:
         entry = self._take_held_entry(consumer, number)
         self._registry.metrics.queue_acked += 1
         entry.queue.counts.acked += 1
-        if LABEL_BYTES in entry.frame:
+        if entry.may_be_tracked:
             finish_job(entry, "done", done, result)
         else:
             self.settle(entry, ACKED, done)
@@ -69,7 +70,9 @@ class SettlementHandler:
         message. Call ``Queue.run`` afterwards to deliver more messages.
         """
         entry = self._take_held_entry(consumer, number)
-        if dead:
+        if entry.is_cancelled:
+            finish_job(entry, "cancelled", done)
+        elif dead:
             self.dead_letter(entry, reason, done)
         elif entry.state == LEASED:
             self.retry(entry, delay_s, reason, done)
@@ -82,7 +85,9 @@ class SettlementHandler:
         Raises ``NotFound`` if the consumer does not hold the message.
         """
         entry = self._take_held_entry(consumer, number)
-        if entry.state == LEASED:
+        if entry.is_cancelled:
+            finish_job(entry, "cancelled", done)
+        elif entry.state == LEASED:
             entry.deliveries -= 1
             self.retry(entry, delay_s, "", done)
         elif done is not None:
@@ -168,8 +173,27 @@ class SettlementHandler:
             if entry.due_ms > now_ms + 1:
                 registry.loader.set_timer(entry, now_ms)
                 return
-            window.mark_due(entry)
+            if not entry.is_cancelled:
+                window.mark_due(entry)
+            elif entry.key and entry.consumer is not None and entry.number in entry.consumer.held:
+                self.wait_for_stop(entry)
+            else:
+                finish_job(entry, "cancelled", None)
         queue.run()
+
+    def wait_for_stop(self, entry: WindowEntry) -> None:
+        """Keep a cancelled job without a lease for one more, because its handler may still be running.
+
+        The job blocks its ordering key meanwhile, and its consumer can still claim, renew or acknowledge it. With an
+        ordering key, the wait is repeated for as long as that consumer's session lasts.
+        """
+        queue = entry.queue
+        assert queue.window is not None
+        now_ms = self._registry.now_ms()
+        entry.cancel()
+        entry.due_ms = now_ms + int(queue.rule.lease_s * 1000)
+        queue.window.move(entry, RETRYING)
+        self._registry.loader.set_timer(entry, now_ms)
 
     def retry(self, entry: WindowEntry, delay_s: float | None, reason: str, done: Done | None = None) -> None:
         """Schedule a retry after a failed delivery, or dead-letter the message after ``deliveries_max`` attempts.
@@ -179,7 +203,7 @@ class SettlementHandler:
         queue = entry.queue
         rule = queue.rule
         if entry.is_cancelled:
-            finish_job(entry, "cancelled", done)
+            self.wait_for_stop(entry)
             return
         if entry.deliveries >= rule.deliveries_max:
             self.dead_letter(entry, f"{reason or 'released'}, delivery {entry.deliveries}", done)
@@ -202,7 +226,8 @@ class SettlementHandler:
         else:
             queue.window.make_ready(entry, first=True)
 
-        last_error = reason[:REASON_CHARS_MAX]
+        # A reason can quote a sender's text, which must not pass for a cancellation.
+        last_error = repr(reason) if reason == CANCELLED_MARK else reason[:REASON_CHARS_MAX]
         settlement = QueueSettlement(
             queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms, last_error
         )

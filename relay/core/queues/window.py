@@ -56,7 +56,7 @@ STATES: Final = 7
 
 OVERHEAD_BYTES: Final = 128
 """Per-message overhead added to the frame size, matching the stores' accounting."""
-CANCELLED_MARK: Final = "$cancelled"
+CANCELLED_MARK: Final = "$cancelled while it was running"
 """The stored last error of a job that was cancelled while it was running. It must not be delivered again."""
 CATCH_UP_WINDOWS_MAX: Final = 16
 """How far a refill may start before the message that is needed, in multiples of the window's size."""
@@ -79,6 +79,7 @@ class WindowEntry(TimerEntry):
         "frame",
         "is_cancelled",
         "key",
+        "may_be_tracked",
         "number",
         "priority",
         "progress",
@@ -113,6 +114,7 @@ class WindowEntry(TimerEntry):
         self.state = OUT
         self.consumer: Consumer | None = None
         self.is_cancelled = False
+        self.may_be_tracked = True  # A delivery decodes the frame, and then rules that out for most messages.
         self.progress = b""
 
     @classmethod

@@ -31,6 +31,7 @@ from relay.errors import ConfigError, Full, NotFound, RelayError, Unavailable
 from relay.interfaces.backup_records import KeyRecord, QueueRecord
 from relay.interfaces.records import (
     DEAD,
+    END_LOG_PREFIX,
     RETRY,
     HistoryQuery,
     Publication,
@@ -231,7 +232,8 @@ class DataMove:
             self._counts["webhook and sink events"] += len(puts)
             return
         _raise_first_error(await _call(self._queues.put, puts))
-        self._counts["queue messages"] += sum(not put.repeated for put in puts)
+        kind = "results of jobs" if record.name.startswith(END_LOG_PREFIX) else "queue messages"
+        self._counts[kind] += sum(not put.repeated for put in puts)
 
         settlements = []
         for row, put in zip(record.rows, puts, strict=True):

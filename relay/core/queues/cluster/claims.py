@@ -57,7 +57,8 @@ def restore_lease(entry: WindowEntry, consumer: Consumer) -> None:
     """Lease a claimed message that is now in memory to ``consumer``, as if this node had delivered it."""
     if entry.state in (READY, RETRYING) and entry.number in consumer.held:
         entry.consumer = consumer
-        entry.deliveries += 1
+        if not entry.is_cancelled:  # The cancellation has stored the count with this delivery.
+            entry.deliveries += 1
         entry.queue.registry.settlement_handler.extend(consumer, entry.number)
 
 

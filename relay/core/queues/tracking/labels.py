@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from relay import errors
 from relay.wire import kinds
@@ -12,13 +12,10 @@ from relay.wire.job_tracking import TRACKING_LABEL
 if TYPE_CHECKING:
     from relay.core.stores import Stores
 
-LABEL_BYTES: Final = TRACKING_LABEL.encode()
-"""A frame without these bytes is not that of a tracked job, and need not be decoded."""
-
 
 def handle_digest_of(queue: str, frame: bytes) -> str:
     """Return the digest of a stored job's handle, or "" if it is not tracked. Messages in inboxes never are."""
-    if LABEL_BYTES not in frame or queue.startswith("$"):
+    if queue.startswith("$"):
         return ""
     try:
         metadata: dict[str, str] = decode_frame(frame).get(kinds.METADATA, {})

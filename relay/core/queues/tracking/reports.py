@@ -68,7 +68,7 @@ def _result_stored(entry: WindowEntry, done: Done | None, error: errors.RelayErr
     elif isinstance(error, errors.Full):
         # A retry would repeat the work, and most likely fail in the same way.
         settlement.action = DEAD
-        settlement.reason = f"its result cannot be stored: {error}"
+        settlement.reason = f"its result cannot be stored beside those of the last result_ttl_s: {error}"
         error = None
 
     if error is not None:

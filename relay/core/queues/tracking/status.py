@@ -17,10 +17,9 @@ import attrs
 from msgspec import Raw
 
 from relay import errors
-from relay.core.queues._job_changes import cancel_job
-from relay.core.queues._job_listing import load_item, state_of
+from relay.core.queues._job_listing import holder_of, load_item, state_of
 from relay.core.queues.tracking.labels import handle_digest_of
-from relay.core.queues.window import CANCELLED_MARK, LEASED, SETTLING
+from relay.core.queues.window import CANCELLED_MARK
 from relay.wire.job_tracking import FINAL_STATES, WAIT_S_MAX
 
 if TYPE_CHECKING:
@@ -90,11 +89,9 @@ class TrackedJob:
     def _search_window(self, queue: Queue) -> Status | None:
         """Describe the job if it is running. The store would hide one that has expired since it started."""
         entry = queue.find_entry(self.number)
-        if entry is None or entry.state not in (LEASED, SETTLING) or not self._is_mine(entry.frame):
+        if entry is None or holder_of(queue, self.number) is None or not self._is_mine(entry.frame):
             return None
-        if entry.is_cancelled:
-            return _describe("stopping", entry.deliveries, progress=entry.progress)
-        return None if entry.consumer is None else _describe("running", entry.deliveries, progress=entry.progress)
+        return _describe("stopping" if entry.is_cancelled else "running", entry.deliveries, progress=entry.progress)
 
     async def _search_store(self, queue: Queue) -> Status | None:
         item = await load_item(queue, self.number)
@@ -110,9 +107,11 @@ class TrackedJob:
         if item.last_error != CANCELLED_MARK:
             return _describe(state_of(queue, item, self.registry.now_ms()), item.deliveries)
 
-        # Its worker was lost together with the previous leader. Without consumers, nothing else would delete it.
-        cancellation = await cancel_job(queue, self.number)
-        return _describe("stopping", item.deliveries) if cancellation["outcome"] == "running" else None
+        # The job stays for a while to block its ordering key, but only a consumer's late claim can still complete it.
+        takeover = queue.takeover
+        is_new_leader = takeover is not None and self.registry.clock.seconds() - takeover.at_s < queue.rule.lease_s
+        may_be_claimed = is_new_leader or holder_of(queue, self.number) is not None
+        return _describe("stopping" if may_be_claimed else "cancelled", item.deliveries)
 
     async def _wait_for_cancellation(self, queue: Queue) -> None:
         """Wait while the job may have been deleted by a cancellation that has not been recorded yet."""

@@ -21,12 +21,15 @@ from relay.core.queues.cluster.leader import PROXY_GRACE_S, QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
 from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S
 from relay.core.queues.migration import export_consumers
+from relay.core.queues.tracking.ends import end_log_of
+from relay.core.queues.tracking.status import TrackedJob
 from relay.interfaces import IQueueRouting
+from relay.interfaces.records import QueuePut
 from relay.test.support.clusters.message_cluster import MessageCluster
-from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.fixtures.queue import DelayedQueueStore, QueueCore
 from relay.wire import internode, kinds
 from relay.wire.handshake import read
-from relay.wire.job_tracking import JobHandle, create_key, with_tracking
+from relay.wire.job_tracking import JobHandle, create_key, handle_digest, with_tracking
 
 LEASE_S = 20
 RULE = QueueRule(pattern="**", lease_s=LEASE_S, backoff_s_min=1000, backoff_s_max=1000)
@@ -448,7 +451,67 @@ class TrackedJobTests(FaultCase):
         worker.send(kinds.NACK, "jobs", offset=first.offset)
         self.assertEqual((self.received(worker), self.ask(first)["state"]), ([second], "cancelled"))
 
+    def test_cancelled_job_waits_for_a_late_claim(self):
+        worker = self.start_worker(3)
+        handle = self.enqueue_tracked(ordering_key="ann")
+        self.enqueue(ordering_key="ann")
+        self.ask(handle, "cancel")
+        other_worker = self.start_worker(2)
+        self.cluster.elect(2, unaware=[3])
+        self.assertEqual((self.ask(handle, node=2)["state"], self.received(other_worker)), ("stopping", []))
+
+        self.cluster.inform(3)
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.cluster.settle(2)
+        self.assertEqual(self.ask(handle)["result"], 7)
+
     def test_leader_of_an_earlier_version_is_unavailable(self):
         handle = self.enqueue_tracked()
         self.patch(self.cluster.cores[1].queues.admin._jobs, "handles", lambda op: False)
         self.assertEqual(self.ask(handle), "unavailable")
+
+    def test_replaced_leader_does_not_answer_a_cancellation_with_gone(self):
+        self.cluster.elect(2, unaware=[1])
+        self.assertEqual(self.ask(self.enqueue_tracked(), "cancel", node=1), "unavailable")
+
+    def test_leader_with_a_recent_write_needs_no_confirmation(self):
+        self.ask(self.enqueue_tracked())
+        self.assertEqual(self.cluster.routing[1].confirmations, 0)
+
+    def test_leader_shows_nothing_while_it_waits_for_claims(self):
+        handle = self.enqueue_tracked()
+        self.cluster.cores[1].queues.registry.find("default", "jobs").is_awaiting_claims = True
+        self.assertEqual(self.ask(handle), "unavailable")
+
+    def test_leader_that_hands_over_during_a_request_does_not_call_the_job_gone(self):
+        handle = self.enqueue_tracked()
+        registry = self.cluster.cores[1].queues.registry
+        job = TrackedJob(registry, "default", "jobs", handle.offset, handle_digest(handle.key, "jobs"))
+        self.cluster.settle(FRESH_S + 1)
+        self.cluster.confirmation_s = 0.5
+        status = Deferred.fromCoroutine(job.next_status("", 0))
+        self.cluster.elect(2)
+        self.failureResultOf(status, errors.Unavailable)
+
+    def test_former_leader_does_not_delete_a_job_after_storing_its_result(self):
+        worker = self.start_worker(3)
+        handle = self.enqueue_tracked()
+        core = self.cluster.cores[1]
+        store = DelayedQueueStore(core.queue_store)
+        self.patch(core.queues.registry, "_store", store)
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.cluster.settle()
+        self.cluster.elect(2)
+        store.advance()
+        self.assertEqual((self.ask(handle)["result"], store.waiting), (7, []))
+
+    def test_former_leader_drops_its_index(self):
+        handle = self.enqueue_tracked()
+        self.ask(handle, "cancel")
+        self.ask(handle)
+        self.cluster.elect(2)
+        self.assertEqual(self.cluster.cores[1].queues.registry.job_ends._indexes, {})
+
+    def test_late_record_does_not_turn_the_end_log_into_a_queue(self):
+        self.cluster.failover[1].on_late_put(QueuePut("default", end_log_of("default", "jobs"), b"", at_ms=0))
+        self.assertEqual(self.cluster.cores[1].queues.registry.queues, {})

@@ -11,6 +11,7 @@ from relay.config import Config
 from relay.config.queues import QueueLimits
 from relay.core.authorization import access_requests_of
 from relay.core.queues.tracking import ends
+from relay.core.queues.window import CANCELLED_MARK
 from relay.node.deployment import choose_deployment
 from relay.redis.state.keyspace import partition_of
 from relay.redis.state.queues import PARTITIONS
@@ -19,7 +20,14 @@ from relay.test.support.fixtures.queue import QueueCore
 from relay.util.redaction import redact
 from relay.wire import kinds
 from relay.wire.handshake import read
-from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, WAIT_S_MAX, JobHandle, create_key
+from relay.wire.job_tracking import (
+    PROGRESS_BYTES_MAX,
+    RESULT_BYTES_MAX,
+    TRACKING_LABEL,
+    WAIT_S_MAX,
+    JobHandle,
+    create_key,
+)
 from relay.wire.message import Message
 
 SECRET = "a secret for the handles"
@@ -142,6 +150,54 @@ class StatusTests(TrackedCase):
         configs = [msgspec.convert({"redis": {}, "store": {"kind": kind}}, Config) for kind in ("sqlite", "redis")]
         self.assertEqual([choose_deployment(config).has_separate_queues for config in configs], [True, False])
 
+    def test_indexed_result_is_gone_when_it_expires(self):
+        job = self.start_job()
+        self.report(kinds.ACK, job, result=1)
+        self.core.set_clock(DAY_S - 1)
+        self.assertEqual(self.state(job), "done")
+        self.core.pass_time(2)
+        self.assertEqual(self.state(job), "gone")
+
+    def test_index_that_outlives_one_sweep_is_freed_by_a_later_one(self):
+        job = self.start_job()
+        self.report(kinds.ACK, job)
+        self.request(job)
+        self.core.pass_time(ends.SWEEP_S + 1)
+        self.core.set_clock(DAY_S)
+        self.core.pass_time(ends.SWEEP_S + 1)
+        self.assertEqual(self.core.queues.registry.job_ends._indexes, {})
+
+    def test_index_is_split_into_pages_that_can_expire(self):
+        self.patch(ends, "PAGE_RECORDS", 2)
+        jobs = [self.start_job(), self.track(), self.track()]
+        for job in jobs:
+            self.report(kinds.ACK, job)
+        self.request(jobs[0])
+        (index,) = self.core.queues.registry.job_ends._indexes.values()
+        self.assertEqual([len(page.jobs) for page in index.pages], [2, 1])
+
+    def test_label_in_the_body_does_not_track_a_job(self):
+        worker = self.core.worker()
+        worker.send(kinds.ACK, "jobs", {"result": 1}, offset=self.enqueue(TRACKING_LABEL))
+        self.finish_work()
+        self.assertEqual(self.core.queue_store.bytes, 0)
+
+    def test_failed_attempt_shows_retrying(self):
+        job = self.start_job()
+        self.report(kinds.NACK, job)
+        self.assertEqual(self.state(job), "retrying")
+
+    def test_waiting_job_is_cancelled_without_consumers(self):
+        job = self.track()
+        self.assertEqual((self.request(job, "cancel")["outcome"], self.state(job)), ("cancelled", "cancelled"))
+
+    def test_cancellation_in_a_missing_queue_answers_gone(self):
+        self.assertEqual(self.request(self.track()._replace(queue="absent"), "cancel"), {"outcome": "gone"})
+
+    def test_answered_request_does_not_keep_its_session_in_memory(self):
+        self.request(self.track())
+        self.assertEqual(list(self.core.queues._handle_requests._pending_by_session), [])
+
 
 class AccessTests(TrackedCase):
     def assert_hidden(self, job):
@@ -244,6 +300,25 @@ class ProgressTests(TrackedCase):
         self.report(kinds.ACK, job)
         self.assertEqual(self.core.queues.registry.memory.bytes, 0)
 
+    def test_next_attempt_starts_without_progress(self):
+        job = self.start_job()
+        self.report(kinds.RENEW, job, progress=40)
+        self.report(kinds.NACK, job, delay_ms=0)
+        status = self.request(job)
+        self.assertEqual((status["state"], status.get("progress")), ("running", None))
+
+    def test_progress_may_shrink_while_memory_is_full(self):
+        job = self.start_job()
+        self.report(kinds.RENEW, job, progress="x" * 2000)
+        self.report(kinds.RENEW, job, progress="x")
+        self.assertEqual(self.request(job)["progress"], "x")
+
+    def test_untracked_job_keeps_no_progress(self):
+        worker = self.core.worker()
+        offset = self.enqueue()
+        worker.send(kinds.RENEW, "jobs", {"progress": 40}, offset=offset)
+        self.assertIs(self.execute("queue.job", offset=offset).job.progress, msgspec.UNSET)
+
 
 class FullLogTests(TrackedCase):
     rule = replace(RULE, bytes_max=2000)
@@ -334,6 +409,31 @@ class SlowStoreTests(TrackedCase):
         self.follower = self.core.connect("bob")
         self.assertEqual(self.state(job), "waiting")
 
+    def test_empty_report_of_a_store_does_not_complete_a_result(self):
+        job = self.start_job()
+        self.patch(self.core.later, "put", lambda batch, done: done([]))
+        self.acknowledge(job, 1)
+        self.finish_work()
+        self.assertEqual(self.state(job), "running")
+
+    def test_successor_does_not_wait_for_the_deletion(self):
+        job = self.start_job(ordering_key="ann")
+        successor = self.enqueue(ordering_key="ann")
+        self.acknowledge(job, 1)
+        self.core.later.advance()
+        self.assertEqual(self.core.deliveries(self.worker), [(successor, b"x")])
+
+    def test_job_is_unavailable_while_the_record_of_its_cancellation_is_stuck(self):
+        job = self.track()
+        self.start("queue.cancel", offset=job.offset)
+        self.core.later.answer()
+        self.core.later.advance()
+        self.ask(job)
+        for _ in range(12):
+            self.core.later.answer()
+            self.core.pass_time(WAIT_S_MAX)
+        self.assertEqual(self.answers(), ["unavailable"])
+
 
 class CancelRunningTests(TrackedCase):
     rule = replace(RULE, lease_s=2)
@@ -369,10 +469,34 @@ class CancelRunningTests(TrackedCase):
         self.report(kinds.NACK, self.job, dead=True)
         self.assertEqual(self.state(self.job), "cancelled")
 
-    def test_job_ends_with_its_lease(self):
+    def test_successor_waits_for_a_worker_whose_lease_has_expired(self):
+        successor = self.enqueue(ordering_key="ann")
         self.stop()
+        self.core.pass_time(9)
+        self.assertEqual((self.received(self.worker), self.state(self.job)), ([], "stopping"))
+        self.report(kinds.ACK, self.job, result=1)
+        self.assertEqual((self.received(self.worker), self.state(self.job)), ([successor], "done"))
+
+    def test_successor_waits_for_one_lease_after_a_restart(self):
+        successor = self.enqueue(ordering_key="ann")
+        self.stop()
+        self.restart()
+        self.worker = self.core.worker()
+        self.request(self.job, "cancel")
+        self.assertEqual(read(self.report(kinds.RENEW, self.job), dict)["cancelled"], [self.job.offset])
+        self.assertEqual(self.received(self.worker), [])
         self.core.pass_time(3)
-        self.assertEqual(self.state(self.job), "cancelled")
+        self.assertEqual((self.received(self.worker), self.state(self.job)), ([successor], "cancelled"))
+
+    def test_reason_of_a_failure_cannot_cancel_a_job(self):
+        self.report(kinds.NACK, self.job, reason=CANCELLED_MARK, delay_ms=0)
+        self.restart()
+        self.assertEqual(self.received(self.core.worker()), [self.job.offset])
+
+    def test_job_that_has_outlived_its_lifetime_and_its_lease_is_not_gone(self):
+        job = self.track(ttl_ms=1000)
+        self.core.pass_time(3)
+        self.assertEqual(self.state(job), "running")
 
     def test_job_is_not_delivered_after_a_restart(self):
         self.stop()
@@ -384,8 +508,14 @@ class CancelRunningTests(TrackedCase):
         self.restart()
         self.assertEqual(self.state(self.job), "cancelled")
 
-    def test_job_with_an_expired_lease_is_deleted_only_without_an_ordering_key(self):
+    def test_job_with_an_expired_lease_ends_by_itself_without_an_ordering_key(self):
         other = self.track()
         self.core.pass_time(3)
-        self.assertEqual(self.request(self.job, "cancel"), {"outcome": "running"})
-        self.assertEqual((self.request(other, "cancel"), self.state(other)), ({"outcome": "stopping"}, "cancelled"))
+        self.assertEqual(self.request(other, "cancel"), {"outcome": "stopping"})
+        self.core.pass_time(3)
+        self.assertEqual(self.state(other), "cancelled")
+
+    def test_job_with_an_expired_lease_is_kept_without_the_option(self):
+        other = self.track()
+        self.core.pass_time(3)
+        self.assertEqual(self.cancel(other.offset), "running")
