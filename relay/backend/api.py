@@ -16,6 +16,7 @@ import msgspec
 
 from relay.backend.transport import HttpTransport, _is_text
 from relay.errors import BadBody, ConfigError, DeadlineExceeded, NotFound, RelayError
+from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import POLL_S, WAIT_S_MAX, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
 from relay.wire.job_tracking import Cancellation as Cancellation
 from relay.wire.names import check_name, check_pattern
@@ -85,15 +86,24 @@ class Enqueued(msgspec.Struct, frozen=True):
     Attributes:
         offset: The message's number in the queue.
         repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
-        handle: The handle of a job that was enqueued with ``track``, or "".
     """
 
     offset: int = 0
     repeated: bool = False
+
+    @property
+    def handle(self) -> str:
+        """The handle of a job that was enqueued with ``track``, or ""."""
+        return ""
+
+
+class _Tracked(Enqueued, frozen=True):
+    """The result for a tracked job. A further field in the base class would break programs that unpack it."""
+
     handle: str = ""
 
     def __repr__(self) -> str:
-        return f"Enqueued(offset={self.offset}, repeated={self.repeated})"  # The handle is a secret.
+        return masked_repr(self, "handle")
 
 
 class CreatedRoom(msgspec.Struct, frozen=True):
@@ -269,7 +279,7 @@ class Backend:
         reply = self.request(operation, **fields, **_body_field(value), **options)
         if track:
             reply["handle"] = str(JobHandle(key, reply["offset"], queue))
-        return msgspec.convert(reply, Enqueued)
+        return msgspec.convert(reply, _Tracked if track else Enqueued)
 
     def cancel(self, queue: str, offset: int, *, cancel_key: str | None = None, running: bool = False) -> Cancellation:
         """Cancel a job unless a consumer has it. The result is true if the job will not be delivered.

@@ -45,7 +45,7 @@ class ExpiredLeases(msgspec.Struct, frozen=True):
 
     Attributes:
         missing: The offsets that this consumer no longer holds.
-        cancelled: Those that it still holds, but that have been cancelled.
+        cancelled: The offsets whose jobs have been cancelled.
     """
 
     missing: tuple[int, ...] = ()

@@ -23,6 +23,7 @@ from relay.client.queue_worker import Worker
 from relay.client.timestamps import set_due
 from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import handshake, kinds
+from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import JobHandle, create_key, with_tracking
 from relay.wire.message import Fields, Message
 from relay.wire.names import check_name
@@ -44,15 +45,24 @@ class Queued(msgspec.Struct, frozen=True):
     Attributes:
         offset: The message's sequence number in the queue.
         repeated: Whether a message with the same idempotency key had already been stored.
-        handle: The handle of a job that was enqueued with ``track``, or "".
     """
 
     offset: int
     repeated: bool = False
+
+    @property
+    def handle(self) -> str:
+        """The handle of a job that was enqueued with ``track``, or ""."""
+        return ""
+
+
+class _Tracked(Queued, frozen=True):
+    """The result for a tracked job. A further field in the base class would break programs that unpack it."""
+
     handle: str = ""
 
     def __repr__(self) -> str:
-        return f"Queued(offset={self.offset}, repeated={self.repeated})"  # The handle is a secret.
+        return masked_repr(self, "handle")
 
 
 class QueueCalls(JobCalls):
@@ -116,8 +126,8 @@ class QueueCalls(JobCalls):
         message = compose(kinds.PUSH, name or queue, value, fields, codec, (), filters)
         reply = await self._queue_request(message, timeout_s, resend)
         offset = reply.get(kinds.OFFSET, 0)
-        handle = str(JobHandle(key, offset, queue)) if track else ""
-        return Queued(offset, reply.get(kinds.REPEATED, False), handle)
+        repeated = reply.get(kinds.REPEATED, False)
+        return _Tracked(offset, repeated, str(JobHandle(key, offset, queue))) if track else Queued(offset, repeated)
 
     def consume(
         self,

@@ -9,12 +9,6 @@ export interface Delivery<T = Value> extends Incoming<T> {
   /** When the message was enqueued, as Unix time in ms. */
   readonly acceptedAt: number;
   readonly settled: boolean;
-  /** Whether the sender has a handle for this job. */
-  readonly tracked: boolean;
-  /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation if the consumer is `cancellable`. */
-  readonly signal: AbortSignal;
-  /** Shows a JSON value of up to 4 KiB to the job's followers. The consumer needs `track`. */
-  progress(value: unknown): void;
   /** Renews the lease (ack timeout). This happens automatically while the handler runs. */
   renew(): Promise<void>;
   /** Acknowledges the message, and resolves when the server has stored that. */
@@ -24,6 +18,16 @@ export interface Delivery<T = Value> extends Incoming<T> {
    * letters instead. With `counts: false` this delivery does not count towards the queue's limit.
    */
   nack(options?: { delayMs?: number; dead?: boolean; counts?: boolean; reason?: string }): Promise<void>;
+}
+
+/** A delivery, as a handler gets it. */
+export interface Job<T = Value> extends Delivery<T> {
+  /** Whether the sender has a handle for this job. */
+  readonly tracked: boolean;
+  /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation if the consumer is `cancellable`. */
+  readonly signal: AbortSignal;
+  /** Shows a JSON value of up to 4 KiB to the job's followers. The consumer needs `track`. */
+  progress(value: unknown): void;
 }
 
 export interface ConsumeOptions {
@@ -73,7 +77,7 @@ export class Queues {
    * Consumes a queue, or the user's own `$inbox`. A message is acknowledged when the handler resolves, and redelivered
    * later if it throws. Rejects if this client is already consuming the queue.
    */
-  consume<T = Value>(queue: string, handler: (delivery: Delivery<T>) => unknown,
+  consume<T = Value>(queue: string, handler: (delivery: Job<T>) => unknown,
     options?: ConsumeOptions): Promise<{ stop(): Promise<void> }>;
   /** Inspects or manages a queue. The operation `dead` lists its dead letters. */
   command(queue: string, op: Op, keys?: { after?: number; limit?: number; offsets?: number[] }):

@@ -12,7 +12,7 @@
 //
 // Applications copy this file, or proxy it by name, so it must not import any further module.
 
-import { RequestError, bodyOf, describeThrown, fieldsOf, incoming, resultOf } from "./relay-form.js";
+import { RequestError, bodyOf, describeThrown, encodeMessage, fieldsOf, incoming, resultOf } from "./relay-form.js";
 
 const CREDITS = 8;
 const AGAIN_MS = 1000;
@@ -38,8 +38,9 @@ async function sha256(text) {
   return Array.from(new Uint8Array(digest), (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-/** Returns the key for a new job's handle. A repeated request gets the same one. */
-async function createKey(queue, idempotencyKey, secret = "") {
+/** Labels a job's frame as tracked, and returns the key for its handle. A repeated request gets the same one. */
+async function labelAsTracked(frame, secret = "") {
+  const { queue, idempotency_key: idempotencyKey } = frame;
   if (!globalThis.crypto?.subtle) {
     throw new RequestError("track needs Web Crypto; serve the page over HTTPS, or enqueue in your back end", 12, false, "not_done");
   }
@@ -49,7 +50,9 @@ async function createKey(queue, idempotencyKey, secret = "") {
   }
   const seed = idempotencyKey ? `${queue}\n${idempotencyKey}\n${secret}` : crypto.getRandomValues(new Uint8Array(32)).join();
   const digest = await sha256(seed);
-  return `relay_${digest.slice(0, KEY_CHARS).toUpperCase()}`;
+  const key = `relay_${digest.slice(0, KEY_CHARS).toUpperCase()}`;
+  frame.metadata = { ...frame.metadata, [TRACKING_LABEL]: await sha256(`${key}:${queue}`) };
+  return key;
 }
 
 /** Returns a job's progress or result as JSON. Throws if it has no such form, or is too large. */
@@ -400,7 +403,8 @@ export class Queues {
   constructor(client) {
     this.client = client;
     this.consumers = new Map(); // queue -> Consumer
-    this._labelling = Promise.resolve();
+    this._waitingCount = 0; // The jobs that are being labelled, or are waiting behind one that is.
+    this._lastTurn = Promise.resolve();
     this._stopping = new Set(); // The consumers whose `stop` the server has not confirmed.
     // The server cannot tell which deliveries are still on their way, and would count those as failures.
     client._closingFrames = () => [...this._stopping, ...this.consumers.values()].map(({ queue, held }) => (
@@ -425,23 +429,24 @@ export class Queues {
   /** Adds a message to a queue, and resolves with `{offset}` once it is stored, or with `track`, `{offset, handle}`. */
   async enqueue(queue, value, { name = queue, delayMs, track, handleSecret, ...options } = {}) {
     const fields = fieldsOf(options, delayMs);
-    const content = bodyOf(value);
-    const key = track && await this._track(queue, fields, handleSecret);
     const level = fields.idempotency_key ? 2 : undefined;
-    const reply = await this.client._request({ kind: "push", name, queue, level, ...fields, ...content });
+    let frame = { kind: "push", name, queue, level, ...fields, ...bodyOf(value) };
+    let key;
+    if (track || this._waitingCount) {
+      // Labelling is asynchronous. The caller may change the value meanwhile, and later jobs must not overtake this one.
+      frame = JSON.parse(encodeMessage(frame));
+      const prepare = () => track && labelAsTracked(frame, handleSecret);
+      this._lastTurn = this._lastTurn.then(prepare, prepare);
+      this._waitingCount += 1;
+      try {
+        key = await this._lastTurn;
+      } finally {
+        this._waitingCount -= 1;
+      }
+    }
+    const reply = await this.client._request(frame);
     const { offset } = reply;
     return resultOf(reply, track ? { offset, handle: `${key}:${offset}:${queue}` } : { offset });
-  }
-
-  /** Labels a job as tracked, and returns its key. Hashing is asynchronous, so jobs take turns to keep their order. */
-  _track(queue, fields, secret) {
-    const label = async () => {
-      const key = await createKey(queue, fields.idempotency_key, secret);
-      fields.metadata = { ...fields.metadata, [TRACKING_LABEL]: await sha256(`${key}:${queue}`) };
-      return key;
-    };
-    this._labelling = this._labelling.then(label, label);
-    return this._labelling;
   }
 
   /** Consumes a queue, calling `handler(delivery)` with at most `credits` messages unsettled. */

@@ -61,6 +61,15 @@ const cancelled = await runOneJob("quick.cancelled", (job) => once(job.signal, "
 });
 assert.equal(cancelled.state, "cancelled");
 
+// Jobs keep their order, and the values that they had when they were enqueued.
+const value = { number: 0 };
+await Promise.all([true, true, false].map((track) => {
+  value.number += 1;
+  return queues.enqueue("quick.ordered", value, { track });
+}));
+const { messages } = await queues.command("quick.ordered", "peek");
+assert.deepEqual(messages.map(({ data }) => JSON.parse(atob(data)).number), [1, 2, 3]);
+
 // A repeated job has the same handle, which needs a secret.
 const repeatable = { track: true, idempotencyKey: "7", handleSecret: "a secret for the handles" };
 const { handle } = await queues.enqueue("quick.idle", null, repeatable);
