@@ -49,8 +49,8 @@ def start_relay(stack, dsn, redis, batch, table="relay", checkout=beside.ROOT):
     }
     if redis:
         settings["redis"] = {"address": redis.address, "prefix": table}
-    # Without PYTHONSAFEPATH, a checkout in the working directory would be imported instead.
-    return stack.enter_context(RelayServer(settings, env={"PYTHONPATH": str(checkout), "PYTHONSAFEPATH": "1"}))
+    # Older revisions have only the readiness check that includes the plugins.
+    return stack.enter_context(RelayServer(settings, env={"PYTHONPATH": str(checkout)}, wait_for_plugins=True))
 
 
 def start_centrifugo(stack, dsn, redis, batch, partitions):
