@@ -149,6 +149,8 @@ def _build_option(key: str, field: inspect.Field) -> click.Option:
     name = "--" + key.replace("_", "-")
     option_help = help_text[:1].upper() + help_text[1:] + "."
     if isinstance(type_info, inspect.BoolType):
+        if field.default is True:
+            return click.Option([f"{name}/--no-{name[2:]}", key], default=None, help=f"{option_help}  [default: yes]")
         return click.Option([name, key], is_flag=True, default=None, help=option_help)
 
     param_type: Any = str

@@ -23,7 +23,7 @@ from relay.errors import BadBody, DeadlineExceeded
 TIMESTAMP_SUFFIX: Final = "_at_ms"
 """The suffix of timestamp fields."""
 OTHER_TIMESTAMPS: Final = frozenset(("at_ms", "due_ms", "expires_ms", "since", "time"))
-JSON_FIELDS: Final = frozenset(("body", "info"))
+JSON_FIELDS: Final = frozenset(("body", "info", "progress", "result"))
 """The fields that hold any JSON value of the application's."""
 
 HEADINGS: Final = {
@@ -82,7 +82,7 @@ _VALUE_CHARS_MAX: Final = 60
 
 _NOT_CANCELLED: Final = {
     "running": "a consumer already has the job",
-    "gone": "the queue has no such job; if it has not ended, check the realm, the queue's name and the offset",
+    "gone": "the queue has no such job; if it has not ended, check the realm, and the queue and offset or the handle",
 }
 """Explains the outcomes with which cancelling a job fails."""
 
@@ -231,6 +231,9 @@ def _print_reply(reply: Row) -> None:
     for name, value in reply.items():
         if name == "body":  # Its keys and lists are the application's, not fields of the reply.
             echo(f"body  {_format_value(name, value)}")
+        elif name in ("progress", "result"):  # The same holds for these, which a job may not have.
+            if value is not None:
+                echo(f"{name}  {_format_value(name, value)}")
         elif name == "openapi":
             echo(json.dumps(value, indent=2), as_json=True)
         elif isinstance(value, list):

@@ -8,6 +8,7 @@ import re
 import secrets
 import shlex
 import subprocess
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ from relay.config._redis_url import parse_redis_url
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports
 from relay.util import platforms
+from relay.util.extras import install_hint
 
 SECRETS_DIRECTORY: Final = "relay-secrets"
 GIT_TIMEOUT_S: Final = 10
@@ -95,6 +97,8 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
     _print_next_steps(file, peers, keys)
     if redis is not None:
         echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.", multiline=True)
+        if find_spec("txredisapi") is None:
+            echo(f"relay: Redis needs txredisapi; {install_hint('redis')}", err=True)
     if hosts:
         echo(
             f"\nCopy {file} and any {SECRETS_DIRECTORY} directory to every host, and keep them private.", multiline=True

@@ -87,6 +87,7 @@ def api(name: str, role: str, file: str | None, as_json: bool) -> None:
         echo_json({"key": new_key, "hash": key_hash}, ensure_ascii=True)
     elif file is not None:
         echo(f"{new_key}\n\nSave this key now. {file} has only its hash, which a reload applies.", multiline=True)
+        _explain_session_listeners(role)
     else:
         _print_key_with_section(new_key, name, role, key_hash)
 
@@ -98,6 +99,10 @@ def _print_key_with_section(new_key: str, name: str, role: str, key_hash: str) -
         multiline=True,
     )
     echo("\n# If the file already has api or keys, put the rest below that line.", multiline=True)
+    _explain_session_listeners(role)
+
+
+def _explain_session_listeners(role: str) -> None:
     if role != "publish":
         echo(
             "\n# To use it as --token too, add session_listeners: [NAME], with the listener that commands use.",

@@ -59,6 +59,17 @@ class ReplyCase(SynchronousTestCase):
         return result
 
 
+class TrackedJobTests(ReplyCase):
+    def test_result_is_not_mixed_with_the_status(self):
+        self.replies["job.status"] = {"state": "done", "progress": None, "result": {"state": "failed"}}
+        self.assertEqual(self.invoke("job status --handle H").stdout, 'state  done\nresult  {"state": "failed"}\n')
+
+    def test_running_job_can_be_spared(self):
+        self.replies["job.cancel"] = {"outcome": "cancelled"}
+        self.invoke("job cancel --handle H --no-running")
+        self.assertEqual(self.requests["job.cancel"], {"handle": "H", "running": False})
+
+
 class CursorTests(ReplyCase):
     def hint_for(self, cursor):
         self.replies["retained.list"] = {"next": cursor}
