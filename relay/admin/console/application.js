@@ -9,7 +9,7 @@ import { ask, may, Problem } from "./api.js";
 import { h, named, pairs, settingsLink, update } from "./dom.js";
 import { count, several, since } from "./format.js";
 import { answered, loadNames, nodeLabel } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 
 const REFRESH_MS = 3000;
 const PAGE = 20;

@@ -8,7 +8,7 @@ import { action } from "./detail.js";
 import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, duration, several } from "./format.js";
 import { nodeLabel, nodeName, rememberNames } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 import { table } from "./table.js";
 import { topology } from "./topology.js";
 

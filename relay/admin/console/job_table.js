@@ -18,6 +18,7 @@ function nextRun(job, queue) {
     return h("span", {}, `in ${duration(job.due_ms - Date.now())}`, h("small", {}, dateAndTime(job.due_ms)));
   }
   if (queue?.paused) return "when the queue is resumed";
+  if (queue?.consumers && job.ordering_key) return "when its ordering key and a consumer are free";
   return queue?.consumers ? "when a consumer is free" : "when a consumer connects";
 }
 
@@ -108,10 +109,10 @@ export class JobTable {
       { "data-id": offset },
       h("td", {}, h("label", { class: "tick" }, box)),
       h("th", { scope: "row" }, title, content(job)),
-      h("td", { "data-title": "State" }, h("span", { class: stateClass }, job.state), progress(job)),
+      h("td", { "data-title": "State" }, h("span", { class: stateClass }, job.state)),
       h("td", { "data-title": "Attempts" }, count(job.deliveries ?? 0)),
       h("td", { "data-title": "Last error" }, ...lastError(job)),
-      h("td", { "data-title": "Next run" }, nextRun(job, queue)),
+      h("td", { "data-title": "Next run" }, nextRun(job, queue), progress(job)),
       h("td", {}, this.rowAction(job)),
     );
   }

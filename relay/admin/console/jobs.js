@@ -112,9 +112,10 @@ export class JobBrowser {
     if (Date.now() >= this.countAt) await this.#count();
   }
 
-  /** Count the jobs by state. The search has shown any error, except that of an earlier version, which cannot count. */
+  /** Count the jobs by state. An earlier version refuses, or lists them instead. The search has shown any other error. */
   async #count() {
-    this.counted = await ask("queue.jobs", { ...this.#target, only_counts: true }).catch(() => undefined);
+    const page = await ask("queue.jobs", { ...this.#target, only_counts: true }).catch(() => undefined);
+    this.counted = page?.jobs.length ? undefined : page;
     this.countAt = Date.now() + COUNT_MS_PER_JOB * (this.counted?.examined ?? 0);
     this.#drawStates();
   }
@@ -124,7 +125,7 @@ export class JobBrowser {
     /** @type {Record<string, number | undefined>} the node may not have loaded the jobs that are retrying */
     const counts = { "": waiting, running: in_flight, retrying: retrying || undefined, dead };
     update(this.states, ...STATES.map((state) => {
-      const number = counts[state] ?? this.counted?.counts[state];
+      const number = counts[state] ?? (this.counted && (this.counted.counts[state] ?? 0));
       const more = counts[state] === undefined && this.counted?.next ? "+" : "";
       const choose = () => {
         this.state = state;

@@ -6,7 +6,7 @@ import { ask } from "./api.js";
 import { h, marked, named, searchField, toolbar, update } from "./dom.js";
 import { count, dateAndTime, several, since, timeOfDay } from "./format.js";
 import { answered, chooser, nodeName } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 
 const LINES_MAX = 1000;
 const WHATS = { connection: "Connections", request: "Requests", page: "Cross-origin pages", key: "API keys" };

@@ -8,7 +8,7 @@ import { action } from "./detail.js";
 import { h, put, update } from "./dom.js";
 import { address, count, dateAndTime, several, timeOfDay } from "./format.js";
 import { chooser } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 
 const OVER = { "at once": 0, "over 30 seconds": 30, "over 5 minutes": 300, "over an hour": 3600 };
 const FOR = { "for 10 minutes": 600, "for an hour": 3600, "until the node stops": 0 };

@@ -13,7 +13,7 @@ import { action } from "./detail.js";
 import { h, named, searchField, toolbar, update } from "./dom.js";
 import { address, bytes, count, duration } from "./format.js";
 import { answered, loadNames, nodeName, nodesOf } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 import { table } from "./table.js";
 
 const PAGE = 20;

@@ -10,7 +10,7 @@ import { Chart, last, symbol } from "./chart.js";
 import { h, named, pairs, update } from "./dom.js";
 import { bytes, count, dateAndTime, duration, milliseconds, rate, several, timeOfDay } from "./format.js";
 import { answered, chooser, nameOfNodeId, nodeName, nodesOf, rememberNames } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 import { EndedProblems } from "./problems.js";
 
 const EACH_MS = 2000;

@@ -11,7 +11,7 @@ import { bytes, count, duration, rate, several } from "./format.js";
 import { targetOf } from "./job_copy.js";
 import { JobBrowser } from "./jobs.js";
 import { nodeLabel } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 
 const EACH_MS = 2000;
 const WORKERS_SHOWN = 50;

@@ -1,5 +1,7 @@
 /** Polls the node for as long as the browser tab is visible. */
 
+/** @import {Page} from "./main.js" */
+
 import { h, notify } from "./dom.js";
 
 /** Base class of polling views. Subclasses load and render their data in `load`. */
@@ -54,5 +56,20 @@ export class Reader {
     this.closed = true;
     clearTimeout(this.timer);
     document.removeEventListener("visibilitychange", this.wake);
+  }
+}
+
+/** Base class of pages that poll the node and display the response. @implements {Page} */
+export class Polled extends Reader {
+  /**
+   * @param {string} title
+   * @param {number} everyMs
+   */
+  constructor(title, everyMs) {
+    super(everyMs, "alert");
+    this.title = title;
+    this.under = h("p", { class: "under", role: "status" }, "\u00a0");
+    this.tools = h("div", { class: "actions" });
+    this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, title), this.under), this.tools), this.failed);
   }
 }

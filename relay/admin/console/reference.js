@@ -3,7 +3,7 @@
 import { CREDENTIALS } from "./api.js";
 import { h, marked, named, put, searchField, toolbar } from "./dom.js";
 import { several } from "./format.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 
 /** @typedef {{type?: string, description?: string, default?: unknown, enum?: unknown[], anyOf?: Schema[], $ref?: string, properties?: Record<string, Schema>, required?: string[]}} Schema */
 /** @typedef {{summary: string, description: string, tags: string[], requestBody: {content: {"application/json": {schema: Schema, example?: unknown}}}}} Post */

@@ -8,7 +8,7 @@ import { action } from "./detail.js";
 import { h, marked, notify, put, searchField, toolbar, update } from "./dom.js";
 import { several } from "./format.js";
 import { chooser } from "./nodes.js";
-import { Polled } from "./polled.js";
+import { Polled } from "./reader.js";
 
 export class Settings extends Polled {
   /** @param {URLSearchParams} state */
