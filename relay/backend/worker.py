@@ -25,7 +25,7 @@ from relay.wire.job_tracking import TRACKING_LABEL, JobInterrupted
 from relay.wire.names import check_name
 
 if TYPE_CHECKING:
-    from relay.client import Client, Consumption, Delivery
+    from relay.client import Changed, Client, Consumption, Delivery
     from relay.client.job_attempt import JobPolicy
 
 _POLL_S: Final = 0.05
@@ -176,7 +176,8 @@ class Worker:
     async def _serve(self) -> None:
         from relay.client import connect  # Imported lazily, because a web process does not need the client.
 
-        settings: dict[str, Any] = {"token": self._sign_token, "keep_trying": True, **self._settings}
+        settings: dict[str, Any] = {"token": self._sign_token, "keep_trying": True, "on_state": _log_state}
+        settings |= self._settings
         connecting = asyncio.create_task(connect(*self._urls, **settings))
         await _wait_until(lambda: connecting.done() or self._is_stopping)
         if not connecting.done():
@@ -243,6 +244,13 @@ class Worker:
                 raise
             finally:
                 self._running_count -= 1
+
+
+def _log_state(change: Changed) -> None:
+    if change.state == "ready":
+        _log.info("the worker is connected")
+    elif change.state == "waiting":
+        _log.info("the worker has no connection, and will try again: %s", change.reason)
 
 
 def _run_job(handler: Callable[[Job], object], job: Job, outcome: asyncio.Future[object]) -> None:

@@ -124,5 +124,5 @@ class QueueWorker:
             self._driver.callbacks.log_error(failed, error)
             delivery.stage = UNATTENDED
         else:
-            self._driver.callbacks.log_error(f"{failed}, so the job goes back to its queue", error)
+            self._driver.callbacks.log_error(f"{failed}, so its queue retries the job or makes it a dead letter", error)
             self._consumption.give_back(delivery, reason)

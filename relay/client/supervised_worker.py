@@ -6,7 +6,7 @@ from asyncio import CancelledError
 from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final
 
-from relay.client.job_attempt import LEASE_LOST, TIME_LIMIT, JobAttempt, JobPolicy
+from relay.client.job_attempt import CANCELLED, TIME_LIMIT, JobAttempt, JobPolicy
 from relay.client.queue_worker import QueueWorker, Worker
 from relay.errors import BadBody, DeadlineExceeded, LimitExceeded
 from relay.wire.job_tracking import JobInterrupted
@@ -79,15 +79,17 @@ class SupervisedWorker(QueueWorker):
         if not reason:
             return False
 
-        if reason == TIME_LIMIT or not _is_interruption(error):
+        callbacks = self._driver.callbacks
+        if error is not None and not _is_interruption(error):
+            callbacks.note_failed_job(delivery.queue, error)
+            callbacks.log_error(f"{self._description} failed after it was interrupted", error)
+        elif reason == TIME_LIMIT:
             interruption = JobInterrupted(reason)
             interruption.__cause__ = error  # Its traceback shows where the handler was.
-            self._driver.callbacks.note_failed_job(delivery.queue, interruption)
-            self._driver.callbacks.log_error(f"{self._description} was interrupted", interruption)
-        elif reason == LEASE_LOST:
-            self._driver.callbacks._warn(
-                f"{self._description} was interrupted, because it has lost job {delivery.offset}"
-            )
+            callbacks.note_failed_job(delivery.queue, interruption)
+        if reason != CANCELLED:
+            job = f"job {delivery.offset} of queue {delivery.queue}"
+            callbacks._warn(f"attempt {delivery.deliveries} of {job} was interrupted: {reason}")
         self._consumption.give_back(delivery, reason)
         return True
 
@@ -104,7 +106,7 @@ class SupervisedWorker(QueueWorker):
         self._consumption.give_back(delivery, TIME_LIMIT)
 
 
-def _is_interruption(error: BaseException | None) -> bool:
+def _is_interruption(error: BaseException) -> bool:
     """Return whether a handler has ended as an interrupted one should, and not with an error of its own."""
     # Twisted has a CancelledError of its own, and this module must not import Twisted.
-    return error is None or isinstance(error, JobInterrupted) or type(error).__name__ == "CancelledError"
+    return isinstance(error, JobInterrupted) or type(error).__name__ == "CancelledError"

@@ -51,13 +51,22 @@ function pause(ms, signal) {
 async function nextReply(client, handle, latest, signal) {
   const unknown = { ...latest, state: "unknown", version: "" };
   // Requests would otherwise pile up in the client's buffer for as long as it is offline.
-  if (latest.state === "unknown" && !["open", "closed"].includes(client.state)) return unknown;
+  if (signal?.aborted || !["open", "closed"].includes(client.state)) return unknown;
+
+  const waiting = new AbortController();
+  const stopWaiting = () => waiting.abort();
+  client.addEventListener("away", stopWaiting);
+  signal?.addEventListener("abort", stopWaiting);
   try {
-    return await presentHandle(client, { op: "status", handle, version: latest.version }, { timeoutMs: TIMEOUT_MS, signal });
+    const request = { op: "status", handle, version: latest.version };
+    return await presentHandle(client, request, { timeoutMs: TIMEOUT_MS, signal: waiting.signal });
   } catch (error) {
     const isOutage = client.state !== "closed" && error.temporary;
-    if (!isOutage && !signal?.aborted) throw error;
+    if (!isOutage && !waiting.signal.aborted) throw error;
     return unknown;
+  } finally {
+    client.removeEventListener("away", stopWaiting);
+    signal?.removeEventListener("abort", stopWaiting);
   }
 }
 

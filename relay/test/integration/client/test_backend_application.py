@@ -142,7 +142,7 @@ class WorkerTests(SynchronousTestCase):
         self.assertEqual(self.end_of(handle).state, "done")
 
     def test_thread_notices_its_time_limit(self):
-        with self.assertLogs(level="ERROR") as logs:
+        with self.assertLogs(level="WARNING") as logs:
             self.start_worker(self.check_until_finished, policy={"time_limit_s": 0.2})
             self.backend.enqueue(self.queue, "work")
             self.assertEqual([self.next_job(), self.next_job()], [("work", 1), ("work", 2)])
@@ -154,7 +154,7 @@ class WorkerTests(SynchronousTestCase):
                 await asyncio.Event().wait()
             self.jobs.put(job)
 
-        with self.assertLogs(level="ERROR"):
+        with self.assertLogs(level="WARNING"):
             self.start_worker(hang_once, policy={"time_limit_s": 0.3})
             self.backend.enqueue(self.queue, "work")
             self.assertEqual(self.next_job()[0], "work")

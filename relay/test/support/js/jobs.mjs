@@ -77,6 +77,13 @@ assert.equal((await queues.enqueue("quick.idle", null, repeatable)).handle, hand
 await assert.rejects(queues.enqueue("quick.idle", null, { track: true, idempotencyKey: "8" }), /handleSecret/);
 await assert.rejects(jobStatus(client, "7"), /not a job's handle/);
 
+// A lost connection shows at once, and following goes on afterwards.
+const statuses = followJob(client, handle);
+await statuses.next();
+const next = statuses.next();
+client.socket.close(4000);
+assert.deepEqual([(await next).value.state, (await statuses.next()).value.state], ["unknown", "waiting"]);
+
 // Following ends with its signal, or with its client.
 const controller = new AbortController();
 for await (const { state } of followJob(client, handle, { signal: controller.signal })) {

@@ -86,7 +86,7 @@ async def time_limit_fails_an_attempt_however_it_ends(shell):
     await client.consume("quick.jobs", hang, time_limit_s=0.05)
     await run_one_job(client)
     Check.equal(await reason_of_dead_letter(client), "time limit, delivery 2")
-    Check.equal(logged[0], "the handler of <Consumption quick.jobs> was interrupted: time limit")
+    Check.equal(logged[0], "attempt 1 of job 1 of queue quick.jobs was interrupted: time limit")
 
 
 @Scenarios.add
