@@ -364,8 +364,13 @@ class UvReactor(AsyncioSelectorReactor):
         if threadable.isInIOThread():
             # Defer twice, so that a call that reschedules itself cannot starve other work.
             loop.call_soon_threadsafe(loop.call_soon, _run_from_thread, callable, args, kwargs)
-        else:
+            return
+        try:
             loop.call_soon_threadsafe(_run_from_thread, callable, args, kwargs)
+        except RuntimeError:
+            # A thread can outlive the loop. As with Twisted's stopped reactors, its call then never runs.
+            if not loop.is_closed():
+                raise
 
 
 def _has_unsent_output(native: Native) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from hypothesis import given, settings
@@ -300,3 +301,10 @@ class JoinedOverSocketTests(ReactorTestCase):
 
     def runTest(self) -> None:
         """Do nothing. The property test needs this method to create its own cases."""
+
+
+class ClosedLoopTests(ReactorTestCase):
+    def test_thread_that_outlives_the_loop_gets_no_error(self):
+        self.doCleanups()
+        with ThreadPoolExecutor() as pool:
+            self.assertIsNone(pool.submit(self.reactor.callFromThread, self.fail).exception())
