@@ -19,6 +19,7 @@ from relay.admin.schema.base import (
     name,
 )
 from relay.config.types import WHOLE_MAX
+from relay.wire._masked_repr import masked_repr
 from relay.wire.kinds import PRIORITY_LEVELS
 
 YEAR_2001_MS: Final = 1_000_000_000_000
@@ -133,6 +134,9 @@ class EnqueueRequest(Content, frozen=True, kw_only=True):
     def redacted(self) -> Content:
         """Remove the content and the secrets, for logging."""
         return Content.redacted(structs.replace(self, cancel_key="", handle_secret=""))
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "cancel_key", "handle_secret")
 
 
 class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
