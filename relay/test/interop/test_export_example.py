@@ -17,15 +17,6 @@ from relay.test.support.servers.cluster_processes import ClusterProcesses
 EXAMPLE = DOCS / "examples" / "export"
 FAILOVER_S = 90
 KEY = "relay_" + "k" * 43
-AUTOBAHN_PAGE = """
-const connection = new autobahn.Connection({ url: `ws://${location.host}/ws`, realm: "realm1" });
-window.statuses = [];
-connection.onopen = async (session) => {
-  const handle = await session.call("export.begin", [1, 40]);
-  follow(session, handle, (status) => statuses.push(status));
-};
-connection.open();
-"""
 
 
 class ExportTests(SynchronousTestCase):
@@ -73,11 +64,11 @@ class ExportTests(SynchronousTestCase):
         self.tab.wait(lambda: self.tab.texts("output") == [state], FAILOVER_S)
 
     def follow_with_autobahn(self):
-        """Follow a job with the function from the guide, and return the last status."""
+        """Follow the page's job with the code from the guide, and return the last status."""
         (guide,) = [each.code for each in samples(DOCS / "guides" / "long-jobs.md") if "receive_progress" in each.code]
         run = self.tab.driver.execute_script
         run((npm.packages(npm.AUTOBAHN) / "autobahn-browser" / "autobahn.min.js").read_text())
-        run(guide + AUTOBAHN_PAGE)
+        run("window.statuses = []; const show = (status) => statuses.push(status);" + guide)
         self.tab.wait(lambda: run("return statuses.at(-1)?.state") == "done")
         return run("return statuses.at(-1)")
 
@@ -92,8 +83,12 @@ class ExportTests(SynchronousTestCase):
         self.wait_for_state("cancelled")
 
         self.export(0, 1)
-        self.assertEqual(len(self.follow_with_autobahn()["result"]["csv"].splitlines()), 40)
         self.wait_for_state("dead")
+
+        self.export(1, 50)
+        self.wait_for_progress()
+        self.assertEqual(len(self.follow_with_autobahn()["result"]["csv"].splitlines()), 50)
+        self.tab.driver.execute_script("sessionStorage.clear()")
 
         leader = self.queue_leader()
         self.open_page(next(node for node in self.nodes.values() if node is not leader))
