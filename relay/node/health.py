@@ -110,7 +110,7 @@ class HealthService(NodeService):
         return READY
 
     def reported_state(self, exclude: Collection[str] = ()) -> str:
-        """Return the state for ``/readyz`` and operators, which is also ``starting`` until the application has started.
+        """Return the state for ``/readyz``, which is also ``starting`` until the application has started.
 
         Excluding the kind ``application`` skips that wait.
         """
@@ -131,7 +131,7 @@ class HealthService(NodeService):
 
         free, total = disk_space(self._node.config.data)
         return NodeHealth(
-            state=self.reported_state(),
+            state=self.state(),
             problems=tuple(
                 NodeProblem(kind=problem.kind, message=problem.message, unready=problem.unready)
                 for problem in self.current_problems()

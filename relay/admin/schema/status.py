@@ -18,6 +18,11 @@ BEHIND_MAX: Final = 1000
 
 It is not zero because some entries are always in flight during writes.
 """
+ADVISORY_KINDS: Final = ("application", "capacity", "threads")
+"""The kinds of problem that are listed, but leave the cluster well.
+
+They can last while all nodes work, and scripts wait for ``well`` before they restart the next node.
+"""
 
 
 class AskStatus(Request, frozen=True, kw_only=True):
@@ -59,7 +64,7 @@ class View(Reply, frozen=True, kw_only=True):
 class ClusterStatus(FromNodes, frozen=True, kw_only=True):
     """The health of the cluster."""
 
-    well: Annotated[bool, field(1, "true: no problems were found")] = False
+    well: Annotated[bool, field(1, "true: no problems other than application, capacity or threads")] = False
     troubles: Annotated[tuple[str, ...], field(2, "a description of each problem")] = ()
     views: Annotated[tuple[View, ...], field(3, "each node's view of the cluster", "all")] = ()
 
@@ -69,9 +74,10 @@ class ClusterStatus(FromNodes, frozen=True, kw_only=True):
         labels = {view.node: _label(view) for view in self.views}
         silent = [f"node {missing.node} does not answer: {missing.why}" for missing in self.missing]
         reported = [description for view in self.views for description in view.describe_problems()]
-        descriptions = [*silent, *reported, *_link_problems(views, labels), *_all_group_problems(views)]
-        problems = tuple(dict.fromkeys(descriptions))
-        return structs.replace(self, well=not problems, troubles=problems)
+        between_nodes = [*_link_problems(views, labels), *_all_group_problems(views)]
+        kinds = {problem.kind for view in self.views for problem in view.health.problems}
+        is_well = not silent and not between_nodes and kinds.issubset(ADVISORY_KINDS)
+        return structs.replace(self, well=is_well, troubles=tuple(dict.fromkeys([*silent, *reported, *between_nodes])))
 
 
 def _label(view: View) -> str:

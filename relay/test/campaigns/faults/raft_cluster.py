@@ -68,7 +68,7 @@ class RaftCluster(NetworkedDeployment):
         status = await self._ask(min(self.nodes), "$admin.cluster.status")
         if status is None:
             return ["no status"]
-        return [] if status.get("well") else status["troubles"]
+        return status.get("troubles", [])
 
     async def followed(self) -> bool:
         """Return whether every node reports that all Raft groups have adopted ``voters``."""

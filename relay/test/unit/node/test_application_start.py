@@ -29,6 +29,9 @@ class ReadinessTests(InProcessCase):
         self.settle()
         self.assertEqual(self.health.reported_state(), "ready")
 
+    def test_cluster_status_does_not_wait(self):
+        self.assertEqual(self.health.summary().state, "ready")
+
     def test_wait_can_be_excluded(self):
         self.assertEqual(self.health.reported_state({"application"}), "ready")
 

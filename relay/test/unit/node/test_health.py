@@ -223,7 +223,14 @@ class HealthTests(SynchronousTestCase):
         for line in ('relay_problems{kind="disk"} 1.0', 'relay_problems{kind="clock"} 0.0', "relay_ready 0.0"):
             self.assertIn(line, lines)
 
-    def test_any_problem_fails_the_cluster_status(self):
+    def test_advisory_problems_are_listed_without_failing_the_cluster_status(self):
+        kinds = ("application", "capacity", "threads")
+        self.reporter.current_problems = [Problem(kind, kind) for kind in kinds]
+        view = View(sees=ClusterShown(by="alone"), health=self.node[HealthService].summary())
+        status = ClusterStatus(views=(view,)).finalized()
+        self.assertEqual((status.well, status.troubles), (True, kinds))
+
+    def test_problem_of_a_ready_node_fails_the_cluster_status(self):
         self.reporter.current_problems = [CLOCK]
         view = View(node="2", sees=ClusterShown(by="alone"), health=self.node[HealthService].summary())
         status = ClusterStatus(views=(view,)).finalized()
