@@ -258,8 +258,12 @@ class Hooks:
         for stopping in self.stop_plugins():
             await stopping
 
-    async def cancel_running(self) -> None:
-        """Cancel the hooks and a running ``start``, and give all cancelled asyncio tasks a while to end."""
+    async def cancel_running(self, cancel_start: bool = False) -> None:
+        """Cancel the hooks, and give all cancelled asyncio tasks a while to end.
+
+        Args:
+            cancel_start: Whether to cancel a running ``start`` too. It may be waiting for ``stop`` to end it.
+        """
         self._is_stopping = True
         self._timer.stop()
         for gate in self.host.start_gates.values():
@@ -273,7 +277,7 @@ class Hooks:
             is_guard = invocation.entry.kind in (ErrorKind.HOOK, ErrorKind.ROOM)  # Only a room's ``admit`` can wait.
             if is_guard and invocation.is_waiting and not invocation.was_cancelled:
                 invocation.cancel()  # A request is waiting for it, but its connection has had its time.
-        if self._starting is not None:
+        if cancel_start and self._starting is not None:
             self._starting.cancel()
         # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.
         await self.host.wait_for_cancelled(self.host.running)

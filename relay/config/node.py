@@ -120,6 +120,9 @@ class Handlers(Section, frozen=True, kw_only=True):
             "join; after that, the node is ready and reports a problem"
         ),
     ] = 60.0
+    cancel_start: Annotated[
+        bool, Meta(description="a stopping node cancels a plugin's unfinished `start` before it calls `stop`")
+    ] = False
     working_directory: Annotated[
         str,
         Meta(

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -34,6 +34,7 @@ class HandlerService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self._core = node[CoreService]
+        self._start_overdue_at_s = math.inf
         self._stop_node = node.plugin_failed
         self._plugins_started: Deferred[None] = Deferred()
         self._start_errors = StartErrorFile(Path(node.config.data), node.process.number, self._core.errors)
@@ -41,6 +42,7 @@ class HandlerService(NodeService):
     def startService(self) -> None:
         """Start the plugins."""
         super().startService()
+        self._start_overdue_at_s = self._node.reactor.seconds() + self._node.config.handlers.start_wait_s
         self._start_errors.load()
         core = self._core
         started = Deferred.fromCoroutine(core.hooks.start(core.node_api))
@@ -61,6 +63,8 @@ class HandlerService(NodeService):
 
     def wind_down(self) -> Deferred[bool]:
         """Give a running ``start`` a while to return. Some never do, so even a long deadline does not prolong this."""
+        if self._node.reactor.seconds() >= self._start_overdue_at_s:
+            return succeed(True)  # A ``start`` that is still running is one that serves until the stop.
         hooks = self._core.hooks
         waiting = self._node.stop_deadline.wait_while("the plugins to start", lambda: hooks.is_starting, GRACE_S)
         return Deferred.fromCoroutine(waiting)
@@ -110,7 +114,7 @@ class HandlerService(NodeService):
     async def _cancel_and_clean_up(self) -> None:
         deadline = self._node.stop_deadline
         # asyncio tasks have a time of their own. Twisted coroutines and threads must also keep within the stop's.
-        cancelling = Deferred.fromCoroutine(self._core.hooks.cancel_running())
+        cancelling = Deferred.fromCoroutine(self._core.hooks.cancel_running(self._node.config.handlers.cancel_start))
         await deadline.wait_for("cancelled tasks to end", cancelling, math.inf)
         for invocation in list(self._core.host.running):
             is_cleaning_up = partial(_is_cleaning_up, invocation, self._node.reactor)

@@ -326,6 +326,7 @@ class Properties:
 
     def test_clean_up_finishes_before_stop_which_runs_once(self):
         self.settings = {"timing": {"stop_max_s": 6}}  # Without a deadline, endless work leaves no time for this.
+        self.settings["handlers"] = {"discover": False, "cancel_start": True}
 
         def observe(name):
             events = []

@@ -65,12 +65,23 @@ class FailingPlugin(Plugin):
         raise ValueError("the database is down")
 
 
+class ServingPlugin(Plugin):
+    async def start(self, node):
+        self._stopping = Deferred()
+        await self._stopping
+        self._case.events.append("flushed")
+
+    def stop(self):
+        self._stopping.callback(None)
+
+
 class StopCase(InProcessCase):
     def setUp(self):
         self.events = []
 
-    def start_node(self, *plugins, **timing):
-        self.start(*plugins, timing={"unready_s": 0, "drain_s": 0, **timing})
+    def start_node(self, *plugins, cancel_start=False, **timing):
+        handlers = {"discover": False, "cancel_start": cancel_start}
+        self.start(*plugins, handlers=handlers, timing={"unready_s": 0, "drain_s": 0, **timing})
 
     def begin_stop(self):
         self.began_s = self.clock.seconds()
@@ -225,7 +236,7 @@ class HookTests(StopCase):
             def stop(plugin):  # noqa: N805
                 plugin.is_stopped = True
 
-        self.start_node(Looping(), stop_max_s=55)
+        self.start_node(Looping(), cancel_start=True, stop_max_s=55)
         self.begin_stop()
         self.assert_stops_after(GRACE_S + CLEANUP_S_MAX)
 
@@ -284,8 +295,20 @@ class StartTests(StopCase):
         self.assert_stops_after(3)
         self.assertEqual(self.events, ["shop.start began", "shop.start ended", "shop.stop began", "shop.stop ended"])
 
-    def test_endless_start_is_cancelled_and_later_plugins_are_left_alone(self):
-        self.start_node(Plugin(self, start=FOR_EVER_S), Plugin(self, "later"), stop_max_s=55)
+    def test_stop_can_end_a_start_that_serves(self):
+        self.start_node(ServingPlugin(self), Plugin(self, "later"))
+        self.begin_stop()
+        self.assert_stops_after(6)
+        self.assertEqual(self.events, ["flushed"])
+
+    def test_overdue_start_is_not_waited_for(self):
+        self.start_node(ServingPlugin(self))
+        self.clock.advance(60)
+        self.begin_stop()
+        self.assert_stops_after(0)
+
+    def test_endless_start_can_be_cancelled_and_later_plugins_are_left_alone(self):
+        self.start_node(Plugin(self, start=FOR_EVER_S), Plugin(self, "later"), cancel_start=True, stop_max_s=55)
         self.begin_stop()
         self.assert_stops_after(6)
         self.assertEqual(self.events, ["shop.start began", "shop.start ended", "shop.stop began", "shop.stop ended"])
