@@ -84,8 +84,11 @@ class PushRule(Section, frozen=True, kw_only=True):
 
     pattern: Annotated[Name, Meta(description="name or pattern of pushes")]
     inbox: Annotated[
-        Literal["never", "away", "always"],
-        Meta(description="when the push goes into the user's inbox: never, if no session is connected, or always"),
+        Literal["never", "away", "unconfirmed", "always"],
+        Meta(
+            description="when the push goes into the user's inbox; `away`: if no connected session can receive it; "
+            "`unconfirmed`: also if the user's node does not answer, at the risk of a duplicate"
+        ),
     ] = "never"
 
 

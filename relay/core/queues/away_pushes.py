@@ -1,7 +1,7 @@
 """Sends a push with the rule ``inbox: away`` to a user who appears to be connected.
 
 A node knows where a user has sessions, but not whether their protocols can carry the message. It therefore tries them
-first, and stores the message unless one is known to have received it.
+first, and stores the message if none has received it.
 """
 
 from __future__ import annotations
@@ -46,8 +46,9 @@ def push_or_store(hub: Hub, queues: Queues, session: Session, message: Message) 
     reply = make_reply_callback(session, message, len(addressed), reached)
 
     def store_if_missed(tally: DeliveryTally) -> None:
-        # A node that has not answered may have delivered the message. An inbox prefers a duplicate to a loss.
-        if tally.reached or tally.error is not None:
+        # A node that has not answered may have delivered the message, so storing it risks a duplicate.
+        is_left_to_sender = tally.unsure and not queues.puts.stores_unconfirmed(message)
+        if tally.reached or is_left_to_sender or tally.error is not None:
             reply(tally)
             return
         try:

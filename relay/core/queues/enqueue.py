@@ -53,6 +53,7 @@ EXACTLY_ONCE: Final = 2
 OVERRIDING_FIELDS: Final = frozenset((kinds.LEVEL, kinds.QUEUE, kinds.SESSION, kinds.DEVICE))
 """The rules in ``pushes`` do not apply to a push that has one of these fields."""
 TIME_MS_MAX: Final = 2**53 - 1
+AWAY_POLICIES: Final = ("away", "unconfirmed")
 PUSHES_KNOWN_MAX: Final = 10_000
 """Maximum number of push names whose inbox policy is cached."""
 
@@ -140,15 +141,19 @@ class EnqueueHandler:
         return peers.locate(session.realm.name, Target(USER, fields[kinds.USER])).addCallback(add_level)
 
     def has_away_rule(self, message: Message) -> bool:
-        """Return whether the rule ``inbox: away`` applies to a push."""
+        """Return whether the rule ``inbox: away``, or its variant ``unconfirmed``, applies to a push."""
         fields = message.fields or {}
         is_for_user = kinds.USER in fields and OVERRIDING_FIELDS.isdisjoint(fields)
-        return is_for_user and self._inbox_policy(message.name) == "away"
+        return is_for_user and self._inbox_policy(message.name) in AWAY_POLICIES
+
+    def stores_unconfirmed(self, message: Message) -> bool:
+        """Return whether a push is stored even if a node that has not answered may have delivered it."""
+        return self._inbox_policy(message.name) == "unconfirmed"
 
     def _rule_requires_inbox(self, session: Session, message: Message, user: str) -> bool:
         """Return whether a rule in ``pushes`` sends this push to the user's inbox."""
         policy = self._inbox_policy(message.name)
-        if policy == "away":
+        if policy in AWAY_POLICIES:
             return not is_user_reachable(self._hub, session.realm.name, user, message)
         return policy == "always"
 

@@ -1,4 +1,4 @@
-"""A push with the rule ``inbox: away`` is stored unless another node reports that it has delivered it."""
+"""Tests for the rules ``inbox: away`` and ``inbox: unconfirmed`` when the user is on another node."""
 
 from relay.config import Config, PushRule
 from relay.test.support.clusters.message_cases import MessageTestCase
@@ -8,14 +8,15 @@ from relay.wire import kinds
 
 class AwayPushTests(MessageTestCase):
     def setUp(self):
-        config = Config(pushes=(PushRule(pattern="chat.*", inbox="away"),))
+        rules = (PushRule(pattern="chat.*", inbox="unconfirmed"), PushRule(pattern="note", inbox="away"))
+        config = Config(pushes=rules)
         self.cluster(config=config, made=[QueueCore(config=config, prefix="s1")])
         self.ann = self.all.connect(1, "ann")
         self.bob = self.all.connect(2, "bob")
         self.all.settle()
 
-    def push(self):
-        seq = self.ann.send(kinds.PUSH, "chat.text", b"hello", user="bob")
+    def push(self, name="chat.text"):
+        seq = self.ann.send(kinds.PUSH, name, b"hello", user="bob")
         self.all.settle(5)
         return self.ann.reply_to(seq)
 
@@ -26,3 +27,8 @@ class AwayPushTests(MessageTestCase):
     def test_push_is_stored_if_the_users_node_does_not_answer(self):
         self.all.transports[1].held.add(2)
         self.assertEqual(self.push().get(kinds.OFFSET), 1)
+
+    def test_away_rule_does_not_risk_a_duplicate(self):
+        self.all.transports[1].held.add(2)
+        reply = self.push("note")
+        self.assertEqual((reply.get(kinds.UNSURE), reply.get(kinds.OFFSET)), (1, None))
