@@ -28,10 +28,27 @@ def emit_error_record(owner: str, kind: str, source: str, masked: BaseException)
     if not logger.handlers:
         logger.addHandler(logging.NullHandler())  # Otherwise, ``logging.lastResort`` might print the record.
 
-    handlers = [handler for handler in handlers_of(logger) if writes_to_twisted_log(handler)]
     exc_info = (masked.__class__, masked, masked.__traceback__)
-    with _filtering(handlers, lambda record: record.name != ERROR_LOGGER):
-        logger.error("%s: the %s %s failed", owner, kind, source, exc_info=exc_info)
+    with _borrowing_forwarding_handlers(logger):
+        handlers = [handler for handler in handlers_of(logger) if writes_to_twisted_log(handler)]
+        with _filtering(handlers, lambda record: record.name != ERROR_LOGGER):
+            logger.error("%s: the %s %s failed", owner, kind, source, exc_info=exc_info)
+
+
+@contextmanager
+def _borrowing_forwarding_handlers(logger: logging.Logger) -> Iterator[None]:
+    """Add to ``logger`` the handlers that would otherwise miss an exception because of ``without_forwarding``."""
+    forwarding = logging.root.manager.loggerDict.get(_FORWARDING_LOGGER)
+    borrowed: set[logging.Handler] = set()
+    if isinstance(forwarding, logging.Logger) and forwarding.isEnabledFor(logging.CRITICAL):
+        borrowed = set(forwarding.handlers).difference(handlers_of(logger))
+    for handler in borrowed:
+        logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        for handler in borrowed:
+            logger.removeHandler(handler)
 
 
 @contextmanager

@@ -206,6 +206,14 @@ class DuplicateTests(ReportCase):
         self.report(raised(ValueError("sold out")))
         self.assertIn("ValueError: sold out", stream.getvalue())
 
+    def test_record_reaches_a_handler_that_only_takes_twisteds_log(self):
+        stream = io.StringIO()
+        handler = logging.StreamHandler(stream)
+        logging.getLogger("twisted").addHandler(handler)
+        self.addCleanup(logging.getLogger("twisted").removeHandler, handler)
+        self.report(raised(ValueError("sold out")))
+        self.assertEqual(stream.getvalue().count("ValueError: sold out"), 1)
+
     def test_host_that_forwards_twisteds_log_gets_only_the_masked_record(self):
         twisted_log = Logger(observer=STDLibLogObserver())
         error = raised(ValueError())
