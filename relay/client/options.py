@@ -194,6 +194,8 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     direct: DirectSettings = DirectSettings()
     tracing: Traced | None = None
     """Set this to ``relay.client.tracing.Tracing()`` to propagate OpenTelemetry traces through messages."""
+    strict_waits: bool = False
+    """Whether a lock's ``wait_s`` and a watch's ``retry_for_s`` also cut short a request that is still unanswered."""
 
     def traced(self, handler: Function) -> Function:
         """Wrap ``handler`` for tracing, if tracing is enabled."""

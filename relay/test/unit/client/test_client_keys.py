@@ -207,6 +207,7 @@ class WatchTests(CoordinationCase):
         self.assertRaises(Gone, self.result_of, following, within_s=1)
 
     def test_retry_for_s_limits_the_last_call(self):
+        self.use_strict_waits()
         following = self.follow(self.client.keys.watch("w/", retry_for_s=1))
         self.connection.frozen = True
         self.assertRaises(Unavailable, self.result_of, following, within_s=SILENT_S_MAX + 3)
