@@ -138,7 +138,9 @@ class Registry(Section, frozen=True, kw_only=True):
     ttl_s: Annotated[float, Meta(ge=2, le=3600, description="a node that dies stays registered for this long")] = 10.0
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a registry request or health check")] = 3.0
     instances_max: Annotated[Positive, Meta(description="instances of one service; any more are ignored")] = 1024
-    answer_bytes_max: Annotated[Positive, Meta(description="largest response from the registry")] = 4_194_304
+    answer_bytes_max: Annotated[
+        Positive, Meta(description="largest response from the registry; `config_sources` add a margin")
+    ] = 4_194_304
     config_key: Annotated[
         str,
         Meta(

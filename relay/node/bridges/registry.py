@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from msgspec import structs
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
@@ -28,6 +29,7 @@ from relay.errors import ConfigError, Unavailable
 from relay.interfaces import IRegistry
 from relay.node.bridges.client_addresses import client_addresses
 from relay.node.bridges.remote_config import KEY_VALUE_CATALOGS, RemoteConfig
+from relay.node.config_sources.capacity import readable_bytes_max
 from relay.node.core import CoreService
 from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
@@ -48,7 +50,9 @@ class RegistryService(NodeService):
         self._node = node
         self._section = section
         self._reactor = reactor = node.reactor
-        self._catalog = catalog = catalog_for(section, reactor)
+        has_sources = any(not source.directory for source in node.config.config_sources)
+        bytes_max = readable_bytes_max(section) if has_sources else section.answer_bytes_max
+        self._catalog = catalog = catalog_for(structs.replace(section, answer_bytes_max=bytes_max), reactor)
 
         hub = node[CoreService].hub
         self._providers = []

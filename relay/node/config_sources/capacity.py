@@ -18,10 +18,14 @@ from relay.errors import Full
 
 WRITTEN_DOCUMENTS_MAX: Final = 1000
 WRITTEN_BYTES_MAX: Final = 4_194_304
-REGISTRY_SHARE: Final = 15 / 16
-"""The part of ``registry.answer_bytes_max`` that clients may fill."""
 KEY_OVERHEAD_BYTES: Final = 160
 """An upper bound for the suffix, revisions and field names that etcd or Consul sends with each key."""
+
+
+def readable_bytes_max(registry: Registry) -> int:
+    """Return the largest answer that is read from a registry with sources. It exceeds what clients can cause."""
+    room_for_edits = registry.answer_bytes_max // 16
+    return registry.answer_bytes_max + room_for_edits + KEY_OVERHEAD_BYTES * WRITTEN_DOCUMENTS_MAX
 
 
 @attrs.frozen
@@ -50,11 +54,11 @@ class Capacity:
             return
 
         assert self.registry is not None, "the configuration has been checked"
-        if self._answer_bytes(wanted) > self.registry.answer_bytes_max * REGISTRY_SHARE:
+        if self._encoded_bytes(wanted) > self.registry.answer_bytes_max:
             raise Full(f"{subject} is full; delete or shorten some documents, or raise registry.answer_bytes_max")
 
-    def _answer_bytes(self, sizes: Mapping[str, int]) -> int:
-        """Estimate the size of the registry's answer, in which keys and values are encoded as base64."""
+    def _encoded_bytes(self, sizes: Mapping[str, int]) -> int:
+        """Return the size of the keys and values in the registry's answer, which encodes them as base64."""
         prefix = self.section.registry_prefix
         content_bytes = sum(len(f"{prefix}/{name}".encode(errors="replace")) + size for name, size in sizes.items())
-        return content_bytes * 4 // 3 + KEY_OVERHEAD_BYTES * len(sizes)
+        return content_bytes * 4 // 3

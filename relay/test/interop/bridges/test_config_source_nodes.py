@@ -122,6 +122,7 @@ class RegistryCase(SourceNodesCase):
             await self.client.config.put("shop.more", "x" * 10_000, format="text")
         await until(lambda: "long.txt" in self.keys())
 
+        self.put("shop/.padding", b"x" * 120_000)  # This is no document, but uses up the reader's margin.
         self.put("shop/other.txt", b"x" * 10_000)
         await self.wait_for_problem(self.node)
         await self.client.config.delete("shop.long")

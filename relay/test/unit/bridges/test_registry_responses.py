@@ -131,6 +131,12 @@ class RegistrySourceTests(SynchronousTestCase):
         source = RegistrySource(Consul(Registry(kind="consul"), RegistryServers(["first"], send), None), "/shop")
         self.failureResultOf(Deferred.fromCoroutine(source.read()), SourceTooLarge)
 
+    def test_clients_may_fill_the_whole_answer(self):
+        capacity = Capacity(ConfigSource(prefix="shop", registry_prefix="/shop"), Registry(kind="etcd"))
+        sizes = {str(number): 3100 for number in range(980)}
+        capacity.check_write(sizes, "last", 3100)
+        self.assertRaises(Full, capacity.check_write, sizes, "last", 100_000)
+
     def test_capacity_allows_for_base64(self):
         capacity = Capacity(ConfigSource(prefix="shop", registry_prefix="/shop"), Registry(kind="etcd"))
         capacity.check_write({"a": 2_800_000}, "b", 60_000)
