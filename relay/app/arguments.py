@@ -80,6 +80,7 @@ class ArgumentDecoder:
         "_signature",
         "_takes_own_name",
         "_type",
+        "_validates_raw_body",
         "bare",
         "context",
         "parameters",
@@ -117,6 +118,9 @@ class ArgumentDecoder:
 
         self._message_class = _find_message_class(self._type)
         lone_validator = validators.get(self._body_parameter)
+        # ``data: bytes = Field(...)`` takes any body unchanged, although ``Field`` has been merged into its type.
+        hints = typing.get_type_hints(function, include_extras=True) if lone_validator is not None else {}
+        self._validates_raw_body = hints.get(self._body_parameter) is bytes
         self._takes_own_name = self._type is Any or _is_model_without_field(self._type, self._body_parameter)
 
         # These select the fast paths in ``call``: a single positional parameter, and one that also needs no decoding.
@@ -193,6 +197,8 @@ class ArgumentDecoder:
                 return self._default.create() if type(self._default) is _DefaultFactory else self._default
         if self._type is bytes:
             return body
+        if self._validates_raw_body:
+            return self._decode(msgspec.msgpack.encode(body), kinds.MSGPACK)
         if self._type is str and codec in (kinds.RAW, kinds.TEXT):
             try:
                 return body.decode()

@@ -132,6 +132,9 @@ class Shop:
     def page(self, size: int = Field(20, le=100)):
         return size
 
+    def blob(self, data: bytes = Field(b"", max_length=8)):
+        return list(data)
+
     def basket(self, basket: Basket):
         return basket
 
@@ -245,6 +248,10 @@ class ParameterTests(ShopCase):
     def test_field_as_the_default_of_a_lone_parameter(self):
         self.assertEqual(self.result("page"), 20)
         self.assertEqual(self.refusal("page", 101), "Input should be less than or equal to 100")
+
+    def test_lone_bytes_parameter_with_a_field_takes_any_body(self):
+        self.assertEqual(self.result("blob", {"a": 1}), list(b'{"a": 1}'))
+        self.assertIn("at most 8 bytes", self.refusal("blob", {"a": "too long"}))
 
     def test_model_inside_a_struct(self):
         self.assert_returns("basket", {"orders": [{}]}, {"orders": [{"itemName": "tea", "count": 1}]})
