@@ -1,6 +1,6 @@
 """Measures what a tracked job costs, and checks that the space of its result is freed.
 
-    python bench/tracked_jobs.py cost REVISION [--rounds 11]
+    python bench/tracked_jobs.py cost REVISION [--rounds 15]
     python bench/tracked_jobs.py space [--jobs 100000]
 
 ``cost`` runs all sides at the same time, with their nodes on one core and their clients on the other, so that the
@@ -21,6 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -32,7 +33,7 @@ from relay.test.support.servers.redis_process import RedisProcess
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 IN_FLIGHT: Final = 16
-ROUND_S: Final = 3.0
+ROUND_S: Final = 2.0
 BODY: Final = {"text": "x" * 117}
 RESULT: Final = {"url": "x" * 90}
 CLEANUP_S: Final = 120
@@ -95,13 +96,8 @@ def measure_round(sides: dict[str, tuple[Server, subprocess.Popen[str]]]) -> dic
     return costs
 
 
-def compare_costs(revision: str, rounds: int) -> None:
-    """Print the median cost of each side, and the median of its ratios to the revision's."""
-    import beside  # Imported here, because it needs more than an earlier revision's package has.
-
-    name, folder = beside.sources(revision, ROOT / "bench" / ".build")
-    plans = {name: (folder, "untracked"), f"{name} again": (folder, "untracked")}
-    plans |= {mode: (ROOT, mode) for mode in ("untracked", "tracked", "followed")}
+def measure_with_new_processes(plans: dict[str, tuple[Path, str]]) -> dict[str, Cost]:
+    """Start a node and a client for each side, from its sources and in its mode, and measure one round."""
     with contextlib.ExitStack() as stack:
         sides = {}
         for side, (source, mode) in plans.items():
@@ -113,7 +109,22 @@ def compare_costs(revision: str, rounds: int) -> None:
             )
             sides[side] = node, stack.enter_context(client)
         measure_round(sides)  # This one only warms up.
-        results = [measure_round(sides) for _ in range(rounds)]
+        return measure_round(sides)
+
+
+def compare_costs(revision: str, rounds: int) -> None:
+    """Print the median cost of each side, and the median of its ratios to the revision's."""
+    import beside  # Imported here, because it needs more than an earlier revision's package has.
+
+    name, folder = beside.sources(revision, ROOT / "bench" / ".build")
+    plans = {name: (folder, "untracked"), f"{name} again": (folder, "untracked")}
+    plans |= {mode: (ROOT, mode) for mode in ("untracked", "tracked", "followed")}
+    # A process's luck and its place in the order are worth a few percent, so both change with each round.
+    order = deque(plans.items())
+    results = []
+    for _ in range(rounds):
+        results.append(measure_with_new_processes(dict(order)))
+        order.rotate()
 
     for side in plans:
         columns = []
@@ -173,7 +184,7 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     cost = commands.add_parser("cost")
     cost.add_argument("revision")
-    cost.add_argument("--rounds", type=int, default=11)
+    cost.add_argument("--rounds", type=int, default=15)
     space = commands.add_parser("space")
     space.add_argument("--jobs", type=int, default=100_000)
     space.add_argument("--ttl", type=float, default=90, help="the queue's result_ttl_s")
