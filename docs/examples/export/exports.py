@@ -11,7 +11,7 @@ from relay.interfaces import IConnectableNode, IRelayPlugin, implementer
 async def write_table(job: Delivery) -> dict[str, str]:
     """Export the reciprocals of some numbers. A range that includes 0 fails at every attempt."""
     numbers = range(job.value["first"], job.value["last"] + 1)
-    lines = []
+    lines: list[str] = []
     for number in numbers:
         await asyncio.sleep(0.1)  # This stands for a slow query.
         lines.append(f"{number},{1 / number}\n")
