@@ -67,7 +67,7 @@ class CompareTests(SynchronousTestCase):
     def test_unknown_row_is_rejected(self):
         result, _ = self.compare("--only", "stream,nonsense")
         self.assertEqual(result.returncode, 2)
-        self.assertRegex(result.stderr, "unknown name nonsense; choose from production, .*fan-out")
+        self.assertRegex(result.stderr, "unknown name nonsense; choose from frameworks, production, .*fan-out")
 
 
 class ManualTests(SynchronousTestCase):

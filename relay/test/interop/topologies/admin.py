@@ -136,6 +136,13 @@ async def tracked_job_is_followed_anywhere(fleet):
 
 
 @behaviour("queues and inboxes")
+async def tracked_job_is_cancelled_anywhere(fleet):
+    handle = (await fleet.a.api("enqueue", queue="jobs.unwanted", track=True))["handle"]
+    assert_equal((await fleet.b.api("job.cancel", handle=handle))["outcome"], "cancelled")
+    assert_equal((await fleet.c.api("job.status", handle=handle))["state"], "cancelled")
+
+
+@behaviour("queues and inboxes")
 async def one_job_is_found_cancelled_or_run_anywhere(fleet):
     queue = "jobs.single"
     values = await fleet.b.consume(queue)
