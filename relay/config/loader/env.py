@@ -90,7 +90,8 @@ def _apply_variable(tree: dict[str, Tree], variable: str, value: str, sources: d
 
         section = _get_entry(section, step)
         type_info = inner
-        if not isinstance(section, dict | list):
+        is_expected_list = isinstance(section, list) and _allows(inner, inspect.VarTupleType, inspect.AnyType)
+        if not isinstance(section, dict) and not is_expected_list:
             raise ConfigError(
                 f"{variable}: {dotted(path)}: expected {schema.words(inner)}, got {format_for_error(section)}"
             )

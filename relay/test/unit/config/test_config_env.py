@@ -130,6 +130,10 @@ class EnvironmentTests(ConfigCase):
             "RELAY_LIMITS__CHANNELS_MAX: limits: expected a section of settings, got 5",
         )
 
+    def test_setting_in_a_section_that_was_given_as_a_list(self):
+        error = self.environment_error(RELAY_LOG="[]", RELAY_LOG__LEVEL="info")
+        self.assertIn("RELAY_LOG__LEVEL: log: expected a section of settings", error)
+
     @given(
         st.dictionaries(
             st.lists(
