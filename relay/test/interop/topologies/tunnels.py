@@ -282,12 +282,7 @@ async def tunnel_returns_after_a_crash(fleet):
 async def name_has_one_owner_after_a_partition(fleet):
     first = await expose(fleet, await fleet.changed.client(), b"1", name="divided")
     yield
-
-    async def take_name():
-        with contextlib.suppress(Conflict):  # A busy node can take longer to give up on the frozen one.
-            return await expose(fleet, await fleet.a.client(), b"2", name="divided")
-
-    second = await until(take_name, "the name to become free", timeout_s=10, interval_s=1)
+    second = await expose(fleet, await fleet.a.client(), b"2", name="divided")
     yield
     assert "another user" in str(await second.wait_closed())
     await wait_for_greeting(fleet, first, b"1")
