@@ -15,6 +15,7 @@ from twisted.python import usage
 
 from relay.config import Config
 from relay.config.loader.load import load, remote_config_source
+from relay.config.loader.paths import expand_all_paths
 from relay.errors import ConfigError
 from relay.node.checks.config import check
 from relay.node.checks.preflight import check_ports, unwritable_directories
@@ -131,8 +132,9 @@ class Options(usage.Options):
 
     def _load(self) -> None:
         config = load(self["config"] or None, os.environ)
-        if config.handlers.working_directory:
-            config = keep_all_paths(config, self._first_directories, self._present_directories)
+        if config.handlers.working_directory or self.launch.return_directory:
+            keep_all_paths(self._first_directories, self._present_directories)
+            config = expand_all_paths(config, os.environ)
         self.loaded = CommandLineOverrides(self.ports, self.origins).apply_to(config)
         check(self.loaded)
 

@@ -1,8 +1,9 @@
 """Keeps relay's relative paths in place when the working directory of the process changes.
 
 A restart follows a link such as ``current`` to the new release, from which it takes code and configuration. What relay
-writes must stay where it was, or the node would start with an empty data directory. ``handlers.working_directory``
-changes the directory for the application only, so the paths that relay reads stay in place too.
+writes must stay where it was, or the node would start with an empty data directory. The same goes for the application's
+files, so the process then returns to its first directory. ``handlers.working_directory`` names another one instead.
+Neither move affects the paths that relay reads.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any
 import msgspec
 
 from relay.config import Config
-from relay.config.loader.paths import Anchors, expand_all_paths, set_anchors
+from relay.config.loader.paths import Anchors, set_anchors
 from relay.errors import ConfigError
 
 
@@ -38,8 +39,21 @@ class Directories(msgspec.Struct, frozen=True):
             start = os.getcwd()
         except FileNotFoundError:
             start = os.sep
-        rundir = (twistd or {}).get("rundir") or os.curdir
-        return cls(start, os.path.realpath(os.path.join(start, rundir)))
+        return cls(start, _run_directory(start, twistd))
+
+
+def _run_directory(start: str, twistd: Any) -> str:
+    """Return the directory that twistd enters if it is started in ``start``."""
+    rundir: str = (twistd or {}).get("rundir") or os.curdir
+    return os.path.realpath(os.path.join(start, rundir))
+
+
+def find_return_directory(first: Directories, present: Directories, twistd: Any = None) -> str:
+    """Return the working directory that a restart has left to follow a link, or "" if there is none to return to."""
+    # This is not ``first.run``, because a ``--rundir`` that is itself a link moves the application too.
+    directory = _run_directory(first.start, twistd)
+    can_be_entered = os.path.isdir(os.path.join(directory, os.curdir))
+    return directory if can_be_entered and directory != present.run else ""
 
 
 def keep_written_paths(first: Directories, present: Directories) -> None:
@@ -50,15 +64,13 @@ def keep_written_paths(first: Directories, present: Directories) -> None:
         set_anchors(Anchors(outputs=outputs, log=first.start if first.start != present.start else ""))
 
 
-def keep_all_paths(config: Config, first: Directories, present: Directories) -> Config:
-    """Make all of relay's paths independent of the working directory, in ``config`` and in later reloads."""
+def keep_all_paths(first: Directories, present: Directories) -> None:
+    """Make the paths of every configuration that is loaded from now on independent of the working directory."""
     set_anchors(Anchors(inputs=present.run, outputs=first.run, log=first.start))
-    return expand_all_paths(config, os.environ)
 
 
-def enter_working_directory(config: Config) -> None:
-    """Change to ``handlers.working_directory``, if it is set. Raises ``ConfigError``."""
-    directory = config.handlers.working_directory
+def enter_working_directory(directory: str) -> None:
+    """Make ``directory`` the application's working directory, unless it is "". Raises ``ConfigError``."""
     if not directory:
         return
     sys.path[:] = map(os.path.abspath, sys.path)
@@ -75,5 +87,5 @@ def visit_working_directory(config: Config) -> Iterator[None]:
         yield
         return
     with contextlib.chdir(os.curdir):
-        enter_working_directory(config)
+        enter_working_directory(config.handlers.working_directory)
         yield

@@ -151,7 +151,7 @@ class Node(RelayService):
 
         with self._exit_on_config_error():
             _reject_external(self.config)
-            enter_working_directory(self.config)
+            enter_working_directory(self.config.handlers.working_directory or self._launch.return_directory)
             self._adopt_kept_sockets()
             super().privilegedStartService()
             if self.user is not None and os.geteuid() == 0:

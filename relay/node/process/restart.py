@@ -27,7 +27,7 @@ from twisted.logger import Logger
 
 from relay.admin.schema.node import RESTART_CHECK_S_MAX
 from relay.errors import ConfigError
-from relay.node.process.directories import Directories
+from relay.node.process.directories import Directories, find_return_directory
 from relay.node.process.early_signals import block_signals
 from relay.node.process.kept_sockets import KeptListener
 from relay.util import platforms
@@ -93,6 +93,7 @@ class Launch:
         config_argument: The configuration file, as the command line names it.
         first_directories, is_directory_lost: As in ``RestartState``.
         imports_from_directory: Whether ``directory`` is on the module search path.
+        return_directory: The application's working directory, if a restart has left it to follow a link.
     """
 
     arguments: Sequence[str]
@@ -105,6 +106,7 @@ class Launch:
     first_directories: Directories | None = None
     is_directory_lost: bool = False
     imports_from_directory: bool = False
+    return_directory: str = ""
 
     @classmethod
     def record(cls, twistd: Any, config_argument: str = "", state: RestartState | None = None) -> Launch:
@@ -123,6 +125,7 @@ class Launch:
             obstacle = "the installed code is outside its --chroot"
 
         present = Directories.find(twistd)
+        first = (state and state.first_directories) or present
         # A program that changes its directory often leaves PWD as it was.
         name = os.environ.get("PWD", "")
         is_name_current = os.path.isabs(name) and os.path.realpath(name) == present.start
@@ -133,9 +136,10 @@ class Launch:
             obstacle,
             directory_name=name if is_name_current else "",
             config_argument=config_argument,
-            first_directories=(state and state.first_directories) or present,
+            first_directories=first,
             is_directory_lost=state is not None and state.is_directory_lost,
             imports_from_directory=bool({"", present.start} & set(sys.path)),
+            return_directory=find_return_directory(first, present, twistd),
         )
 
     @property

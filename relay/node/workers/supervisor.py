@@ -83,10 +83,11 @@ class Worker:
         self._started_at_s = supervisor.reactor.seconds()
         self._progress = Progress.NOT_BEGUN
         parent_end, child_end = create_socket_pair()
+        # With -P, the worker imports what this process does, even if the working directory holds an earlier release.
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
         try:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "relay.node.workers.main", str(child_end.fileno())],
+                [sys.executable, "-P", "-m", "relay.node.workers.main", str(child_end.fileno())],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[child_end.fileno()],
                 env=environment,

@@ -10,6 +10,7 @@ import signal
 import socket
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -413,6 +414,66 @@ class DirectoryTests(ApplicationCase):
         self.assertEqual(result.returncode, 0, result.stderr + (run / "log").read_text())
         os.kill(pid, signal.SIGTERM)
         wait_until(lambda: not (run / "pid").exists(), (run / "log").read_text)
+
+
+class MovedLinkTests(ApplicationCase):
+    """The node starts in ``current``, which then moves from the release ``first`` to ``second``."""
+
+    def start_and_move_link(self, script='cd current && exec "$0" -m relay run', **settings):
+        node = self.create(**settings)
+        node.config["data"] = str(node.folder / "data")
+        self.site = f"127.0.0.1:{free_port()}"
+        node.config["listeners"].append({"address": self.site, "protocols": ["http"], "http": {"files": "site"}})
+        self.first, self.second, current = (node.folder / name for name in ("first", "second", "current"))
+        for release in (self.first, self.second):
+            (release / "site").mkdir(parents=True)
+            (release / "site" / "page.txt").write_text(release.name)
+            (release / "state").write_text(release.name)
+            (release / "relay.yaml").write_text(json.dumps(node.config))
+            install(release, release.name)
+        current.symlink_to(self.first)
+        node.environment["PYTHONPATH"] = ""
+        node.inside = lambda _: ["sh", "-c", script, sys.executable]
+        node.start()
+        current.unlink()
+        current.symlink_to(self.second)
+
+    def assert_new_code_works_in(self, release):
+        result = self.restart("--wait=120")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertEqual(call(self.node.tcp, "home.version"), "second")
+        self.assertEqual(call(self.node.tcp, "home.read", "state"), release)
+
+    def test_application_keeps_its_files(self):
+        self.start_and_move_link(workers=2)
+        (self.second / "state").unlink()
+        with (self.second / "home.py").open("a") as source:
+            source.write("open('state').close()\n")  # The check and each worker must find it too.
+        (self.first / "home.py").write_text("raise ImportError('a worker has imported the old release')")
+        for _ in range(2):
+            self.assert_new_code_works_in("first")
+
+    def test_relay_reads_the_files_of_the_new_release(self):
+        self.start_and_move_link()
+        self.assert_new_code_works_in("first")
+        self.assertEqual(call(self.node.tcp, "$admin.node.reload", {})["restart"], [])
+        with urllib.request.urlopen(f"http://{self.site}/page.txt", timeout=60) as response:
+            self.assertEqual(response.read(), b"second")
+
+    def test_working_directory_can_follow_the_link(self):
+        self.start_and_move_link(handlers={"plugins": ["home:Plugin"], "working_directory": "."})
+        self.assert_new_code_works_in("second")
+
+    def test_run_directory_of_twistd_follows_the_link(self):
+        twistd = Path(sys.executable).with_name("twistd")
+        self.start_and_move_link(f'rm home.py && exec "$0" "{twistd}" -n --rundir=current relay -c current/relay.yaml')
+        self.assert_new_code_works_in("second")
+
+    def test_application_moves_once_the_first_release_is_deleted(self):
+        self.start_and_move_link()
+        self.assert_new_code_works_in("first")
+        shutil.rmtree(self.first)
+        self.assert_new_code_works_in("second")
 
 
 def kill(pid):
