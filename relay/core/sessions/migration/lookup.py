@@ -275,9 +275,9 @@ class SessionLookup:
                 confirms=True,
                 challenged_s=self._challenges.get(node_mask),
             )
-            migrations.arriving[name] = IncomingMigration(migrations, node_mask, request, self._on_migrated)
             if self._connection is not None:
-                migrations.arriving_clients += 1
+                migrations.backlog.add(node_mask)
+            migrations.arriving[name] = IncomingMigration(migrations, node_mask, request, self._on_migrated)
 
     def _join_queue(self) -> None:
         """Wait until another migration may start, or refuse the client if that would take too long."""
@@ -357,7 +357,7 @@ class SessionLookup:
         is_saturated = bool(migrations.queued_lookups) or migrations.is_backed_up
         del migrations.arriving[self._request.name]
         if self._connection is not None:
-            migrations.arriving_clients -= 1
+            migrations.backlog.remove(self._node, has_arrived=session is not None)
 
         self._obstacle = str(error)
         duration_s = migrations.hub.clock.seconds() - self._requested_s

@@ -33,7 +33,7 @@ from relay.core.sessions.migration.lookup import (
 )
 from relay.core.sessions.migration.markers import UnstoredPublications
 from relay.core.sessions.migration.outgoing import POLL_S, OutgoingMigration, Reply
-from relay.core.sessions.migration.pacing import MigrationLimit, SharedRequest
+from relay.core.sessions.migration.pacing import MigrationBacklog, MigrationLimit, SharedRequest
 from relay.core.sessions.migration.pattern_presence import PatternRepairs
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.dialects.registry import SPECS_BY_NAME
@@ -91,8 +91,8 @@ class MigrationManager:
         self.pattern_repairs = PatternRepairs(self)
         self._numbers = count(1)
         self.arriving: dict[str, IncomingMigration] = {}
-        self.arriving_clients = 0
-        """The number of those migrations that a client has asked for. A stopping node has offered the others."""
+        self.backlog = MigrationBacklog(hub.clock.seconds)
+        """Counts those migrations that a client has asked for. A stopping node has offered the others."""
         self.queued_lookups: OrderedDict[SessionLookup, TimerEntry] = OrderedDict()
         """The lookups that are waiting because too many migrations are in progress, each with its timeout."""
         self.limit = MigrationLimit(lambda: hub.config.limits.moving_sessions_max)
@@ -119,7 +119,7 @@ class MigrationManager:
 
         That starts at half of the limit, which leaves room for the clients whose handshakes have already begun.
         """
-        return 2 * self.arriving_clients >= self.limit.concurrent_max
+        return 2 * self.backlog.count_progressing() >= self.limit.concurrent_max
 
     @property
     def is_overloaded(self) -> bool:

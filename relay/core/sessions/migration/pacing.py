@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
@@ -42,6 +43,38 @@ class MigrationLimit:
     def expected_wait_s(self, waiting: int) -> float:
         """Estimate when a migration would start if ``waiting`` others are ahead of it."""
         return waiting * self._average_s / self.concurrent_max
+
+
+class MigrationBacklog:
+    """Counts the clients that are waiting for their sessions, by the node that has them.
+
+    Only a node that is handing sessions over counts. Waiting for a frozen one takes no work, so fewer handshakes would
+    not help those clients, and would delay all others.
+    """
+
+    def __init__(self, seconds: Callable[[], float]) -> None:
+        self._seconds = seconds
+        self._counts: Counter[int] = Counter()
+        self._progress_times: dict[int, float] = {}
+
+    def add(self, node_mask: int) -> None:
+        """Record that a client has begun to wait for a node."""
+        self._counts[node_mask] += 1
+        self._progress_times.setdefault(node_mask, self._seconds())
+
+    def remove(self, node_mask: int, has_arrived: bool) -> None:
+        """Record that a client's wait has ended, with or without its session."""
+        self._counts[node_mask] -= 1
+        if not self._counts[node_mask]:
+            del self._counts[node_mask]
+            del self._progress_times[node_mask]
+        elif has_arrived:
+            self._progress_times[node_mask] = self._seconds()
+
+    def count_progressing(self) -> int:
+        """Return the number of clients that are waiting for nodes that have not stalled."""
+        since = self._seconds() - TARGET_S
+        return sum(count for node_mask, count in self._counts.items() if self._progress_times[node_mask] > since)
 
 
 class SharedRequest(Generic[T]):

@@ -3,13 +3,20 @@
 import random
 
 import msgspec
+from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.routing.remote_presence import HOLD_S, with_encoded_info
 from relay.config import Config, Limits, Timing
 from relay.core.channels.presence import member_of
 from relay.core.sessions.migration.messages import TakeoverRequest
-from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationLimit, SharedRequest
+from relay.core.sessions.migration.pacing import (
+    CONCURRENT_MIN,
+    TARGET_S,
+    MigrationBacklog,
+    MigrationLimit,
+    SharedRequest,
+)
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
@@ -351,6 +358,29 @@ class HeldMemberTests(RaceTestCase):
         self.assertEqual(self.changes(), [(kinds.LEFT, "ann")])
 
 
+class MigrationBacklogTests(SynchronousTestCase):
+    def setUp(self):
+        self.clock = Clock()
+        self.backlog = MigrationBacklog(self.clock.seconds)
+        for node_mask in (1, 1, 1, 2):
+            self.backlog.add(node_mask)
+        self.clock.advance(TARGET_S)
+
+    def test_arrival_is_progress_only_for_its_node(self):
+        self.backlog.remove(1, has_arrived=True)
+        self.assertEqual(self.backlog.count_progressing(), 2)
+
+    def test_failures_and_new_clients_are_no_progress(self):
+        self.backlog.remove(1, has_arrived=False)
+        self.backlog.add(1)
+        self.assertEqual(self.backlog.count_progressing(), 0)
+
+    def test_node_counts_again_once_nobody_has_been_waiting_for_it(self):
+        self.backlog.remove(2, has_arrived=False)
+        self.backlog.add(2)
+        self.assertEqual(self.backlog.count_progressing(), 1)
+
+
 class BacklogTests(RaceTestCase):
     """Node 2 allows four migrations at once, and has one in progress."""
 
@@ -365,6 +395,13 @@ class BacklogTests(RaceTestCase):
         send_resume(self.ann, 2)
         self.assertTrue(self.migrations.is_backed_up)
         self.all.settle(1.0)
+        self.assertFalse(self.migrations.is_backed_up)
+
+    def test_clients_of_a_frozen_node_stop_counting(self):
+        send_resume(self.ann, 2)
+        stall_links(self.all, random.Random(1), delivery_chance=0)
+        self.all.settle(1.1 * TARGET_S)
+        self.assertEqual(len(self.migrations.arriving), 2)
         self.assertFalse(self.migrations.is_backed_up)
 
     def test_session_without_a_client_does_not_count(self):
