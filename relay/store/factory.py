@@ -104,6 +104,12 @@ class StoreFactory:
         store = self._durable_store()
         return None if isinstance(store, MemoryStore) else store.sessions
 
+    def call_before_writes(self, function: Callable[[], object]) -> None:
+        """Call ``function`` before each write to the SQLite store, if there is one."""
+        store = self._durable_store()
+        if not isinstance(store, MemoryStore):
+            store.before_write = function
+
     def catalogs(self) -> list[IHistoryCatalog]:
         """Return the catalogs of the history stores that are in use."""
         return [store.history for store in (self._memory, self._sqlite) if store is not None]

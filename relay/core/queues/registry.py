@@ -11,7 +11,7 @@ another message and needs no reply therefore waits up to ``ACK_DELAY_S`` for fur
 
 In a steady flow of single messages, puts and acks would take turns at the disk, each waiting behind the other's commit.
 Once that happens, an ack that needs no reply waits in the same way for the next put, and shares its commit. This ends
-as soon as an ack has waited in vain.
+as soon as an ack has waited in vain. Any other write to the store takes the waiting acks along, so none overtakes them.
 """
 
 from __future__ import annotations
@@ -296,11 +296,7 @@ class QueueRegistry:
     def flush(self) -> None:
         """Submit the buffered puts and settlements to the store."""
         self._scheduled = False
-        delayed_flush = self._delayed_flush
-        self._delayed_flush = None
-        if delayed_flush is not None and delayed_flush.active():
-            delayed_flush.cancel()
-            self._submit_settlements()  # They have waited, and may free the quota that the puts need.
+        self.submit_delayed_acks()  # They may free the quota that the puts need.
 
         puts = self._puts
         if puts:
@@ -309,6 +305,14 @@ class QueueRegistry:
         else:
             self._has_steady_flow = False
         self._submit_settlements()
+
+    def submit_delayed_acks(self) -> None:
+        """Submit the acks that are waiting to share a commit, because another write is about to follow them."""
+        delayed_flush = self._delayed_flush
+        self._delayed_flush = None  # The store calls this method again when it gets the acks.
+        if delayed_flush is not None and delayed_flush.active():
+            delayed_flush.cancel()
+            self._submit_settlements()
 
     def _submit_settlements(self) -> None:
         settlements = self._settlements

@@ -95,6 +95,8 @@ class SqliteStore:
 
         self.pending_writes: deque[Op] = deque()
         self.pending_reads: deque[ReadOp] = deque()
+        self.before_write: Callable[[], object] = lambda: None
+        """Called before a write is queued, so that writes which have been held back can go ahead of it."""
         self.fatal_error: BaseException | None = None
         self.damage = ""
         """A message that names the file once damage has been found in it, otherwise ""."""
@@ -291,6 +293,7 @@ class SqliteStore:
             op.complete()
             return
 
+        self.before_write()
         limit = self.options.waiting_bytes_max
         if self.waiting_bytes + op.size > limit and self.waiting_bytes:
             op.is_refused = True
