@@ -24,6 +24,7 @@ from typing import Any, Final
 
 import attrs
 from twisted.internet.task import Clock
+from zope.interface import implementer
 
 from relay.bench.measurement import Measurement
 from relay.config import ChannelRule, Config
@@ -38,7 +39,7 @@ from relay.core.sessions.manager import SessionManager
 from relay.core.sessions.outbox import Flusher
 from relay.core.stores import Stores, local_histories
 from relay.hooks import Hooks
-from relay.interfaces import IPeer, implementer
+from relay.interfaces import IPeer
 from relay.store.memory.store import MemoryStore
 from relay.wire import kinds
 from relay.wire.binary import encode_stream

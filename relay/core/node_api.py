@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import deferLater
+from zope.interface import implementer
 
 from relay import errors
 from relay.core.channels.histories import event_of
@@ -17,7 +18,7 @@ from relay.core.rpc.pending_calls import NodeCall
 from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
 from relay.hosting.portable_deferred import PortableDeferred
-from relay.interfaces import IConnectableNode, implementer
+from relay.interfaces import ICountingNode
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import internode, kinds
 from relay.wire.events import Event, History, compose
@@ -53,7 +54,7 @@ STALENESS_FIELDS: Final = frozenset((kinds.TTL_MS, kinds.CONFLATION_KEY))
 """Fields that allow a push to be dropped once it is stale."""
 
 
-@implementer(IConnectableNode)
+@implementer(ICountingNode)
 class NodeApi:
     """Lets code in the node publish, push, call clients and manage subscriptions. There is one per node.
 

@@ -32,6 +32,7 @@ from relay.interfaces.cluster import IRooms as IRooms
 from relay.interfaces.cluster import ISharedTables as ISharedTables
 from relay.interfaces.cluster import ISignaling as ISignaling
 from relay.interfaces.plugin import IConnectableNode as IConnectableNode
+from relay.interfaces.plugin import ICountingNode as ICountingNode
 from relay.interfaces.plugin import INode as INode
 from relay.interfaces.plugin import IRelayPlugin as IRelayPlugin
 from relay.interfaces.raft import ICandidacy as ICandidacy

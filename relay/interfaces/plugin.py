@@ -3,14 +3,16 @@
 ``docs/guides/plugins.md`` has examples.
 """
 
+# mypy: disable-error-code="empty-body"
+
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol, TypedDict, Unpack, overload
 
 from zope.interface import Attribute, Interface
 
-from relay.interfaces.typed import ZopeInterface
+from relay.interfaces.typed import TypedInterface, ZopeInterface
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
@@ -36,7 +38,27 @@ class ConnectSettings(TypedDict, total=False):
     on_recovered: Callable[[str, bool], object] | None
 
 
-class INode(Protocol, metaclass=ZopeInterface):
+class _Publish(Protocol):
+    """The two forms of ``INode.publish``."""
+
+    @overload
+    def __call__(self, realm: str, message: Message) -> Any: ...
+
+    @overload
+    def __call__(
+        self,
+        channel: str,
+        value: Any = b"",
+        *,
+        realm: str = "default",
+        sender: Any = None,
+        codec: str | int | None = None,
+        flags: Iterable[str] = (),
+        **fields: Any,
+    ) -> Deferred[int]: ...
+
+
+class INode(TypedInterface, metaclass=ZopeInterface):
     """The node API for handlers and plugins. It acts like a client that has all permissions.
 
     Call all methods from the reactor thread. ``session`` is the core's ``Session``. You build the messages, and the
@@ -77,24 +99,9 @@ class INode(Protocol, metaclass=ZopeInterface):
         """
 
     if TYPE_CHECKING:
-
-        @overload
-        def publish(self, realm: str, message: Message) -> int | Awaitable[int]: ...
-
-        @overload
-        def publish(
-            self,
-            channel: str,
-            value: Any = b"",
-            *,
-            realm: str = "default",
-            sender: Any = None,
-            codec: str | int | None = None,
-            flags: Iterable[str] = (),
-            **fields: Any,
-        ) -> Deferred[int]: ...
-
-        def publish(self, *args: Any, **options: Any) -> Any:
+        # As a method with overloads, mypy-zope would require both forms of every implementation.
+        @property
+        def publish(self) -> _Publish:
             """Publish a value on a channel, or a message in a realm."""
 
     else:
@@ -171,13 +178,14 @@ class INode(Protocol, metaclass=ZopeInterface):
         """Undo ``subscribe_user``. Return False if the user was not subscribed."""
 
 
-class IConnectableNode(INode, Protocol, metaclass=ZopeInterface):
+class IConnectableNode(INode, metaclass=ZopeInterface):
     """The node that relay passes to plugins, handlers and rooms: an ``INode`` that can also open clients.
 
     It is a separate interface, so that a test's own ``INode`` does not have to provide ``connect``.
     """
 
-    def connect(self, **settings: Unpack[ConnectSettings]) -> Deferred[Client]:
+    # In a derived interface, mypy-zope expects no ``self``, but it understands one.
+    def connect(self, **settings: Unpack[ConnectSettings]) -> Deferred[Client]:  # type: ignore[misc]
         """Open the ordinary client, connected in process: ``client = await node.connect()``.
 
         The client works until you close it or the node has stopped its plugins. Hooks do not run for it.
@@ -193,10 +201,14 @@ class IConnectableNode(INode, Protocol, metaclass=ZopeInterface):
             invalid, and with ``Unavailable`` if the node is not running.
         """
 
-    if TYPE_CHECKING:  # Other implementations need not have it.
 
-        async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
-            """Like ``push_user``, but wait for the other nodes and workers to count the sessions that it reached."""
+class ICountingNode(IConnectableNode, metaclass=ZopeInterface):
+    """The same node, with one more method that a test's own ``IConnectableNode`` does not have to provide."""
+
+    async def push_user_and_count(  # type: ignore[misc]  # as above
+        self, realm: str, user: str, device: str, message: Message
+    ) -> tuple[int, int]:
+        """Like ``push_user``, but wait for the other nodes and workers to count the sessions that it reached."""
 
 
 class IRelayPlugin(Interface):

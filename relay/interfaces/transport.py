@@ -1,13 +1,15 @@
 """Interfaces between the transports and the core. ``relay.interfaces`` re-exports them."""
 
+# mypy: disable-error-code="empty-body"
+
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from zope.interface import Interface
 
-from relay.interfaces.typed import Attribute, ZopeInterface
+from relay.interfaces.typed import Attribute, TypedInterface, ZopeInterface
 
 if TYPE_CHECKING:
     from relay.dialects.base import DialectProtocol
@@ -16,7 +18,7 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 
-class IPeer(Protocol, metaclass=ZopeInterface):
+class IPeer(TypedInterface, metaclass=ZopeInterface):
     """The core's handle on one live connection. It is a separate object from the Twisted protocol.
 
     Frames are written in the order of ``send``. Frames that are sent in the same reactor iteration are combined into a

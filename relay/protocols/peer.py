@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
+from zope.interface import implementer
 
 from relay.core.sessions.outbox import (
     CONTROL,
@@ -32,7 +33,7 @@ from relay.core.sessions.session import message_memory_bytes
 from relay.dialects.base import DialectProtocol, SharedEncoding
 from relay.dialects.challenge_auth import is_token
 from relay.errors import Full, Unsupported
-from relay.interfaces import IPeer, implementer
+from relay.interfaces import IPeer
 from relay.protocols.dialect_output import StreamOutput
 from relay.protocols.encoding_guard import guard_encoder
 from relay.protocols.hang_up import has_hung_up

@@ -233,10 +233,21 @@ class TypeCheckingTests(SynchronousTestCase):
             self.assertEqual([error for error in errors if error[0] != "usage.py"], [], checker)
 
     def test_exactly_the_mistakes_are_reported(self):
-        lines = type_checkers.USAGE.read_text("utf-8").splitlines()
-        mistakes = {number for number, line in enumerate(lines, 1) if "# Wrong" in line}
+        mistakes = type_checkers.marked_mistakes(type_checkers.USAGE)
         for checker, errors in type_errors().items():
             self.assertEqual({line for file, line, _ in errors if file == "usage.py"}, mistakes, (checker, errors))
+
+
+class ZopePluginTests(SynchronousTestCase):
+    def test_interfaces_are_zope_interfaces_for_mypy_zope(self):
+        directory = scratch_directory()
+        shutil.copy(type_checkers.ZOPE_USAGE, directory / "usage.py")
+        (directory / "mypy.ini").write_text(f"[mypy]\nplugins = mypy_zope:plugin\nmypy_path = {ROOT}\n")
+
+        errors = type_checkers.mypy_errors(directory, ["usage.py"], sys.executable, "mypy.ini")
+
+        mistakes = type_checkers.marked_mistakes(type_checkers.ZOPE_USAGE)
+        self.assertEqual({line for _, line, _ in errors}, mistakes, errors)
 
 
 class DemoTests(SynchronousTestCase):

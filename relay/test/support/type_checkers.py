@@ -15,6 +15,8 @@ from relay.test.support.servers import npm
 TIMEOUT_S = 600
 USAGE = TESTS / "data" / "typed_usage.txt"
 """A program with correct and wrong uses of the API. The latter are marked."""
+ZOPE_USAGE = TESTS / "data" / "zope_usage.txt"
+"""The same for a project that uses the plugin mypy-zope."""
 LIBRARIES_OF_SAMPLES = ("asyncpg", "fastapi", "httpx", "pydantic")
 ASYNCPG_STUB = "from typing import Any\n\ndef create_pool(dsn: str) -> Any: ...\n"
 """asyncpg has no annotations, so strict mode rejects any use of it without a stub."""
@@ -49,9 +51,21 @@ def copy_samples(project):
     return sorted(file.relative_to(project).as_posix() for file in annotated)
 
 
-def mypy_errors(project, names, python):
+def marked_mistakes(program):
+    """Return the numbers of the lines that a checker must report."""
+    lines = program.read_text("utf-8").splitlines()
+    return {number for number, line in enumerate(lines, 1) if "# Wrong" in line}
+
+
+def mypy_errors(project, names, python, config_file=""):
     """Check files with the packages that ``python`` has, and return ``(file, line, message)`` for each error."""
-    options = ["--strict", "--config-file=", "--follow-imports=silent", "--explicit-package-bases", "--output=json"]
+    options = [
+        "--strict",
+        f"--config-file={config_file}",
+        "--follow-imports=silent",
+        "--explicit-package-bases",
+        "--output=json",
+    ]
     lines = _run(
         [sys.executable, "-m", "mypy", *options, f"--python-executable={python}", *names], project
     ).splitlines()

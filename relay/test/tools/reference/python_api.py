@@ -98,6 +98,7 @@ PLUGIN_SECTIONS: Final = {
         "relay.interfaces:IRelayPlugin",
         "relay.interfaces:INode",
         "relay.interfaces:IConnectableNode",
+        "relay.interfaces:ICountingNode",
         "relay.interfaces:IPeer",
     ),
     "Handlers": (
@@ -234,7 +235,7 @@ class Members:
             elif isinstance(statement, Function):
                 self._add_function(statement)
             elif isinstance(statement, ast.If):  # ``if TYPE_CHECKING``. The other branch has the full description.
-                for function in (*statement.orelse, *statement.body):
+                for function in statement.orelse:
                     if isinstance(function, Function):
                         self._add_function(function)
 

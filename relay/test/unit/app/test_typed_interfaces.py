@@ -1,16 +1,14 @@
-"""An interface that is written as a protocol is an ordinary zope interface at run time."""
-
-from typing import Protocol
+"""An interface that is written for type checkers is an ordinary zope interface at run time."""
 
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import Attribute, Invalid
 from zope.interface.verify import verifyObject
 
 from relay.interfaces import IConnectableNode, INode, implementer
-from relay.interfaces.typed import ZopeInterface
+from relay.interfaces.typed import TypedInterface, ZopeInterface
 
 
-class IGreeter(Protocol, metaclass=ZopeInterface):
+class IGreeter(TypedInterface, metaclass=ZopeInterface):
     language: str = Attribute("The language of the greetings.")
 
     def greet(self, name, loud=False):

@@ -9,7 +9,7 @@ from relay import errors
 from relay.app import use_asyncio
 from relay.client.api import Client
 from relay.client.options import ClientOptions
-from relay.interfaces import IConnectableNode
+from relay.interfaces import ICountingNode
 from relay.node.cluster.service import ClusterNodeService
 from relay.node.in_process import service
 from relay.protocols import in_process
@@ -40,7 +40,7 @@ class UsageTests(InProcessCase):
         self.start(plugin)
         self.assertIs(type(plugin.client), Client)
         self.assertEqual(str(plugin.client.address), "in-process")
-        verifyObject(IConnectableNode, self.node)
+        verifyObject(ICountingNode, self.node)
 
     def test_embedding_application_connects(self):
         self.start()
