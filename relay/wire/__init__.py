@@ -29,6 +29,7 @@ grpc_frames, grpc_shapes    relay's frames as Protocol Buffers messages, and the
 protobuf, protobuf_fields   Protocol Buffers schemas in Python, and a minimal codec for small messages
 protobuf_bodies             generated Protocol Buffers classes as message bodies
 pydantic_bodies             pydantic's types as message bodies
+msgspec_forms               the bytes and decimals that pydantic would read differently
 pydantic_refusals           pydantic's errors, without the values that they quote
 type_hints                  finds the classes and constraints in a type annotation
 internode, audience         routing data exchanged between nodes

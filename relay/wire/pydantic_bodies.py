@@ -14,13 +14,14 @@ whether a strict model accepts it.
 
 from __future__ import annotations
 
-import base64
 import sys
+from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 
+from relay.wire.msgspec_forms import decode_base64, find_shape, quote_decimals
 from relay.wire.pydantic_refusals import describe_refusal
 from relay.wire.type_hints import is_custom_class, parts_of
 
@@ -93,6 +94,7 @@ class Validator:
         self.has_models = any(map(is_model_class, parts))
         self._options: dict[str, Any] = {}
         self._base64_shape: msgspec.inspect.Type | None = None
+        self._decimal_shape: msgspec.inspect.Type | None = None
 
         # msgspec encodes dataclasses and plain values itself, and keys and queues already hold what it has written.
         # It ignores aliases and writes bytes as base64, so those forms must be understood here.
@@ -100,10 +102,14 @@ class Validator:
             if any(map(_has_aliases, parts)):
                 self._options["by_name"] = True
             if any(part is bytes for part in parts):
-                self._base64_shape = _find_shape(annotation)
+                self._base64_shape = find_shape(annotation)
+            if any(part is Decimal for part in parts):
+                self._decimal_shape = find_shape(annotation)
 
     def decode_json(self, body: bytes, name: str = "") -> Any:
         """Validate a JSON text."""
+        if self._decimal_shape is not None:
+            body = quote_decimals(body, self._decimal_shape)
         if self._base64_shape is not None:
             return self.convert(msgspec.json.decode(body), name)
         return self._validate(body, name, is_json=True)
@@ -115,7 +121,7 @@ class Validator:
     def convert(self, value: Any, name: str = "") -> Any:
         """Validate a value that has already been decoded."""
         if self._base64_shape is not None:
-            value = _decode_base64(value, self._base64_shape)
+            value = decode_base64(value, self._base64_shape)
         text = _exact_json(value)
         return self._validate(value if text is None else text, name, is_json=text is not None)
 
@@ -176,39 +182,6 @@ def _belongs_to_msgspec(part: Any) -> bool:
 def _has_aliases(part: Any) -> bool:
     """Return whether ``part`` is a pydantic dataclass in which a field has an alias."""
     return any(field.validation_alias for field in getattr(part, "__pydantic_fields__", {}).values())
-
-
-def _find_shape(annotation: Any) -> msgspec.inspect.Type | None:
-    try:
-        return msgspec.inspect.type_info(annotation)
-    except (NameError, TypeError):
-        return None  # Only pydantic supports this annotation.
-
-
-def _decode_base64(value: Any, shape: msgspec.inspect.Type) -> Any:
-    """Return ``value`` with bytes in place of the strings for which ``shape`` expects bytes."""
-    inspect = msgspec.inspect
-    match shape, value:
-        case inspect.BytesType(), str():
-            try:
-                return base64.b64decode(value, validate=True)
-            except ValueError:
-                raise msgspec.ValidationError("Invalid base64 encoded string") from None
-        case inspect.Metadata(type=inner), _:
-            return _decode_base64(value, inner)
-        case inspect.UnionType(types=members), _:
-            for member in members:
-                value = _decode_base64(value, member)
-        case inspect.CollectionType(item_type=inner), list():
-            return [_decode_base64(item, inner) for item in value]
-        case inspect.TupleType(item_types=inners), list() if len(inners) == len(value):
-            return list(map(_decode_base64, value, inners))
-        case inspect.DictType(value_type=inner), dict():
-            return {key: _decode_base64(item, inner) for key, item in value.items()}
-        case inspect.DataclassType(fields=fields) | inspect.TypedDictType(fields=fields), dict():
-            present = [field for field in fields if field.name in value]
-            return value | {field.name: _decode_base64(value[field.name], field.type) for field in present}
-    return value
 
 
 def _exact_json(value: Any) -> bytes | None:

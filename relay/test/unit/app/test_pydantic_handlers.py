@@ -5,6 +5,7 @@ import datetime
 import json
 import uuid
 from collections.abc import AsyncIterator, Iterable
+from decimal import Decimal
 from types import SimpleNamespace
 from typing import Annotated, Literal
 
@@ -267,6 +268,17 @@ class ParameterTests(ShopCase):
         parcel = Parcel(weightKg=2, label=b"\xff")
         for codec in CODECS:
             self.assertEqual(decode_body(encode_body(parcel, codec), codec, Parcel), parcel)
+
+    def test_constrained_decimal_keeps_the_digits_of_a_number(self):
+        prices = list[Annotated[Decimal, Field(gt=0)] | None]
+        decoded = decode_body(b"[19.90, 12345678901234567.89]", kinds.JSON, prices)
+        self.assertEqual(list(map(str, decoded)), ["19.90", "12345678901234567.89"])
+        self.assertRaises(BadBody, decode_body, b"[-0.50]", kinds.JSON, prices)
+
+    def test_numbers_beside_a_decimal_keep_their_types(self):
+        row = Annotated[tuple[Decimal, float, Decimal | float, Decimal | str], Field(description="a row")]
+        decoded = decode_body(b"[1.5, 1.5, 1.5, 1.5]", kinds.JSON, row)
+        self.assertEqual(list(map(type, decoded)), [Decimal, float, float, Decimal])
 
     def test_malformed_body_is_refused(self):
         for body, codec in [
