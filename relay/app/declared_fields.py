@@ -1,7 +1,7 @@
 """Finds the keys of a plain result that the pydantic models in its annotation do not declare.
 
-FastAPI leaves such keys out, so a handler may return a row with a password and rely on its model to hide that. relay
-sends a plain result as it is, and uses this module to warn the handler's author.
+FastAPI leaves such keys out, so a handler may return a row with a password and rely on its model to hide that. By
+default, relay sends a plain result as it is, and uses this module to warn the handler's author.
 """
 
 from __future__ import annotations

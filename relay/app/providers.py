@@ -48,7 +48,7 @@ class Method:
     entry: Entry
     limit: RunningLimit
 
-    def __init__(self, found: RouteSpec, built_in: bool = False) -> None:
+    def __init__(self, found: RouteSpec, built_in: bool = False, validate_results: bool = False) -> None:
         self.start_gate: StartGate | None = None
         self.label = found.names[0] or "**"
         self.where = found.where
@@ -57,7 +57,7 @@ class Method:
         self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in)
         self.takes_context = bool(self.arguments.context)
         self.result_type = Any if built_in or not found.pull else result_type_of(found.function)
-        self.send_reply = choose_sender(self.result_type, found.where)
+        self.send_reply = choose_sender(self.result_type, found.where, validate_results)
 
     def type_warnings(self) -> Iterator[str]:
         """Yield a warning for each annotation that relay cannot honour."""

@@ -39,11 +39,12 @@ def result_type_of(function: Callable[..., Any]) -> Any:
     return arguments[position] if position < len(arguments) else Any
 
 
-def choose_sender(result_type: Any, where: str) -> ReplySender:
+def choose_sender(result_type: Any, where: str, validates_all: bool) -> ReplySender:
     """Return the function that sends the results of the handler that ``where`` names.
 
     A model in the annotation decides which fields of a subclass or a database's row are sent, since others may be
-    private. A result that msgspec can encode is sent whole, because existing programs rely on that.
+    private. Unless ``validates_all`` is true, a result that msgspec can encode is sent whole, because existing programs
+    rely on that.
     """
     validator = find_validator(result_type)
     if validator is None or not validator.has_models:
@@ -57,14 +58,14 @@ def choose_sender(result_type: Any, where: str) -> ReplySender:
             has_warned = True
             log.warn(
                 "{where} has sent the key {key!r}, which its return annotation does not declare; "
-                "return an instance of the model to leave such keys out",
+                "to leave such keys out, set handlers.validate_results, or return an instance of the model",
                 where=where,
                 key=key,
             )
             return
 
     def limit(result: Any, codec: int) -> Any:
-        if _is_plain(result):
+        if not validates_all and _is_plain(result):
             if not has_warned:
                 warn_of_undeclared_key(result)
             return result
@@ -77,7 +78,7 @@ def choose_sender(result_type: Any, where: str) -> ReplySender:
 
 
 def _is_plain(result: Any) -> bool:
-    """Return whether msgspec can encode ``result``. Such a result is not validated."""
+    """Return whether msgspec can encode ``result``."""
     try:
         msgspec.to_builtins(result)
     except TypeError:

@@ -123,6 +123,13 @@ class Handlers(Section, frozen=True, kw_only=True):
     cancel_start: Annotated[
         bool, Meta(description="a stopping node cancels a plugin's unfinished `start` before it calls `stop`")
     ] = False
+    validate_results: Annotated[
+        bool,
+        Meta(
+            description="as in FastAPI, a pydantic model in a handler's return annotation also validates a returned "
+            "dictionary or dataclass, and leaves out the keys that it does not declare"
+        ),
+    ] = False
     working_directory: Annotated[
         str,
         Meta(

@@ -15,7 +15,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PositiveInt, SecretStr
 
-from relay.app import route
+from relay.app import Application, route
+from relay.config import Handlers
 from relay.errors import ApplicationError, BadBody, InternalError
 from relay.test.support.fixtures.app import AppTestCase, Point
 from relay.test.support.fixtures.links import capture_log_lines
@@ -333,6 +334,22 @@ class RefusalTests(ShopCase):
 
     def test_only_the_first_problems_are_listed(self):
         self.assertTrue(self.refusal("orders", [{"count": 0}] * 100).endswith("; and 95 more"))
+
+
+class ValidatedResultTests(ShopCase):
+    def setUp(self):
+        super().setUp()
+        self.app = Application(self.node, Handlers(validate_results=True), self.clock, self.metrics)
+        self.app.add(Shop())
+
+    def test_undeclared_keys_are_left_out(self):
+        self.assert_returns("dictionary", {"count": 2, "password": SECRET}, {"itemName": "tea", "count": 2})
+
+    def test_dictionary_that_does_not_fit_is_not_sent(self):
+        answer = self.call("dictionary", json.dumps({"count": SECRET}).encode(), kinds.JSON)
+        self.assertIsInstance(answer.error, InternalError)
+        [failure] = self.flushLoggedErrors(TypeError)
+        self.assertEqual(str(failure.value), "the result does not fit the return annotation: count: int_parsing")
 
 
 class ResultTests(ShopCase):
