@@ -141,6 +141,11 @@ class Attempt {
   }
 }
 
+/** Stores an application's own value on a delivery. Assigning to a name that has only a getter would throw. */
+function shadowGetter(delivery, name, value) {
+  Object.defineProperty(delivery, name, { value, writable: true, enumerable: true, configurable: true });
+}
+
 /** A message from a queue. Settle it once with `ack()` or `nack()`, which resolve when the server has stored that. */
 class Delivery {
   constructor(consumer, message) {
@@ -163,9 +168,17 @@ class Delivery {
     return Boolean(this.metadata?.[TRACKING_LABEL]);
   }
 
+  set tracked(value) {
+    shadowGetter(this, "tracked", value);
+  }
+
   /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation if the consumer is `cancellable`. */
   get signal() {
     return (this._attempt?.controller ?? new AbortController()).signal;
+  }
+
+  set signal(value) {
+    shadowGetter(this, "signal", value);
   }
 
   /** Shows a JSON value to the job's followers. */

@@ -34,6 +34,13 @@ assert.deepEqual(troubles, ["not yet"]);
 await assert.rejects(queues.consume("quick.js", () => {}), /already consuming/);
 await first.stop();
 
+// A handler may keep values of its own on a delivery, under the names that long jobs use too.
+const additions = { signal: new AbortController().signal, tracked: "by the application", progress: 0 };
+await others.enqueue("quick.extended");
+const extended = await new Promise((resolve) => queues.consume("quick.extended", resolve));
+const copy = { ...Object.assign(extended, additions) };
+for (const name in additions) assert.equal(copy[name], additions[name]);
+
 // A job that outlasts its lease never runs twice concurrently, whether or not the server renews leases. Nor does a job
 // run again if the session is lost while it is running, even if it finishes before it is redelivered.
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
