@@ -62,14 +62,25 @@ export interface EnqueueOptions extends Fields {
   handleSecret?: string;
 }
 
+/** The result of enqueuing a tracked job. */
+export interface Tracked {
+  offset: number;
+  /** The secret with which the job can be followed and cancelled. */
+  handle: string;
+  readonly repeated: boolean;
+}
+
 export type Op = "info" | "peek" | "dead" | "requeue" | "remove" | "purge" | "pause" | "resume";
+
+// A subclass may override `enqueue` and `consume` with signatures that know nothing of tracking. TypeScript accepts that
+// because it erases an overload's `Result`, and because `& object` makes it compare the handlers in both directions.
 
 /** The work queue API. Create one instance per client. */
 export class Queues {
   constructor(client: Client);
   /** Adds a tracked job to a queue. */
-  enqueue<T = Value>(queue: string, value: T, options: EnqueueOptions & { track: true }):
-    Promise<{ offset: number; handle: string; readonly repeated: boolean }>;
+  enqueue<T = Value, Result extends Tracked = Tracked>(queue: string, value: T, options: EnqueueOptions & { track: true }):
+    Promise<Result>;
   /** Adds a message to a queue. Resolves once it is stored; `repeated` is true for a duplicate idempotency key. */
   enqueue<T = Value>(queue: string, value?: T, options?: EnqueueOptions):
     Promise<{ offset: number; readonly repeated: boolean }>;
@@ -77,7 +88,7 @@ export class Queues {
    * Consumes a queue, or the user's own `$inbox`. A message is acknowledged when the handler resolves, and redelivered
    * later if it throws. Rejects if this client is already consuming the queue.
    */
-  consume<T = Value>(queue: string, handler: (delivery: Job<T>) => unknown,
+  consume<T = Value>(queue: string, handler: ((delivery: Job<T>) => unknown) & object,
     options?: ConsumeOptions): Promise<{ stop(): Promise<void> }>;
   /** Inspects or manages a queue. The operation `dead` lists its dead letters. */
   command(queue: string, op: Op, keys?: { after?: number; limit?: number; offsets?: number[] }):

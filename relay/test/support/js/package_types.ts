@@ -4,7 +4,7 @@ import NodeSocket from "ws";
 import { connect, type ClientEvents } from "relay-messaging";
 import type { Direct } from "relay-messaging/direct";
 import { sendFile } from "relay-messaging/files";
-import { Queues } from "relay-messaging/queues";
+import { Queues, type ConsumeOptions, type Delivery, type EnqueueOptions } from "relay-messaging/queues";
 import { useHistory } from "relay-messaging/react";
 import { Rooms } from "relay-messaging/rooms";
 
@@ -43,3 +43,19 @@ await sendFile(relay, new File([], "empty"), "bob");
 const direct: Direct = await relay.direct("bob");
 direct.addEventListener("track", ({ track, streams }) => [track.kind, streams.length]);
 direct.addEventListener("closed", ({ detail }) => detail.reason.length);
+
+const { handle } = await queues.enqueue("jobs", 1, { track: true });
+// @ts-expect-error
+handle.missing;
+
+// A subclass need not know about tracking.
+class TenantQueues extends Queues {
+  enqueue<T>(queue: string, value?: T, options?: EnqueueOptions) {
+    return super.enqueue(`tenant.${queue}`, value, options);
+  }
+
+  consume<T>(queue: string, handler: (delivery: Delivery<T>) => void | Promise<void>, options?: ConsumeOptions) {
+    return super.consume(`tenant.${queue}`, handler, options);
+  }
+}
+new TenantQueues(relay);
