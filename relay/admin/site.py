@@ -54,6 +54,8 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     **{f"console/{name}.js": (f"admin/console/{name}.js", "text/javascript; charset=utf-8") for name in CONSOLE},
 }
 """Maps each URL path to a file in the package and its content type."""
+REPLACEABLE: Final = ("relay-jobs.js", "relay-jobs.d.ts")
+"""The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it."""
 
 # The groups of files in ``STATIC``. Each is named after its directory, and can be disabled per listener.
 BROWSER_CLIENT: Final = "client/browser"

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import mimetypes
 import os
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final
@@ -37,6 +38,16 @@ def routes(directory: str, own_files: OwnFiles) -> list[Route]:
 
     paths = ("/*", "/") if Path(directory, INDEX).is_file() else ("/*",)
     return [Route("GET", path, serve) for path in paths]
+
+
+def replacement_routes(names: Iterable[str], directory: str, own_files: OwnFiles) -> list[Route]:
+    """Return a route for each of these files that the directory has. Unlike the catch-all, it replaces relay's own."""
+
+    async def serve(name: str, request: Request) -> Response:
+        request.rest = name
+        return _serve_file(Path(directory), request, own_files)
+
+    return [Route("GET", f"/{name}", partial(serve, name)) for name in names if Path(directory, name).is_file()]
 
 
 def mounted_routes(path: str, directory: str, own_files: OwnFiles) -> list[Route]:

@@ -18,7 +18,7 @@ from twisted.python.failure import Failure
 
 from relay.admin.handlers.listeners import ListenerOperations
 from relay.admin.rest import problems
-from relay.admin.site import build_site, metrics_handler, pages_of
+from relay.admin.site import REPLACEABLE, build_site, metrics_handler, pages_of
 from relay.compat.registry import BUILTIN_INTEGRATIONS, PLUGIN_INTEGRATIONS, integrations_for, is_enabled_on
 from relay.config import Config, Listener
 from relay.config.listener import EXTERNAL
@@ -307,6 +307,7 @@ class ListenersService(NodeService, MultiService):
         routes += self._node[FileService].routes()
         if listener.http.files:
             routes += static_directory.routes(listener.http.files, self._node.own_files)
+            routes += static_directory.replacement_routes(REPLACEABLE, listener.http.files, self._node.own_files)
         for mount in listener.http.directories:
             routes += static_directory.mounted_routes(mount.path, mount.directory, self._node.own_files)
         return routes

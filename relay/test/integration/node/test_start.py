@@ -217,6 +217,26 @@ class FirstStartTests(StartCase):
         wait_until(signs_in, "the node to accept the key", interval_s=0.5)
 
 
+class PublishedFileTests(SynchronousTestCase):
+    def test_own_file_replaces_only_the_module_for_jobs(self):
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        public = node.folder / "public"
+        public.mkdir()
+        for name in ("relay-jobs.js", "relay-queues.js"):
+            (public / name).write_bytes(b"// ours")
+        node.config["listeners"][0]["http"] = {"files": str(public)}
+        node.start()
+
+        def download(name):
+            with urllib.request.urlopen(node.page + name, timeout=WAIT_S) as response:
+                return response.read()
+
+        self.assertEqual(download("relay-jobs.js"), b"// ours")
+        self.assertIn(b"followJob", download("relay-jobs.d.ts"))
+        self.assertIn(b"class Queues", download("relay-queues.js"))
+
+
 class RunningTests(StartCase):
     def test_pid_file_is_default_only_for_daemon(self) -> None:
         file = self.configure()
