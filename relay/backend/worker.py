@@ -266,7 +266,9 @@ def _run_job(handler: Callable[[Job], object], job: Job, outcome: asyncio.Future
         failure.__cause__ = error
         _complete_from_thread(outcome, outcome.set_exception, failure)
     else:
-        _complete_from_thread(outcome, outcome.set_result, result)
+        # A plain handler's value stays in this thread, where its finalizer may have to run, as a cursor's does.
+        reported = result if isinstance(job, _SupervisedJob) else None
+        _complete_from_thread(outcome, outcome.set_result, reported)
     finally:
         django_db = sys.modules.get("django.db")
         if django_db is not None:

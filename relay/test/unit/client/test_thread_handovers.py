@@ -33,6 +33,20 @@ class ReadBufferTests(SynchronousTestCase):
         self.assertEqual(self.received, [b"ours"])
 
 
+class ReturnValueTests(SynchronousTestCase):
+    def test_plain_handlers_value_is_released_before_the_loop_runs(self):
+        loop = asyncio.new_event_loop()
+        self.addCleanup(loop.close)
+        released = []
+
+        class Cursor:
+            def __del__(self):
+                released.append("cursor")
+
+        _run_job(lambda job: Cursor(), Job(value=1), loop.create_future())
+        self.assertEqual(released, ["cursor"])
+
+
 class AbandonedJobTests(SynchronousTestCase):
     def setUp(self):
         self.loop = asyncio.new_event_loop()
