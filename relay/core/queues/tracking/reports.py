@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 def report_progress(entry: WindowEntry, progress: bytes) -> None:
     """Keep the progress of a leased job until its attempt ends. Raises ``LimitExceeded``."""
-    if len(progress) > PROGRESS_BYTES_MAX:
-        raise errors.LimitExceeded(f"the progress has {len(progress)} bytes; at most {PROGRESS_BYTES_MAX} are allowed")
     queue = entry.queue
     if progress == entry.progress or not handle_digest_of(queue.name, entry.frame):
         return
+    if len(progress) > PROGRESS_BYTES_MAX:
+        raise errors.LimitExceeded(f"the progress has {len(progress)} bytes; at most {PROGRESS_BYTES_MAX} are allowed")
     if len(progress) > len(entry.progress) and queue.registry.is_memory_full(queue):
         return  # The worker sends it again with its next renewal.
 

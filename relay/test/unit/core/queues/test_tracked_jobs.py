@@ -313,6 +313,12 @@ class ProgressTests(TrackedCase):
         self.report(kinds.RENEW, job, progress="x")
         self.assertEqual(self.request(job)["progress"], "x")
 
+    def test_untracked_job_is_renewed_despite_oversized_progress(self):
+        worker = self.core.worker()
+        offset = self.enqueue()
+        seq = worker.send(kinds.RENEW, "jobs", {"progress": "x" * PROGRESS_BYTES_MAX}, offset=offset)
+        self.assertEqual(worker.reply_to(seq).kind, kinds.REPLY)
+
     def test_untracked_job_keeps_no_progress(self):
         worker = self.core.worker()
         offset = self.enqueue()
