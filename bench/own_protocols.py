@@ -1,4 +1,4 @@
-"""Compares relay's HTTP server with twisted.web, and its WebSocket framing with Autobahn's.
+"""Compares relay's HTTP server and TLS record path with Twisted's, and its WebSocket framing with Autobahn's.
 
 Each case answers 128 bytes on an open connection in memory, so the figures leave out sockets and routing. The cases
 take turns, and the median CPU time of each is printed.
@@ -6,20 +6,30 @@ take turns, and the median CPU time of each is printed.
 
 from __future__ import annotations
 
+import contextlib
+import ssl
 import statistics
+import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from autobahn.twisted.websocket import WebSocketServerFactory, WebSocketServerProtocol
+from twisted.internet.protocol import Factory
+from twisted.internet.ssl import DefaultOpenSSLContextFactory
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
+from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
+from twisted.protocols.wire import Echo
 from twisted.web import server, static
 from twisted.web.resource import Resource
 
+from relay.bench.certificates import make_certificate
 from relay.http.connection import HttpFactory
 from relay.http.message import Request, Response
 from relay.http.site import Route, Site
+from relay.protocols.tls_records import TlsProtocol
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.websocket import BINARY, WebSocketMachine, client_frame, server_frame
 
@@ -105,13 +115,61 @@ def measure_us(serve: Callable[[StringTransport], Receiver], data: bytes) -> flo
     return elapsed_s / EXCHANGES * 1e6
 
 
+def connect_tls(protocol: Any, transport: StringTransport) -> tuple[Receiver, ssl.SSLContext]:
+    """Connect a TLS echo server to ``transport``. Return its input, and a context for a client that trusts it."""
+    with tempfile.TemporaryDirectory() as directory:
+        certificate, key = make_certificate(directory, "localhost")
+        options: Any = DefaultOpenSSLContextFactory(key, certificate)
+        client_context = ssl.create_default_context(cafile=certificate)
+    factory = TLSMemoryBIOFactory(options, False, Factory.forProtocol(Echo), Clock())
+    factory.protocol = protocol
+    return connect(factory, transport), client_context
+
+
+def measure_tls_us(protocol: Any) -> float:
+    """Return the server's CPU time for one echo through the TLS class ``protocol``, in microseconds."""
+    transport = StringTransport()
+    receive, client_context = connect_tls(protocol, transport)
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
+    client = client_context.wrap_bio(incoming, outgoing, server_hostname="localhost")
+    while client.version() is None:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            client.do_handshake()
+        receive(outgoing.read())
+        incoming.write(transport.value())
+        transport.clear()
+
+    records = []
+    for _ in range(EXCHANGES):
+        client.write(BODY)
+        records.append(outgoing.read())
+
+    started = time.process_time()
+    for record in records:
+        receive(record)
+    elapsed_s = time.process_time() - started
+
+    incoming.write(transport.value())
+    if any(client.read(len(BODY)) != BODY for _ in records):
+        raise SystemExit(f"{protocol.__name__} did not echo every message")
+    return elapsed_s / EXCHANGES * 1e6
+
+
 def main() -> None:
     """Print the cost of each case."""
-    cases = {relay_http: REQUEST, twisted_http: REQUEST, relay_websocket: FRAME, autobahn_websocket: FRAME}
-    rounds = [{serve: measure_us(serve, data) for serve, data in cases.items()} for _ in range(ROUNDS)]
-    for serve in cases:
-        median_us = statistics.median(each[serve] for each in rounds)
-        print(f"{serve.__name__:20}{median_us:6.1f} µs")
+    cases = {
+        "relay's HTTP": partial(measure_us, relay_http, REQUEST),
+        "twisted.web": partial(measure_us, twisted_http, REQUEST),
+        "relay's WebSocket": partial(measure_us, relay_websocket, FRAME),
+        "Autobahn": partial(measure_us, autobahn_websocket, FRAME),
+        "relay's TLS": partial(measure_tls_us, TlsProtocol),
+        "Twisted's TLS": partial(measure_tls_us, TLSMemoryBIOProtocol),
+    }
+    rounds = [{name: measure() for name, measure in cases.items()} for _ in range(ROUNDS)]
+    for name in cases:
+        median_us = statistics.median(each[name] for each in rounds)
+        print(f"{name:20}{median_us:6.1f} µs")
 
 
 if __name__ == "__main__":
