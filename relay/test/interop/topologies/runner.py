@@ -24,6 +24,10 @@ MALFORMED_RECORD = "a record from another process cannot be read"
 STEP_TIMEOUT_S = 60
 FREEZE_S = 20
 """Long enough for the other nodes to forget the frozen one."""
+WOKEN_EARLY = (
+    "the frozen node did not stay stopped, so the checks of that phase prove nothing. The kernel resumes a stopped "
+    "process when the shell that started the suite in the background exits; use the foreground, or setsid"
+)
 SHARED = "shared"
 
 
@@ -113,6 +117,8 @@ class Runner:
             try:
                 await asyncio.sleep(FREEZE_S)
                 await self._advance(checks)
+                if not fleet.c.node.is_suspended():
+                    self._results["node_stays_frozen"] = WOKEN_EARLY
             finally:
                 _signal_all(fleet.c.node, signal.SIGCONT)
             await fleet.wait_for_links()

@@ -96,8 +96,16 @@ class ServerProcess:
 
     def cpu_s(self) -> float:
         """Return the server's user and system CPU time."""
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
+        fields = self._read_stat()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+    def is_suspended(self) -> bool:
+        """Return whether the server is stopped by a signal such as SIGSTOP."""
+        return self._read_stat()[0] == "T"
+
+    def _read_stat(self) -> list[str]:
+        """Return the fields of proc_pid_stat(5) that follow the command's name."""
+        return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
 
     def child_pids(self) -> list[int]:
         """Return the IDs of the server's child processes. For a node, these are all workers but the first."""
