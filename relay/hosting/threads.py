@@ -7,6 +7,7 @@ one call's thread would be read in another's. Work that no invocation has submit
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
@@ -20,7 +21,7 @@ from twisted.internet.interfaces import IReactorThreads
 from twisted.internet.threads import deferToThreadPool
 from twisted.python.threadpool import ThreadPool
 
-from relay.hosting.asyncio_tasks import event_loop_of
+from relay.hosting.asyncio_tasks import event_loop_of, running_task
 from relay.hosting.invocation import Invocation, current_entry, current_invocation
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.interfaces.problems import Problem
@@ -43,10 +44,9 @@ def run_in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     """Call a blocking function in the reactor's thread pool, with a copy of the current context variables.
 
     Await the result on Twisted or in any asyncio task. If that wait is cancelled, a function that has not begun is
-    skipped, and one that has begun runs to its end.
+    skipped, and one that has begun runs to its end. On an event loop that is not the reactor's, as in a unit test, the
+    function runs in that loop's default executor.
     """
-    entry = current_entry()
-    reactor = cast(IReactor, _global_reactor() if entry is None else entry.host.clock)
     context = copy_context()
 
     def run_unless_cancelled() -> T | None:
@@ -57,8 +57,19 @@ def run_in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
         return outcome
 
     is_unwanted = threading.Event()
-    result = deferToThreadPool(reactor, reactor.getThreadPool(), run_unless_cancelled)
-    return PortableDeferred(result.addBoth(mark_unwanted))
+    return PortableDeferred(_submit(run_unless_cancelled).addBoth(mark_unwanted))
+
+
+def _submit(function: Callable[[], T]) -> Deferred[T]:
+    """Run ``function`` in a pool whose result reaches the caller's event loop."""
+    entry = current_entry()
+    present_reactor = sys.modules.get("twisted.internet.reactor") if entry is None else entry.host.clock
+    task = running_task()
+    if task is not None and task.get_loop() is not event_loop_of(present_reactor):
+        return Deferred.fromFuture(task.get_loop().run_in_executor(None, function))
+
+    reactor = cast(IReactor, present_reactor or _global_reactor())
+    return deferToThreadPool(reactor, reactor.getThreadPool(), function)
 
 
 def _global_reactor() -> object:

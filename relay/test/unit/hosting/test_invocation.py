@@ -144,6 +144,29 @@ class ThreadTests(InvocationCase):
         self.failureResultOf(failed, ValueError)
 
 
+class ThreadWithoutNodeTests(SynchronousTestCase):
+    """An application's unit test calls its handler on an event loop of its own."""
+
+    def test_result_arrives(self):
+        async def handler():
+            TENANT.set("ann")
+            async with asyncio.timeout(30):
+                return await run_in_thread(TENANT.get)
+
+        self.assertEqual(asyncio.run(handler()), "ann")
+
+    def test_wait_can_time_out(self):
+        async def handler():
+            release = threading.Event()
+            try:
+                async with asyncio.timeout(0):
+                    await run_in_thread(release.wait)
+            finally:
+                release.set()
+
+        self.assertRaises(TimeoutError, asyncio.run, handler())
+
+
 class PortableDeferredTests(InvocationCase):
     """The tasks are created directly, as aiohttp creates its own."""
 
