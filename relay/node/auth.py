@@ -94,6 +94,8 @@ class AuthService(NodeService):
             if looks_like_key(hello.token):
                 raise key_session_error(peer.listener) from None
             raise
+        if not isinstance(identity, Identity) and looks_like_key(hello.token):
+            identity = _explain_refused_key(identity, peer.listener)
         if self._redis_users is not None:
             identity = self._redis_users.admit(identity)
         if self.await_revocations is None:
@@ -264,3 +266,11 @@ def _with_own_guest_rules(listeners: Iterable[Listener]) -> list[Listener]:
 def _default_realms(config: Config) -> dict[str, str]:
     """Map each listener to its default realm, which is used if a client's credentials do not name a realm."""
     return {listener.label: listener.realm for listener in config.listeners}
+
+
+async def _explain_refused_key(pending: Awaitable[Identity], listener: str) -> Identity:
+    """Wait for the authenticators to judge what looks like an API key, and name the remedy if they refuse it."""
+    try:
+        return await pending
+    except Unauthenticated:
+        raise key_session_error(listener) from None

@@ -28,7 +28,9 @@ def find_issuer(entries: Iterable[Jwt], name: str) -> Jwt:
 
     names = ", ".join(entry.name for entry in with_secret)
     if not names:
-        raise ConfigError("auth.jwt: no entry has a secret; relay cannot create tokens with only a public key")
+        raise ConfigError(
+            "auth.jwt: no entry has a secret, which relay needs to sign tokens; add an HS256 entry with one"
+        )
     raise ConfigError(f"issuer: one of {names} is needed" + (f", not {name!r}" if name else ""))
 
 

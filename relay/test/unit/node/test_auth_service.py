@@ -52,6 +52,17 @@ class ApiKeyTests(SynchronousTestCase):
             self.assertIn("session_listeners", self.rejection(service, KEY))
             self.assertEqual(self.rejection(service, KEY), self.rejection(service, "relay_" + "x" * 43))
 
+    def test_remedy_is_also_named_after_waiting_for_a_plugin(self):
+        answer = Deferred()
+        plugin = SimpleNamespace(name="accounts", authenticate=lambda hello, peer: answer)
+        service = create_service(Core(self.config()), plugins=[plugin])
+        peer = SimpleNamespace(listener="public", machine=None, key="", local=False)
+
+        login = ensureDeferred(service.identify(Hello(token=KEY), peer))
+        answer.callback(None)
+
+        self.assertIn("session_listeners", self.failureResultOf(login, Unauthenticated).getErrorMessage())
+
     def test_reload_ends_the_session_only_if_the_key_has_changed(self):
         service = self.start(session_listeners=("test",))
         guest = self.core.connect(token=KEY)
