@@ -66,7 +66,11 @@ def _submit(function: Callable[[], T]) -> Deferred[T]:
     present_reactor = sys.modules.get("twisted.internet.reactor") if entry is None else entry.host.clock
     task = running_task()
     if task is not None and task.get_loop() is not event_loop_of(present_reactor):
-        return Deferred.fromFuture(task.get_loop().run_in_executor(None, function))
+        future = task.get_loop().run_in_executor(None, function)
+        # Like the pool's Deferred, this one fails at once when it is cancelled, and then ignores the outcome.
+        result: Deferred[T] = Deferred()
+        Deferred.fromFuture(future).chainDeferred(result)
+        return result
 
     reactor = cast(IReactor, present_reactor or _global_reactor())
     return deferToThreadPool(reactor, reactor.getThreadPool(), function)

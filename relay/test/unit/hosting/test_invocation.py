@@ -164,7 +164,10 @@ class ThreadWithoutNodeTests(SynchronousTestCase):
             finally:
                 release.set()
 
-        self.assertRaises(TimeoutError, asyncio.run, handler())
+        with self.assertRaises(TimeoutError):
+            asyncio.run(handler())
+        gc.collect()
+        self.assertEqual(self.flushLoggedErrors(), [])
 
 
 class PortableDeferredTests(InvocationCase):
