@@ -55,8 +55,8 @@ def _replace_leaves(value: Any, shape: inspect.Type, replace: Callable[[Any, ins
     match shape, value:
         case inspect.Metadata(type=inner), _:
             return _replace_leaves(value, inner, replace)
-        case inspect.UnionType(types=members), msgspec.Raw() if any(map(_competes_with_decimal, members)):
-            return value
+        case inspect.UnionType(types=members), msgspec.Raw() if inspect.FloatType in map(type, members):
+            return value  # msgspec prefers the float too.
         case inspect.UnionType(types=members), _:
             for member in members:
                 value = _replace_leaves(value, member, replace)
@@ -71,8 +71,3 @@ def _replace_leaves(value: Any, shape: inspect.Type, replace: Callable[[Any, ins
             present = [field for field in fields if field.name in value]
             return value | {field.name: _replace_leaves(value[field.name], field.type, replace) for field in present}
     return replace(value, shape)
-
-
-def _competes_with_decimal(member: inspect.Type) -> bool:
-    """Return whether quoting a number could change which member of a union it becomes."""
-    return isinstance(member, inspect.FloatType | inspect.StrType)

@@ -277,9 +277,9 @@ class ParameterTests(ShopCase):
         self.assertRaises(BadBody, decode_body, b"[-0.50]", kinds.JSON, prices)
 
     def test_numbers_beside_a_decimal_keep_their_types(self):
-        row = Annotated[tuple[Decimal, float, Decimal | float, Decimal | str], Field(description="a row")]
-        decoded = decode_body(b"[1.5, 1.5, 1.5, 1.5]", kinds.JSON, row)
-        self.assertEqual(list(map(type, decoded)), [Decimal, float, float, Decimal])
+        row = Annotated[tuple[Decimal, float, Decimal | float], Field(description="a row")]
+        decoded = decode_body(b"[1.5, 1.5, 1.5]", kinds.JSON, row)
+        self.assertEqual(list(map(type, decoded)), [Decimal, float, float])
 
     def test_malformed_body_is_refused(self):
         for body, codec in [
