@@ -27,6 +27,7 @@ from zope.interface.verify import verifyObject
 
 from relay.reactor.stream import Stream
 from relay.test.support.fixtures.reactor import Echo, HalfCloseRecorder, Paused, ReactorTestCase, Recorder, Recorders
+from relay.test.support.polling import until_twisted
 
 MIB = 1024 * 1024
 INTERFACES: tuple[Any, ...] = (ITCPTransport, ITLSTransport, ISystemHandle, ILoggingContext, IConsumer, IPushProducer)
@@ -285,16 +286,14 @@ class ClosingTests(ReactorTestCase):
             client.wire.write(b"x" * 4 * MIB)
             client.wire.loseWriteConnection()
             await server.received(4 * MIB)
-            await self.later(0.01)
-            self.assertEqual(server.events[-1], "read lost")
-            self.assertEqual(client.events[-1], "write lost")
+            await until_twisted(self.reactor, lambda: server.events[-1] == "read lost")
+            await until_twisted(self.reactor, lambda: client.events[-1] == "write lost")
             client.wire.write(b"ignored")
             server.wire.write(b"answer")
             self.assertEqual(await client.received(6), b"answer")
             server.wire.loseConnection()
             await server.ended()
-            await self.later(0.01)
-            self.assertEqual(client.events[-1], "read lost")
+            await until_twisted(self.reactor, lambda: client.events[-1] == "read lost")
             client.wire.loseConnection()
             self.assertIs(await client.ended(), ConnectionDone)
             self.assertEqual(len(server.data), 4 * MIB)
