@@ -86,11 +86,21 @@ class InstalledIntegrationTests(SynchronousTestCase):
             self.assertEqual([self.announce("wrong"), self.announce("right")], [403, 200])
             self.assertEqual(replies.readline(), "MSG news sale\n")
 
+    def save_sample(self, page, marker, name):
+        samples = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / f"{page}.md").read_text("utf-8"), re.DOTALL)
+        [sample] = [sample for sample in samples if marker in sample]
+        (self.site_packages / f"{name}.py").write_text(sample)
+
+    def test_unit_test_from_the_manual_passes(self):
+        self.save_sample("plugins", "class Shop", "shop")
+        self.save_sample("testing", "Mock", "test_shop")
+
+        command = [sys.executable, "-c", "import test_shop; test_shop.test_status_names_the_customer()"]
+        subprocess.run(command, cwd=self.site_packages, timeout=120, check=True)
+
     def test_trial_tests_from_the_manual_pass(self):
-        for page, marker, name in (("testing", "NodeTestCase", "test_node"), ("plugins", "class Shop", "shop")):
-            samples = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / f"{page}.md").read_text("utf-8"), re.DOTALL)
-            [sample] = [sample for sample in samples if marker in sample]
-            (self.site_packages / f"{name}.py").write_text(sample)
+        self.save_sample("plugins", "class Shop", "shop")
+        self.save_sample("testing", "NodeTestCase", "test_node")
 
         command = [sys.executable, "-m", "twisted.trial", "test_node"]
         result = subprocess.run(
