@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay import errors
@@ -54,7 +56,8 @@ class ListPage(msgspec.Struct, frozen=True):
 class PeerTunnels:
     """Exchanges tunnels with the other nodes. With workers, only the primary worker has this object."""
 
-    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, call_soon: Soon) -> None:
+    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, call_soon: Soon, clock: IReactorTime) -> None:
+        self._clock = clock
         self._registry = registry
         self._requests = streams.requests
         self._forwarder = VisitorForwarder(registry, streams, call_soon)
@@ -70,7 +73,7 @@ class PeerTunnels:
         """The remote tunnels for which this node has failed to open a port or route."""
 
         self._requests.register(LIST, ListRequest, self._list_tunnels)
-        self._requests.register(CHANGED, int, self._fetch)
+        self._requests.register(CHANGED, int, self._apply_announcement)
 
     def nodes(self) -> list[NodeId]:
         """Return the other processes that can have tunnels."""
@@ -119,6 +122,14 @@ class PeerTunnels:
     def _announce(self) -> Deferred[list[object]]:
         self._is_announcement_due = False
         return self._requests.call_each(self.nodes(), CHANGED, self._requests.node, None)
+
+    async def _apply_announcement(self, node: NodeId) -> None:
+        """Serve the changed tunnels of ``node``, which confirms a new one to its client when this returns."""
+        await self._fetch(node)
+        if self._unserved_names:
+            # In a takeover, this node may just have closed the same port, which Twisted frees in the next iteration.
+            await deferLater(self._clock, 0)
+            self._update_endpoints()
 
     def _has_loopback_interface(self) -> bool:
         return ipaddress.ip_address(self._registry.accounts.config.interface).is_loopback

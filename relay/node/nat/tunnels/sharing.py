@@ -38,7 +38,7 @@ class TunnelSharing:
 
         self.peers: PeerTunnels | None = None
         if node.owns_data and has_other_nodes(node.config):
-            self.peers = PeerTunnels(registry, self._streams, iteration_end_scheduler(node.reactor))
+            self.peers = PeerTunnels(registry, self._streams, iteration_end_scheduler(node.reactor), node.reactor)
 
     def forward_carrier(self, ticket: bytes) -> ForwardedCarrier | None:
         """Return a proxy for the carrier of ``ticket``, or None if the ticket names no linked process."""

@@ -1,0 +1,79 @@
+"""Tests for serving the tunnels of another node."""
+
+import errno
+import os
+from hashlib import sha256
+
+import msgspec
+from twisted.internet.defer import ensureDeferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.config.tunnels import Tunnels
+from relay.nat.tunnels.endpoints import Ingress
+from relay.nat.tunnels.ownership import TunnelDescription
+from relay.nat.tunnels.peer_streams import PeerStreams
+from relay.nat.tunnels.peer_tunnels import CHANGED, LIST, ListPage, ListRequest, PeerTunnels
+from relay.nat.tunnels.registry import TunnelRegistry
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.wire.tunnels.messages import TunnelRequest
+
+PORT = 22000
+OWNER = ("default", "ann")
+
+
+class SlowlyClosingIngress(Ingress):
+    """Like a TCP port of Twisted's, it keeps its number until the iteration after ``close``."""
+
+    port = PORT
+
+    def __init__(self, listening, clock):
+        self._listening = listening
+        self._clock = clock
+
+    def listen(self):
+        if self._listening.setdefault(PORT, self) is not self:
+            raise OSError(errno.EADDRINUSE, "the port is in use")
+
+    def close(self):
+        self._clock.callLater(0, self._listening.pop, PORT)
+
+
+class TakeoverTests(SynchronousTestCase):
+    """Node 1 serves the tunnel that node 2 announces."""
+
+    def setUp(self):
+        self.cluster = MessageCluster(2)
+        wheel = self.cluster.cores[1].hub.wheel
+        self.listening = {}
+
+        def call_soon(function):
+            wheel.clock.callLater(0, function)
+
+        def make_ingress(endpoint, port):
+            return SlowlyClosingIngress(self.listening, wheel.clock)
+
+        self.registry = TunnelRegistry(Tunnels(), None, wheel, call_soon, make_ingress, os.urandom, lambda: False)
+        streams = PeerStreams(PeerRpc(self.cluster.messages[1], wheel), wheel)
+        PeerTunnels(self.registry, streams, call_soon, wheel.clock)
+        self.other_node = PeerRpc(self.cluster.messages[2], self.cluster.cores[2].hub.wheel)
+        self.other_node.register(LIST, ListRequest, lambda request: self.page)
+
+    def announce(self, label, **settings):
+        """Return the ingress that has the port when node 1 confirms the announcement."""
+        request = TunnelRequest(name="shop", kind="tcp", **settings)
+        tunnel = TunnelDescription(
+            node=2, label=label, owner=OWNER, account=(*OWNER, ""), request=request, port=PORT, opened_at_s=0
+        )
+        data = msgspec.msgpack.encode([tunnel])
+        self.page = ListPage(sha256(data).digest(), data)
+        confirmed = ensureDeferred(self.other_node.call(1, CHANGED, 2, None))
+        confirmed.addCallback(lambda _: self.listening.get(PORT))
+        self.cluster.settle()
+        return self.successResultOf(confirmed)
+
+    def test_reopened_port_listens_once_the_announcement_is_confirmed(self):
+        old = self.announce("old")
+        new = self.announce("new", allow=("127.0.0.0/8",))
+        self.assertIsNot(new, old)
+        self.assertIs(new, self.registry.endpoints["shop"].ingress)
