@@ -196,7 +196,7 @@ def at_rest(cluster: SlowCluster) -> list[str]:
         left = {
             "gone": moves.departed,
             "arriving": moves.arriving,
-            "arriving clients": moves.arriving_clients,
+            "arriving clients": moves.backlog._counts,
             "listing": moves.member_list_waiters,
             "queries": delivery.queries,
             "calls": delivery.calls,
