@@ -23,7 +23,7 @@ from relay.test.support.scenarios.client_queue_scenarios import until_empty
 from relay.test.support.servers.cluster_processes import QUEUES, ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, twistd_command
 
-RELEASES = ("5983718", "f7e17f4", "74fe0f7d", "d7422b0b", "021dae59", "0ee5e3be")
+RELEASES = ("5983718", "f7e17f4", "74fe0f7d", "d7422b0b", "021dae59", "0ee5e3be", "bcab778b")
 """The commit of each release, oldest first. The Go client came with the third."""
 TIMEOUT_S = 900
 
@@ -88,9 +88,9 @@ def sources_of(commit):
 
 
 @functools.cache
-def previous_python():
-    """Install the last release, and return its interpreter."""
-    return upgrade.install(RELEASES[-1], scratch_directory(), "[redis]")
+def previous_python(commit=RELEASES[-1]):
+    """Install a release, by default the last one, and return its interpreter."""
+    return upgrade.install(commit, scratch_directory(), "[redis]")
 
 
 class ClientCase(SynchronousTestCase):
@@ -173,7 +173,7 @@ class TrackedJobTests(SynchronousTestCase):
         self.cluster = ClusterProcesses(api={"this_machine": "publish"})
         self.addCleanup(self.cluster.close)
         self.old, self.new, _ = self.cluster.nodes.values()
-        self.old.inside = lambda _: twistd_command(self.old.file, previous_python())
+        self.old.inside = lambda _: twistd_command(self.old.file, previous_python("0ee5e3be"))
         for node in self.cluster.nodes.values():
             node.start()
         asyncio.run(self.cluster.leader())

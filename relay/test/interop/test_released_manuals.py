@@ -14,7 +14,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.doc_samples import with_ports
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, ACL_0_6, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, ACL_0_6, ACL_0_7, LOGIN
 from relay.test.support.paths import DATA, ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
@@ -96,7 +96,8 @@ class ReleaseCase(SynchronousTestCase):
         self.addCleanup(os.killpg, process.pid, signal.SIGKILL)
         return path
 
-    def assert_browser_logs(self, name, expected):
+    def assert_browser_logs(self, name, expected, ignore=()):
+        """Run a sample in a page, and compare its log, without the lines that begin with a word in ``ignore``."""
         tab = browsers.Tab()
         self.addCleanup(tab.close)
         tab.driver.execute_cdp_cmd("Page.setBypassCSP", {"enabled": True})
@@ -104,7 +105,8 @@ class ReleaseCase(SynchronousTestCase):
         tab.driver.execute_script(browsers.IMPORT_MODULE, self.sample(name))
 
         def outcome():
-            return tab.driver.execute_script("return [window.failure, window.lines]")
+            failure, lines = tab.driver.execute_script("return [window.failure, window.lines]")
+            return [failure, [line for line in lines if not line.startswith(ignore)]]
 
         self.node.wait_until(lambda: outcome()[0] or len(outcome()[1]) >= len(expected))
         self.assertEqual(outcome(), [None, expected])
@@ -284,3 +286,12 @@ class Release6Tests(Release5Tests):
         self.node.start()
         command = ["relay", "call", "com.example.greet", '"Ann"', "--codec", "json"]
         self.node.wait_until(lambda: "Hello, Ann" in self.run_command(*command).stdout)
+
+
+class Release7Tests(Release6Tests):
+    release = 7
+    acl = ACL_0_7
+
+    def test_javascript_tracked_job(self):
+        self.start_without_configuration()
+        self.assert_browser_logs("long-jobs.js", ["done /exports/17.csv"], ignore=("waiting", "running"))

@@ -365,6 +365,14 @@ class FixtureCase(SynchronousTestCase):
         self.assertEqual(document.value, {"coffee": 3})
         self.assertEqual(jobs[0]["last_error"], "no printer")
 
+    async def check_tracked_jobs(self):
+        """Each handle still shows its job's state, and a finished job's result."""
+        async with await aio.connect(self.nodes[0].tcp, user="bob", password=PASSWORD) as bob:
+            for state, handle in self.written["tracked_jobs"].items():
+                status = await bob.job_status(handle)
+                self.assertEqual(status.state, state)
+                self.assertEqual(status.result, {"pages": 3} if state == "done" else None)
+
     async def check_membership(self):
         """The server still subscribes the user."""
         async with await aio.connect(self.nodes[0].tcp, token=token("valid", "member")) as member:
@@ -669,3 +677,41 @@ class Format6RedisStoreTests(Format5RedisStoreTests):
     async def check_state(self):
         await super().check_state()
         await self.check_key_group_document_and_error()
+
+
+class Format7NodeTests(Format6NodeTests):
+    """A node without a cluster, written by version 0.7."""
+
+    archive = DATA / "format7" / "node.tar.xz"
+    record = DATA / "format7" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_tracked_jobs()
+
+
+class Format7ClusterTests(Format6ClusterTests):
+    """A cluster of three nodes, written by version 0.7."""
+
+    archive = DATA / "format7" / "cluster.tar.xz"
+    record = DATA / "format7" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_tracked_jobs()
+
+
+class Format7RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 0.7."""
+
+    record = DATA / "format7" / "redis.json"
+
+
+class Format7RedisStoreTests(Format6RedisStoreTests):
+    """All state in Redis, written by version 0.7."""
+
+    record = DATA / "format7" / "redis_store.json"
+
+    async def check_state(self):
+        await super().check_state()
+        await self.check_tracked_jobs()

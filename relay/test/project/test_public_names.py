@@ -189,6 +189,12 @@ class Record6Tests(Record2Tests):
     record = "public6.json"
 
 
+class Record7Tests(Record2Tests):
+    """The names of version 0.7."""
+
+    record = "public7.json"
+
+
 class RecorderTests(SynchronousTestCase):
     """What the next release's record will contain."""
 

@@ -178,6 +178,21 @@ async def changed_jobs(node: NodeProcess) -> Written:
         return {"failed": failed.offset, "cancelled": cancelled.offset, "with_key": with_key["offset"]}
 
 
+async def tracked_jobs(node: NodeProcess) -> Written:
+    """Store a tracked job's result, a cancelled tracked job and a waiting one. Return their handles by state."""
+    async with await aio.connect(node.tcp, user="bob", password=PASSWORD) as bob:
+        done = await bob.enqueue("exports", "done", track=True)
+        consumption = await bob.consume("exports", lambda job: {"pages": 3}, track=True)
+        async for _ in bob.follow_job(done.handle):
+            pass
+        await consumption.stop()
+
+        cancelled = await bob.enqueue("exports", "cancelled", track=True)
+        await bob.cancel_job(cancelled.handle)
+        waiting = await bob.enqueue("exports", "waiting", track=True)
+        return {"done": done.handle, "cancelled": cancelled.handle, "waiting": waiting.handle}
+
+
 async def cluster(client: Client) -> Written:
     """Store keys, a lease, an election and a client session, take a snapshot, and write once more after it."""
 
@@ -289,6 +304,7 @@ async def first_run(first: NodeProcess, last: NodeProcess) -> Written:
     async with await aio.connect(last.tcp, user="eve", password=PASSWORD, realm="tenant") as eve:
         found["tenant"] = await place(eve, "rooms.blue", "another realm")
     found["changed_jobs"] = await changed_jobs(first)
+    found["tracked_jobs"] = await tracked_jobs(first)
     offline_session(first, last)
     return found | await operations(first)
 
