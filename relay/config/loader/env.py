@@ -2,8 +2,8 @@
 
 ``RELAY_LIMITS__FRAME_BYTES_MAX=65536`` sets ``limits.frame_bytes_max``. A double underscore separates levels. List
 indexes start at 0, as in ``RELAY_LISTENERS__0__ADDRESS``, and using the index just past the end of a list appends an
-entry. Values are parsed as YAML or JSON, except for text settings. If the file omits a section, the variable is applied
-to that section's default value.
+entry. Values are parsed as YAML or JSON, except for text settings. A variable changes only its own setting. If the
+file omits the section or list around it, the rest comes from the registry's configuration, or else from the defaults.
 
 A variable that matches no setting is an error only if its name contains a double underscore. Other unknown variables
 are ignored, because container platforms set variables such as ``RELAY_PORT`` automatically.
@@ -11,11 +11,11 @@ are ignored, because container platforms set variables such as ``RELAY_PORT`` au
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Mapping
 from typing import Final
 
-import msgspec
 import msgspec.inspect as inspect
 import yaml
 
@@ -29,8 +29,8 @@ PREFIX: Final = "RELAY_"
 LEVEL: Final = "__"
 
 
-def override(tree: dict[str, Tree], environ: Mapping[str, str]) -> dict[Path, str]:
-    """Apply the ``RELAY_*`` variables to ``tree``.
+def override(tree: dict[str, Tree], environ: Mapping[str, str], remote: Tree = None) -> dict[Path, str]:
+    """Apply the ``RELAY_*`` variables to ``tree``, which the caller then merges over the registry's ``remote`` tree.
 
     Return a mapping from each path that was set to the name of the variable that set it. Raises ``ConfigError`` if a
     variable names no setting. Invalid values are detected later, during validation.
@@ -38,8 +38,18 @@ def override(tree: dict[str, Tree], environ: Mapping[str, str]) -> dict[Path, st
     variables = [variable for variable in environ if _is_override(variable)]
     sources: dict[Path, str] = {}
     for variable in sorted(variables, key=_application_order):
-        _apply_variable(tree, variable, environ[variable], sources)
+        _apply_variable(tree, variable, environ[variable], remote, sources)
     return sources
+
+
+def variables_for(environ: Mapping[str, str], *paths: Path) -> dict[str, str]:
+    """Return the variables that set one of ``paths``, or a setting within one."""
+    prefixes = [[str(step) for step in path] for path in paths]
+    return {
+        variable: value
+        for variable, value in environ.items()
+        if _is_override(variable) and any(_split_variable(variable)[: len(prefix)] == prefix for prefix in prefixes)
+    }
 
 
 def _split_variable(variable: str) -> list[str]:
@@ -59,7 +69,7 @@ def _application_order(variable: str) -> tuple[int, list[tuple[int, str]]]:
     return len(steps), [(int(step), "") if step.isdecimal() else (0, step) for step in steps]
 
 
-def _apply_variable(tree: dict[str, Tree], variable: str, value: str, sources: dict[Path, str]) -> None:
+def _apply_variable(tree: dict[str, Tree], variable: str, value: str, remote: Tree, sources: dict[Path, str]) -> None:
     """Set one value in ``tree``, creating its parent sections if necessary.
 
     The paths of the value and of the new sections are recorded in ``sources``.
@@ -83,7 +93,11 @@ def _apply_variable(tree: dict[str, Tree], variable: str, value: str, sources: d
         if not _allows(inner, inspect.StructType, inspect.VarTupleType, inspect.DictType):
             raise ConfigError(f"{variable}: {dotted(path)} is {schema.words(inner)}: there is nothing in it to set")
         existing = _get_entry(section, step)
-        if existing is None or (schema.accepts_reference(inner) and isinstance(existing, str)):
+        remote = _get_entry(remote, step) if isinstance(section, dict) else None
+        if existing is None and isinstance(remote, dict | list):
+            # Sections are merged later, but a local list replaces the registry's, so it must begin as a copy.
+            _set_entry(section, step, copy.deepcopy(remote) if isinstance(remote, list) else {})
+        elif existing is None or (schema.accepts_reference(inner) and isinstance(existing, str)):
             default = _default(type_info, step)
             _set_entry(section, step, default if isinstance(default, dict | list) else _empty_container(inner))
             sources[path] = variable
@@ -134,14 +148,7 @@ def _default(type_info: inspect.Type, step: str | int) -> Tree:
     field = schema.field(section, step) if section is not None and isinstance(step, str) else None
     if field is None or field.required:
         return None
-    return _tuples_to_lists(msgspec.to_builtins(schema.default(field)))
-
-
-def _tuples_to_lists(tree: Tree) -> Tree:
-    """Return ``tree`` with tuples converted to lists, so that their entries can be set."""
-    if isinstance(tree, dict):
-        return {name: _tuples_to_lists(value) for name, value in tree.items()}
-    return [_tuples_to_lists(value) for value in tree] if isinstance(tree, list | tuple) else tree
+    return schema.as_written(schema.default(field))
 
 
 def _parse_value(text: str, type_info: inspect.Type) -> Tree:

@@ -10,11 +10,12 @@ An empty file, or no file, gives the defaults. The checks that involve more than
 
 from __future__ import annotations
 
+import copy
 import os.path
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import msgspec.inspect as inspect
@@ -28,7 +29,7 @@ from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader._secret_text import SecretText as SecretText
 from relay.config.loader._urls import expand_urls
 from relay.config.loader.coercion import coerce_to_type
-from relay.config.loader.env import override, variable_at
+from relay.config.loader.env import override, variable_at, variables_for
 from relay.config.loader.error_messages import explain, insert_placeholder, not_one_of
 from relay.config.loader.fabrica_env import with_fabrica_variables
 from relay.config.loader.own_paths import files_to_read, record_private_paths
@@ -59,6 +60,13 @@ the file would know the secret.
 """
 
 
+class _Layer(NamedTuple):
+    """Settings that have not been validated, and a function that says where the value at a path was set."""
+
+    tree: Tree
+    source: Callable[[Path], str]
+
+
 def load(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration and resolve its secrets. Raises ``ConfigError`` for the first error."""
     config = read(path, environ)
@@ -75,7 +83,7 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
 def read(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration without resolving references to secrets. Raises ``ConfigError``."""
     tree, source = _read_merged(path, environ)
-    _keep_queue_limits_strict(tree, environ)
+    _keep_queue_limits_strict(tree)
     try:
         config = msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
@@ -153,7 +161,7 @@ def review(
     """
     problems: list[str] = []
     tree, source = _read_merged(path, environ, problems, sent)
-    _keep_queue_limits_strict(tree, environ)
+    _keep_queue_limits_strict(tree)
     invalid_paths: list[Path] = []
     while True:
         try:
@@ -199,34 +207,42 @@ def review(
 
 def _read_merged(
     path: str | None, environ: Mapping[str, str], tab_errors: list[str] | None = None, sent: Sent | None = None
-) -> tuple[Tree, Callable[[Path], str]]:
+) -> _Layer:
     """Read the local settings, and merge them over the cached remote configuration if there is one."""
-    local, source = _read_local(path, environ, tab_errors, sent)
+    file = _read_local(path, tab_errors, sent)
+    remote = _read_remote(file, environ, tab_errors)
+    if remote is None:
+        return _with_variables(file, environ)
+
+    def source(setting_path: Path) -> str:
+        for length in range(len(setting_path), 0, -1):
+            for layer in (file, remote):
+                if _value_at(layer.tree, setting_path[:length]) is not None:
+                    return layer.source(setting_path)
+        return file.source(setting_path)
+
+    local = _with_variables(_Layer(file.tree, source), environ, remote.tree)
+    return _Layer(coerce_to_type(_merge(remote.tree, local.tree)), local.source)
+
+
+def _read_remote(file: _Layer, environ: Mapping[str, str], tab_errors: list[str] | None) -> _Layer | None:
+    """Read the cached copy of the registry's configuration. Return None if there is none."""
+    local = _with_registry_variables(file, environ).tree
     key = _value_at(local, ("registry", "config_key"))
     data = _value_at(local, ("data",)) or Config().data
     if not (key and isinstance(key, str) and isinstance(data, str)):
-        return local, source
+        return None
 
     cache_file = central_copy(expand_path(data, environ), key)
     if not os.path.exists(cache_file):
-        return local, source
-    remote, find_line = read_file(cache_file, tab_errors)
-    if not isinstance(remote, dict):
+        return None
+    remote = _read_local(cache_file, tab_errors)
+    if not isinstance(remote.tree, dict):
         raise ConfigError(f"{cache_file}: expected settings, such as `limits: …`")
-
-    def merged_source(setting_path: Path) -> str:
-        layers = [layer for layer in (local, remote) if _value_at(layer, setting_path) is not None]
-        if not layers:
-            layers = [layer for layer in (local, remote) if _value_at(layer, setting_path[:1]) is not None]
-        if not layers or layers[0] is local:
-            return source(setting_path)
-        return _format_location(cache_file, find_line(setting_path))
-
-    merged = _merge(_without_empty_sections(remote, schema.root()), local)
-    return coerce_to_type(merged), merged_source
+    return remote
 
 
-def _keep_queue_limits_strict(tree: Tree, environ: Mapping[str, str]) -> None:
+def _keep_queue_limits_strict(tree: Tree) -> None:
     """Turn off borrowing wherever the user has set ``slow.queue_bytes_max`` to its default value.
 
     Any other value turns it off by itself, but this one cannot be told from the default once the tree is converted.
@@ -237,11 +253,6 @@ def _keep_queue_limits_strict(tree: Tree, environ: Mapping[str, str]) -> None:
     for owner in owners:
         if _value_at(owner, ("slow", "queue_bytes_max")) == default:
             owner["slow"].setdefault("burst_bytes_max", default)
-
-    # A variable fills in the defaults of its whole section, so ``burst_bytes_max`` is present already.
-    if "RELAY_SLOW__QUEUE_BYTES_MAX" in environ and _value_at(tree, ("slow", "queue_bytes_max")) == default:
-        if tree["slow"]["burst_bytes_max"] is None:
-            tree["slow"]["burst_bytes_max"] = default
 
 
 def _format_location(file: str, line_number: int | None) -> str:
@@ -258,7 +269,7 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
 
     Raises ``ConfigError`` if these settings are invalid.
     """
-    tree, source = _read_local(path, environ)
+    tree, source = _with_registry_variables(_read_local(path), environ)
     if not _value_at(tree, ("registry", "config_key")):
         return None
     tree = {name: tree[name] for name in ("data", "registry") if name in tree}
@@ -288,10 +299,8 @@ def _merge(under: Tree, overrides: Tree) -> Tree:
     return under | {name: _merge(under.get(name), value) for name, value in overrides.items()}
 
 
-def _read_local(
-    path: str | None, environ: Mapping[str, str], tab_errors: list[str] | None = None, sent: Sent | None = None
-) -> tuple[Tree, Callable[[Path], str]]:
-    """Read the file and environment. Return the settings, and a function that returns where a value was set."""
+def _read_local(path: str | None, tab_errors: list[str] | None = None, sent: Sent | None = None) -> _Layer:
+    """Read a file, or the text ``sent`` in its place."""
     tree: Tree = {}
     find_line = None
     if sent is not None:
@@ -302,20 +311,28 @@ def _read_local(
             raise ConfigError(f"{path}: No such file or directory; create it with: relay init {shlex.quote(path)}")
         tree, find_line = read_file(path, tab_errors)
 
-    overrides: dict[Path, str] = {}
     if isinstance(tree, dict):
         tree = _without_empty_sections(tree, schema.root())
-        overrides = override(tree, environ)
-        tree = coerce_to_type(tree)
 
     def source(setting_path: Path) -> str:
-        variable = variable_at(overrides, setting_path)
-        if variable is not None:
-            return variable
         number = find_line(setting_path) if find_line is not None else None
         return _format_location(path or "the environment", number)
 
-    return tree, source
+    return _Layer(tree, source)
+
+
+def _with_variables(file: _Layer, environ: Mapping[str, str], remote: Tree = None) -> _Layer:
+    """Return a copy of ``file`` to which the variables have been applied."""
+    if not isinstance(file.tree, dict):
+        return file
+    tree = copy.deepcopy(file.tree)
+    overrides = override(tree, environ, remote)
+    return _Layer(coerce_to_type(tree), lambda path: variable_at(overrides, path) or file.source(path))
+
+
+def _with_registry_variables(file: _Layer, environ: Mapping[str, str]) -> _Layer:
+    """Apply only the variables that locate the registry. The others may refer to entries of the registry's lists."""
+    return _with_variables(file, variables_for(environ, ("data",), ("registry",)))
 
 
 def _unknown_protocols(config: Config, source: Callable[[Path], str]) -> Iterator[str]:

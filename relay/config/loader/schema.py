@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import re
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import msgspec.inspect as inspect
@@ -132,6 +132,18 @@ def default(setting: inspect.Field) -> object:
     if setting.default_factory is not msgspec.NODEFAULT:
         return setting.default_factory()
     return msgspec.UNSET
+
+
+def as_written(value: object) -> Any:
+    """Return the least that a file must say for ``value``, so that no mere default is later taken for a choice."""
+    if isinstance(value, msgspec.Struct):
+        items = ((setting, getattr(value, setting.name)) for setting in struct(type(value)).fields)
+        return {setting.encode_name: as_written(item) for setting, item in items if item != default(setting)}
+    if isinstance(value, dict):
+        return {name: as_written(item) for name, item in value.items()}
+    if isinstance(value, tuple):
+        return [as_written(item) for item in value]
+    return value
 
 
 def child(shape: inspect.Type, step: str | int) -> inspect.Type | None:
