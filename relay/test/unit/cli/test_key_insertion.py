@@ -1,5 +1,6 @@
 """Tests for ``relay key api --add-to``."""
 
+import os
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -27,8 +28,8 @@ class AddToTests(SynchronousTestCase):
         result = self.add_key(path)
         self.assertEqual(result.exit_code, 0, result.output)
         after = load(str(path), {}).api.keys
-        self.assertEqual(len(after), len(before) + 1)
-        [added] = [key for key in after if key not in before]
+        self.assertEqual(after[:-1], before)
+        added = after[-1]
         self.assertEqual((added.name, added.role, added.hash), ("operator", "admin", hash_of(result.stdout.split()[0])))
 
     def assert_refused(self, path, reason):
@@ -50,6 +51,20 @@ class AddToTests(SynchronousTestCase):
     def test_yaml_with_keys(self):
         for keys in (f"\n    - {SHOP}\n", f"\n  - {SHOP}\n", f" [{SHOP}]", " []"):
             self.assert_added(self.write(f"api:\n  keys:{keys}"))
+
+    def test_yaml_with_any_ending_of_the_last_key(self):
+        start = f"data: &name shop\napi:\n  keys:\n    - hash: {HASH}\n      name: "
+        for name in ("shop", "shop  # ours", "*name", ">-\n        shop", "shop\n      names:\n        - a"):
+            for rest in ("", "\n\n# The rest.\nworkers: 1\n", "\n  this_machine: read\n"):
+                for newline in ("\n", "\r\n"):
+                    self.assert_added(self.write((start + name + rest).replace("\n", newline)))
+
+    def test_yaml_with_a_final_comma(self):
+        self.assert_added(self.write(f"api:\n  keys: [\n    {SHOP},  # ours\n  ]\n"))
+
+    def test_position_that_a_variable_uses_is_refused(self):
+        self.patch(os, "environ", {**os.environ, "RELAY_API__KEYS__1__HASH": HASH})
+        self.assert_refused(self.write(f"api: {{keys: [{SHOP}]}}"), "RELAY_API__KEYS__1__HASH")
 
     def test_json(self):
         for text in ("{}", '{"workers": 1}', f'{{"api": {{"keys": [{SHOP}]}}}}'):
