@@ -188,6 +188,10 @@ class Record6Tests(Record2Tests):
 
     record = "public6.json"
 
+    def test_names_that_the_application_package_imported_are_preserved(self) -> None:
+        for name in ("INode", "check_plain", "encode", "marks_of", "routes_of"):
+            self.assertTrue(resolves(f"relay.app.{name}"), name)
+
 
 class Record7Tests(Record2Tests):
     """The names of version 0.7."""
