@@ -21,6 +21,7 @@ import msgspec
 
 from relay.backend.api import Backend
 from relay.errors import ConfigError, RelayError
+from relay.util.decimal_context import call_with_own_decimal_context
 from relay.wire.job_tracking import TRACKING_LABEL, JobInterrupted
 from relay.wire.names import check_name
 
@@ -231,7 +232,7 @@ class Worker:
 
             outcome = asyncio.get_running_loop().create_future()
             context = contextvars.copy_context()
-            run = partial(context.run, _run_job, handler, job, outcome)
+            run = partial(context.run, call_with_own_decimal_context, _run_job, handler, job, outcome)
             # Unlike an executor's threads, a daemon thread cannot keep the process alive after shutdown_s.
             threading.Thread(target=run, name=delivery.queue, daemon=True).start()
             self._running_count += 1

@@ -12,7 +12,7 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
@@ -25,6 +25,7 @@ from relay.hosting.asyncio_tasks import event_loop_of, running_task
 from relay.hosting.invocation import Invocation, current_entry, current_invocation
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.interfaces.problems import Problem
+from relay.util.decimal_context import call_with_own_decimal_context
 from relay.util.reactor_interface import IReactor
 
 P = ParamSpec("P")
@@ -50,7 +51,7 @@ def run_in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     context = copy_context()
 
     def run_unless_cancelled() -> T | None:
-        return None if is_unwanted.is_set() else context.run(function, *args, **kwargs)
+        return None if is_unwanted.is_set() else context.run(call_with_own_decimal_context, function, *args, **kwargs)
 
     def mark_unwanted(outcome: Any) -> Any:
         is_unwanted.set()
@@ -102,7 +103,7 @@ class ThreadWork:
         """Call the function. This runs in the pool's thread."""
         self.thread_id = threading.get_ident()
         try:
-            return self._context.run(self._function)
+            return self._context.run(call_with_own_decimal_context, self._function)
         finally:
             self.end()
 
@@ -129,7 +130,11 @@ class ApplicationExecutor(ThreadPoolExecutor):
         if invocation is None:
             return super().submit(function, *args, **kwargs)
 
-        work = ThreadWork(invocation, DEFAULT_EXECUTOR, partial(function, *args, **kwargs))
+        call = partial(function, *args, **kwargs)  # If ``function`` is a partial too, the two are merged.
+        if isinstance(getattr(call.func, "__self__", None), Context) and call.func.__name__ == "run":
+            # ``asyncio.to_thread`` enters a context of its own, in which that of ``ThreadWork`` has no effect.
+            call = partial(call.func, call_with_own_decimal_context, *call.args, **call.keywords)
+        work = ThreadWork(invocation, DEFAULT_EXECUTOR, call)
         try:
             future = super().submit(work.run)
         except RuntimeError:  # The executor has been shut down.

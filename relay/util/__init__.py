@@ -7,6 +7,7 @@ Time and scheduling:
     backoff, token_bucket              retry delays and rate limits
     coroutines, blocking               start a coroutine eagerly, or wait for one in a command
     threads, gil                       relay's own thread pools, and the GIL's switch interval
+    decimal_context                    gives the application's threads their own decimal precision
     reactor_interface                  the type of a complete reactor
 
 Connections:

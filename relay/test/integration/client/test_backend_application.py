@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import contextvars
+import decimal
 import functools
 import json
 import logging
@@ -186,6 +187,21 @@ class WorkerTests(SynchronousTestCase):
         for user in ("ann", "bob"):
             self.backend.enqueue(self.queue, user)
             self.assertEqual(self.jobs.get(timeout=WAIT_S), "nobody")
+
+    def test_decimal_precision_does_not_pass_to_a_later_job(self):
+        def handle(job):
+            precision = decimal.getcontext().prec
+            decimal.getcontext().prec = 3
+            self.jobs.put(precision)
+
+        worker = Worker(self.backend)
+        worker.job(self.queue)(handle)
+        self.addCleanup(worker.stop)
+        with decimal.localcontext(prec=12):
+            self.executor.submit(contextvars.copy_context().run, worker.run)
+        for _ in range(2):
+            self.backend.enqueue(self.queue, "sum")
+            self.assertEqual(self.jobs.get(timeout=WAIT_S), 12)
 
     def test_exception_is_logged_inside_its_context(self):
         def fail_once(job):

@@ -1,12 +1,14 @@
 """Cancelling an invocation, its threads, and awaiting relay's Deferreds in any task."""
 
 import asyncio
+import decimal
 import gc
 import threading
 import weakref
 from contextvars import ContextVar, copy_context
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.threads import deferToThreadPool
 from twisted.python.threadpool import ThreadPool
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -142,6 +144,35 @@ class ThreadTests(InvocationCase):
         self.run_until(lambda: not self.host.running)
         self.assertEqual(self.successResultOf(parsed), 255)
         self.failureResultOf(failed, ValueError)
+
+
+class DecimalContextTests(InvocationCase):
+    def assert_thread_gets_a_copy(self, call_in_thread):
+        def lower_precision():
+            self.events.append(decimal.getcontext().prec)
+            decimal.getcontext().prec = 3
+
+        async def work():
+            with decimal.localcontext(prec=12):
+                await call_in_thread(lower_precision)
+                await call_in_thread(lower_precision)
+
+        invocation = self.start(work, in_task=True)
+        self.run_until(lambda: invocation.called)
+        self.assertEqual(self.events, [12, 12])
+
+    def test_run_in_thread(self):
+        self.assert_thread_gets_a_copy(run_in_thread)
+
+    def test_defer_to_thread(self):
+        pool = self.clock.getThreadPool()
+        self.assert_thread_gets_a_copy(lambda function: deferToThreadPool(self.clock, pool, function))
+
+    def test_run_in_executor(self):
+        self.assert_thread_gets_a_copy(lambda function: self.clock.loop.run_in_executor(None, function))
+
+    def test_to_thread(self):
+        self.assert_thread_gets_a_copy(asyncio.to_thread)
 
 
 class ThreadWithoutNodeTests(SynchronousTestCase):

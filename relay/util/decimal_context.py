@@ -1,0 +1,20 @@
+"""Keeps the precision and rounding that one thread sets for ``decimal`` from reaching other work.
+
+``decimal`` keeps them in a mutable object, to which a context variable only refers. Once an import has done any
+arithmetic, all copies of the context variables therefore share that object.
+"""
+
+from __future__ import annotations
+
+import decimal
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def call_with_own_decimal_context(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Replace the decimal context with a copy, and call ``function``. Run this in the work's own ``Context``."""
+    decimal.setcontext(decimal.getcontext().copy())
+    return function(*args, **kwargs)
