@@ -24,7 +24,7 @@ class Permit(Section, frozen=True, kw_only=True):
     publish: Annotated[tuple[Name, ...], Meta(description="channels to publish to")] = ()
     subscribe: Annotated[tuple[Name, ...], Meta(description="channels and patterns to subscribe to")] = ()
     push: Annotated[
-        tuple[Name, ...], Meta(description="users and procedures to push to, and queues unless `enqueue` is set")
+        tuple[Name, ...], Meta(description="users and procedures to push to; for queues, see `enqueue`")
     ] = ()
     call: Annotated[tuple[Name, ...], Meta(description="procedures and users to call")] = ()
     register: Annotated[tuple[Name, ...], Meta(description="procedures to register")] = ()
@@ -44,7 +44,8 @@ class Permit(Section, frozen=True, kw_only=True):
     expose: Annotated[tuple[Name, ...], Meta(description="names of tunnels to open, on a node that has `tunnels`")] = ()
     # Unlike None, UNSET is not serialized, so nodes of version 0.3 can still read permissions that do not use this.
     enqueue: Annotated[
-        tuple[Name, ...] | UnsetType, Meta(description="queues to add messages to; if it is not set, `push` decides")
+        tuple[Name, ...] | UnsetType,
+        Meta(description="queues to add messages to; if it is not set, see `auth.push_implies_enqueue`"),
     ] = UNSET
     history: Annotated[
         tuple[Name, ...] | UnsetType,
@@ -101,6 +102,10 @@ class Anonymous(Section, frozen=True, kw_only=True):
     ] = None
     permissions: Annotated[Permit, Meta(description="permissions of anonymous sessions")] = EVERYTHING
     authrole: AuthRole = ""
+    beside_plugins: Annotated[
+        bool,
+        Meta(description="keep anonymous access although a plugin authenticates; false: it ends, as with `auth.jwt`"),
+    ] = True
 
 
 class ListenerAnonymous(Section, frozen=True, kw_only=True):
@@ -250,6 +255,9 @@ class Jwt(Section, frozen=True, kw_only=True):
         Meta(description="claims that a token must have, each with its value or a list of accepted values"),
     ] = field(default_factory=dict)
     leeway_s: Annotated[Seconds, Meta(description="tolerance for `exp`, `nbf` and `iat`")] = 5.0
+    require_expiry: Annotated[
+        bool, Meta(description="refuse tokens without `exp`, unless `age_s_max` limits their lifetime")
+    ] = False
     age_s_max: Annotated[
         Seconds,
         Meta(
@@ -374,6 +382,13 @@ class Procedures(Section, frozen=True, kw_only=True):
     roles: Annotated[
         tuple[Role, ...], Meta(description="valid roles; empty: any role is accepted and has all permissions")
     ] = ()
+    allow_unrestricted: Annotated[
+        bool,
+        Meta(
+            description="admit the authenticator's roles, and guests beside it, even if no permissions, rules or "
+            "authorizer restrict them"
+        ),
+    ] = True
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a reply")] = 5.0
     cached_max: Annotated[
         Positive, Meta(description="authorizer results with `cache` that are kept for each session")
@@ -444,6 +459,12 @@ class Auth(Section, frozen=True, kw_only=True):
     ] = False
     local_sys_topics: Annotated[
         bool, Meta(description="let clients on this machine subscribe to `$SYS` without a permission that names it")
+    ] = True
+    push_implies_enqueue: Annotated[
+        bool,
+        Meta(
+            description="let `push` decide about queues if a login's permissions have no `enqueue`; false: allow none"
+        ),
     ] = True
     duplicate_device: Annotated[
         DuplicateDevice,

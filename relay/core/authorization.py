@@ -161,7 +161,10 @@ def denial(permissions: Permissions, action: Action, kind: TargetKind, name: str
 
 
 def _denial(rule: Rule, action: Action, kind: TargetKind, name: str) -> Denied:
-    return Denied(f"no permission `{action}` for {kind} {name}; allowed: {rule}")
+    message = f"no permission `{action}` for {kind} {name}; allowed: {rule}"
+    if rule.none:
+        message += f". List it under `{action}` in the `permissions` of the token, or of the login's settings"
+    return Denied(message)
 
 
 # --- subscriptions ----------------------------------------------------------------------------------------------------

@@ -226,7 +226,7 @@ class AdminService(NodeService):
 
     def _install_guard(self, config: Config) -> None:
         self._core.hub.system_procedure_guards[PREFIX] = AnonymousLocalGuard(
-            PREFIX, allows_anonymous(config.auth, not external_credential_setting(config))
+            PREFIX, allows_anonymous(config.auth, not external_credential_setting(config), self._core.plugins)
         )
 
     def _passes_level_filter(self, event: LogEvent) -> bool:

@@ -17,7 +17,12 @@ from relay.admin.key_sessions import SOURCE, ApiKeySessions, key_session_error, 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
 from relay.config.auth import ListenerAnonymous
-from relay.core.auth.chain import AuthenticatorChain, credential_settings, external_credential_setting
+from relay.core.auth.chain import (
+    AuthenticatorChain,
+    authenticating_plugins,
+    credential_settings,
+    external_credential_setting,
+)
 from relay.core.auth.cookies import CookieLogins
 from relay.core.auth.dynamic import ProcedureCaller, has_authorizer, install_authorizer
 from relay.core.auth.password_pool import PasswordCheckPool
@@ -136,7 +141,7 @@ class AuthService(NodeService):
 
     def token_lifetime_s(self) -> float:
         """Return how long any token or cookie is accepted after it was issued. It may be infinite."""
-        if any(getattr(plugin, "authenticate", None) for plugin in self._node[CoreService].plugins):
+        if authenticating_plugins(self._node[CoreService].plugins):
             return math.inf  # A plugin may have tokens of its own.
         config = self._node.config
         lifetimes_s = [issuer.age_s_max or math.inf for issuer in config.auth.jwt]
@@ -194,13 +199,13 @@ class AuthService(NodeService):
         could pose as a real user. If a plugin is the only authenticator, the warning has to come from here, because the
         configuration check does not load plugins.
         """
-        plugins = self._node[CoreService].plugins
-        plugin = next((plugin for plugin in plugins if getattr(plugin, "authenticate", None)), None)
-        if plugin is None:
+        plugins = authenticating_plugins(self._node[CoreService].plugins)
+        if not plugins:
             return
+        plugin = plugins[0]
         warnings = list(plugin_beside_guests_warnings(config, plugin.name))
         if not (credential_settings(config.auth) or external_credential_setting(config)):
-            warnings += anonymous_name_warnings(config, f"the plugin {plugin.name}")
+            warnings += anonymous_name_warnings(config, f"the plugin {plugin.name}", plugins)
         for text in warnings:
             log.warn("{sentence}", sentence=text)
 

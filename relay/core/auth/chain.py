@@ -22,7 +22,7 @@ from itertools import product
 from typing import Any, Final
 
 import attrs
-from msgspec import structs
+from msgspec import UNSET, structs
 from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
@@ -40,10 +40,11 @@ from relay.core.auth.dynamic import (
     GuestAuthenticator,
     ProcedureAuthenticator,
     ProcedureCaller,
+    check_restricted,
     decides_about_guests,
     has_authenticator_for,
 )
-from relay.core.auth.grant import Declined, Decoy
+from relay.core.auth.grant import Declined, Decoy, without_implied_enqueue
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.jwt_keys import KeysUnavailable
 from relay.core.auth.password_pool import PasswordCheckPool
@@ -53,6 +54,7 @@ from relay.core.auth.sources import ConfiguredAuthenticator, CredentialSources
 from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import WampAuthenticator
 from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
 from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated
 from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation, discard_reported
@@ -69,7 +71,7 @@ IF_ALONE: Final = "anonymous-if-alone"
 log = Logger(namespace="relay.core.auth.authentication")
 
 
-def allows_anonymous(config: Auth, sole_source: bool = True) -> bool:
+def allows_anonymous(config: Auth, sole_source: bool = True, plugins: Iterable[Any] = ()) -> bool:
     """Return whether listeners without an ``anonymous`` section accept anonymous sessions.
 
     Configuring any kind of credentials disables anonymous access, unless ``order`` or ``allow_anonymous`` explicitly
@@ -78,6 +80,7 @@ def allows_anonymous(config: Auth, sole_source: bool = True) -> bool:
     Args:
         sole_source: False if a setting outside ``config``, such as ``redis.users.auth_prefix``, also configures
             credentials.
+        plugins: The node's plugins, if they are loaded. Without them, the result may be a false True.
     """
     if not config.anonymous.enabled:
         return False
@@ -87,15 +90,23 @@ def allows_anonymous(config: Auth, sole_source: bool = True) -> bool:
         return False
 
     has_credentials = not sole_source or bool(credential_settings(config))
+    if not config.anonymous.beside_plugins and authenticating_plugins(plugins):
+        has_credentials = True
     return config.allow_anonymous or not has_credentials
 
 
-def anonymous_settings_for(config: Config, listener: Listener) -> Anonymous:
-    """Return the effective settings for anonymous sessions on ``listener``."""
+def authenticating_plugins(plugins: Iterable[Any]) -> list[Any]:
+    """Return the plugins that have an ``authenticate`` hook."""
+    return [plugin for plugin in plugins if getattr(plugin, "authenticate", None)]
+
+
+def anonymous_settings_for(config: Config, listener: Listener, plugins: Iterable[Any] = ()) -> Anonymous:
+    """Return the effective settings for anonymous sessions on ``listener``. See ``allows_anonymous``."""
     defaults = config.auth.anonymous
     if listener.anonymous is not None:
         return listener.anonymous.applied_to(defaults)
-    return structs.replace(defaults, enabled=allows_anonymous(config.auth, not external_credential_setting(config)))
+    is_enabled = allows_anonymous(config.auth, not external_credential_setting(config), plugins)
+    return structs.replace(defaults, enabled=is_enabled)
 
 
 def credential_settings(config: Auth) -> tuple[str, ...]:
@@ -198,6 +209,7 @@ class AuthenticatorChain:
         def earliest_time() -> float:
             return unix_time() - skew.behind_s()
 
+        self._config = config
         self._skew = skew
         self._pending_max = config.pending_max
         self._login_time = login_time or unix_time
@@ -207,10 +219,9 @@ class AuthenticatorChain:
         self.failures = 0
 
         host = host or Host(reactor)
+        plugins = authenticating_plugins(plugins)
         self._chain: list[IAuthenticator] = [
-            PluginAuthenticator(plugin, host, log, self._log_throttle)
-            for plugin in plugins
-            if getattr(plugin, "authenticate", None)
+            PluginAuthenticator(plugin, host, log, self._log_throttle) for plugin in plugins
         ]
         self._plugin_count = len(self._chain)
         has_credentials = bool(self._chain or credential_settings(config)) or not sole_source
@@ -223,7 +234,7 @@ class AuthenticatorChain:
 
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
         by_name = _build_authenticators(config, reactor, agent, passwords, earliest_time, skew, hook_format, listeners)
-        is_anonymous_default = allows_anonymous(config, sole_source)
+        is_anonymous_default = allows_anonymous(config, sole_source, plugins)
         anonymous: IAuthenticator = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=is_anonymous_default),
             public=config.allow_anonymous,
@@ -248,6 +259,8 @@ class AuthenticatorChain:
 
         self._sources = CredentialSources(config, self._chain)
         self._accepted_credentials = _describe_accepted_credentials(config)
+        if not is_anonymous_default and allows_anonymous(config, sole_source):
+            self._accepted_credentials = "; a plugin checks logins (to admit guests, add anonymous to auth.order)"
 
     def _append_in_order(self, order: Iterable[str], by_name: dict[str, list[IAuthenticator]]) -> None:
         """Append the authenticators that ``auth.order`` names to the chain, once each."""
@@ -305,7 +318,9 @@ class AuthenticatorChain:
             Unauthenticated: If its credential has been revoked, or removed from the configuration.
         """
         self._check_not_revoked(identity)
-        return self._sources.revalidate(identity)
+        identity = self._sources.revalidate(identity)
+        check_restricted(self._config, identity)
+        return identity
 
     def as_admitted_on(self, identity: Identity, peer: IPeer, realm: str) -> Identity:
         """Return ``identity`` as if it had logged in on the connection ``peer``, whose listener has ``realm``.
@@ -315,7 +330,9 @@ class AuthenticatorChain:
         """
         if identity.has_listener_realm and identity.realm != realm:
             raise Unauthenticated(f"its credential names no realm, and the listener's is {realm!r}")
-        return self._sources.as_admitted_on(identity, peer)
+        identity = self._sources.as_admitted_on(identity, peer)
+        check_restricted(self._config, identity)
+        return identity
 
     def inherit_keys(self, previous: AuthenticatorChain) -> None:
         """Take over the key sets of the chain that this one replaces, since their issuers may be unreachable now."""
@@ -422,8 +439,13 @@ class AuthenticatorChain:
         lets_client_choose = isinstance(
             authenticator, AnonymousAuthenticator | GuestAuthenticator | ProcedureAuthenticator
         )
+        permissions = identity.permissions
+        if not self._config.push_implies_enqueue and permissions.permit.enqueue is UNSET:
+            permit = without_implied_enqueue(permissions.permit)
+            permissions = permissions_for(permit, permissions.user).in_rooms(permissions.rooms)
         completed = attrs.evolve(
             identity,
+            permissions=permissions,
             realm=granted_realm,
             source=self._sources.source_of(authenticator, identity, peer),
             authenticated_at=attempt.began_at,
@@ -433,6 +455,7 @@ class AuthenticatorChain:
             is_helper=False,  # A plugin may have built the identity from what its client sent.
         )
         self._check_not_revoked(completed)
+        check_restricted(self._config, completed)
         return completed
 
     def _record_failure(self, index: int) -> AuthUnavailable:

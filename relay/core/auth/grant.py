@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from relay.config.auth import CallOut, Jwt, Permit
+from relay.config.auth import EVERYTHING, CallOut, Jwt, Permit
 from relay.config.types import Secret
 from relay.core.identity import Identity
 from relay.core.permissions import SHARED_MAX, own_pattern, permissions_for
@@ -163,6 +163,17 @@ def _shared_permit(permit: Permit) -> Permit:
     for _, patterns in pattern_lists(permit):
         _check_patterns(patterns, PATTERNS_MAX)
     return permit
+
+
+@functools.lru_cache(maxsize=SHARED_MAX)
+def without_implied_enqueue(permit: Permit) -> Permit:
+    """Return ``permit`` with an empty ``enqueue`` list if it has none. The default, ``EVERYTHING``, keeps its queues.
+
+    The list is written into the permit, so that plugins and other nodes reach the same decision without the setting.
+    """
+    if permit.enqueue is not msgspec.UNSET or permit == EVERYTHING:
+        return permit
+    return msgspec.structs.replace(permit, enqueue=())
 
 
 def pattern_lists(section: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, tuple[str, ...]]]:

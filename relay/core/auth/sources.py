@@ -29,7 +29,7 @@ from relay.core.auth.dynamic import (
     has_authenticator_for,
     has_same_authenticator,
 )
-from relay.core.auth.grant import KeyReplaced, further_subscriptions
+from relay.core.auth.grant import KeyReplaced, further_subscriptions, without_implied_enqueue
 from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.static import StaticAuthenticator
@@ -107,6 +107,7 @@ class CredentialSources:
         self._anonymous: IAuthenticator | None = None
         self._guests: GuestAuthenticator | None = None
         self._procedures = config.procedures
+        self._push_implies_enqueue = config.push_implies_enqueue
         self._has_procedure = any(isinstance(authenticator, ProcedureAuthenticator) for authenticator in chain)
         self._has_issuer = any(isinstance(authenticator, JwtAuthenticator) for authenticator in chain)
         for authenticator in chain:
@@ -148,6 +149,8 @@ class CredentialSources:
             permit = entry.guest_permit or permit
         if identity.own_permissions:
             permit = previous.permit
+        if not self._push_implies_enqueue:
+            permit = without_implied_enqueue(permit)
         subscriptions, configured = _current_subscriptions(identity, entry)
         if (permit is previous.permit or permit == previous.permit) and subscriptions == identity.subscriptions:
             return identity

@@ -22,5 +22,6 @@ The application:
 Valid settings with surprising effects:
     warnings, per_node               general warnings, and features that nodes do not share
     guards, wide_access              access rules that have no effect, or grant more than they seem to
+    missing_access                   logins that are refused or useless for lack of permissions
     secrets, published_directories   badly copied secrets, and the node's files among published ones
 """

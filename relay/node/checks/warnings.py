@@ -6,7 +6,7 @@ They are logged at start-up and printed by ``relay config check``.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from twisted.logger import Logger
 
@@ -28,6 +28,7 @@ from relay.node.checks.auth import access_warnings
 from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings, message_size_notes
+from relay.node.checks.missing_access import missing_access_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.published_directories import published_directory_warnings
 from relay.node.checks.secrets import secret_warnings
@@ -75,7 +76,7 @@ def log_setting_warnings(subject: str, settings: object, root: Path) -> None:
 
 def log_guard_warnings(config: Config) -> None:
     """Log the access settings that cannot take effect, or are missing. ``log_config_notes`` includes them."""
-    for text in (*guard_warnings(config), *unrestricted_credential_warnings(config)):
+    for text in (*guard_warnings(config), *unrestricted_credential_warnings(config), *missing_access_warnings(config)):
         log.warn("{sentence}", sentence=text)
 
 
@@ -94,6 +95,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in guard_warnings(config):
         yield text, True
     for text in unrestricted_credential_warnings(config):
+        yield text, True
+    for text in missing_access_warnings(config):
         yield text, True
     for text in published_directory_warnings(config):
         yield text, True
@@ -137,12 +140,12 @@ def _anonymous_disabled_warnings(config: Config) -> Iterator[str]:
         )
 
 
-def anonymous_name_warnings(config: Config, authenticator: str) -> Iterator[str]:
+def anonymous_name_warnings(config: Config, authenticator: str, plugins: Sequence[object] = ()) -> Iterator[str]:
     """Warn that anonymous clients can no longer give a user name, because ``authenticator`` now authenticates users.
 
     There is no warning for a listener on which the ``names`` setting is set explicitly.
     """
-    settings = {listener.label: anonymous_settings_for(config, listener) for listener in config.listeners}
+    settings = {listener.label: anonymous_settings_for(config, listener, plugins) for listener in config.listeners}
     affected = [label for label, anonymous in settings.items() if anonymous.enabled and anonymous.names is None]
     if affected:
         yield (

@@ -20,14 +20,20 @@ NAMED_MAX: Final = 3
 """The most entries that one warning names. A file may have thousands of users."""
 
 
+def name_settings(settings: list[str]) -> str:
+    """List the first few ``settings``, and count the rest."""
+    named = ", ".join(settings[:NAMED_MAX])
+    if len(settings) > NAMED_MAX:
+        named += f" and {len(settings) - NAMED_MAX} more"
+    return named
+
+
 def unrestricted_credential_warnings(config: Config) -> Iterator[str]:
     """Yield one warning if any credentials have no ``permissions``, and nothing else restricts them."""
     settings = [dotted(path) for path, section in walk_sections(config) if _is_unrestricted(config, section)]
     if not settings:
         return
-    named = ", ".join(settings[:NAMED_MAX])
-    if len(settings) > NAMED_MAX:
-        named += f" and {len(settings) - NAMED_MAX} more"
+    named = name_settings(settings)
     yield (
         f"{named}: without `permissions`, a client that brings none of its own may read and publish on every channel, "
         'consume queues and register procedures; list what it needs, with "**" where that is every name'
@@ -36,7 +42,7 @@ def unrestricted_credential_warnings(config: Config) -> Iterator[str]:
 
 def plugin_beside_guests_warnings(config: Config, plugin: str) -> Iterator[str]:
     """Yield a warning if guests can bypass ``plugin``, which authenticates, and no setting has asked for that."""
-    if ANONYMOUS in config.auth.order:
+    if ANONYMOUS in config.auth.order or not config.auth.anonymous.beside_plugins:
         return
     labels = [
         listener.label
@@ -62,7 +68,7 @@ def _is_unrestricted(config: Config, section: Struct) -> bool:
     role = getattr(section, "authrole", "") or "user"
     if isinstance(section, Role):
         assert config.auth.procedures is not None
-        if not config.auth.procedures.has_authenticator:
+        if not config.auth.procedures.has_authenticator or not config.auth.procedures.allow_unrestricted:
             return False
         role = section.name
     realm = getattr(section, "realm", "") or "default"

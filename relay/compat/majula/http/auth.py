@@ -13,7 +13,7 @@ and acts as that user. An API key therefore needs the ``operate`` role to open s
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
 from typing import Final
 
@@ -37,7 +37,7 @@ from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
 from relay.config import Config
 from relay.config.auth import Permit
 from relay.core.auth.chain import anonymous_settings_for
-from relay.core.auth.dynamic import authorizer_for, decides_about_guests
+from relay.core.auth.dynamic import authorizer_for, decides_about_guests, is_refused_as_unrestricted
 from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -55,8 +55,9 @@ KEY_NEEDED: Final = "an API key is needed: Authorization: Bearer KEY, or ?api_ke
 class ApiAccess:
     """Authenticates API requests. ``config`` returns the node's current configuration."""
 
-    def __init__(self, keys: ApiKeyAuthenticator, config: Callable[[], Config]) -> None:
+    def __init__(self, keys: ApiKeyAuthenticator, config: Callable[[], Config], plugins: Sequence[object] = ()) -> None:
         self._keys = keys
+        self._plugins = plugins
         self._config = config
 
     async def authenticate(self, request: Request) -> Caller:
@@ -82,12 +83,15 @@ class ApiAccess:
             raise HttpError(HTTPStatus.UNAUTHORIZED, KEY_NEEDED, CHALLENGE)
 
         listener = pending_connection_of(request).listener_context.listener
-        anonymous = anonymous_settings_for(config, listener)
+        anonymous = anonymous_settings_for(config, listener, self._plugins)
         if config.api.this_machine != "auto" or not anonymous.enabled or decides_about_guests(config.auth):
+            return self._keys.identify_caller(request)
+        role = anonymous.authrole or "anonymous"
+        if is_refused_as_unrestricted(config.auth, anonymous.permissions, role, listener.realm):
             return self._keys.identify_caller(request)
 
         # Requests without a session would bypass an external authorizer or HTTP hooks, so they then get no permissions.
-        authorizer = authorizer_for(config.auth, anonymous.authrole or "anonymous", listener.realm)
+        authorizer = authorizer_for(config.auth, role, listener.realm)
         permit = Permit() if config.http_hooks or authorizer else anonymous.permissions
         return Caller(
             name="a program",

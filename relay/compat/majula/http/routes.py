@@ -32,7 +32,7 @@ class MajulaWeb:
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         core = self._core = node[CoreService]
-        self._access = ApiAccess(node[AdminService].api.keys, lambda: node.config)
+        self._access = ApiAccess(node[AdminService].api.keys, lambda: node.config, core.plugins)
         self._operations = MajulaOperations(core.hub, core.router, core.dispatcher, self._elections, self._service)
 
     @classmethod

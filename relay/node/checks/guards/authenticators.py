@@ -149,7 +149,7 @@ def _guest_warnings(config: Config) -> Iterator[str]:
         has_authorizer = authorizer_for(auth, settings.authrole or ANONYMOUS, listener.realm) is not None
         if is_public and settings.permissions == EVERYTHING and not has_authorizer:
             unguarded.append(listener.label)
-    if unguarded:
+    if unguarded and auth.procedures.allow_unrestricted:
         yield (
             f"auth.procedures.authenticator is not asked about guests on listener {', '.join(unguarded)}, who may do "
             "everything; add anonymous to auth.procedures.methods, or restrict the anonymous permissions"

@@ -6,15 +6,18 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener
-from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous, Permit
+from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous, Permit, Procedures
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import Unauthenticated
 from relay.node.checks.auth import check_anonymous, check_authentication
 from relay.test.support.fixtures.core import FakePeer
+from relay.test.support.fixtures.majula_web import WebCase
 from relay.wire.handshake import Hello
 
 TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
 ROUTES = Permit(call=("due.*",))
+PLUGIN = SimpleNamespace(name="directory", authenticate=lambda hello, peer: None)
+NOT_BESIDE_PLUGINS = Anonymous(beside_plugins=False)
 
 
 def listener(name, **anonymous):
@@ -32,11 +35,10 @@ def log_in(auth, listeners, on, user="", local=False, plugins=(), alone=True):
 
 class UserNameTests(SynchronousTestCase):
     def test_refused_beside_any_kind_of_credential(self):
-        plugin = SimpleNamespace(name="directory", authenticate=lambda hello, peer: None)
         for auth, more in (
             (Auth(jwt=TOKENS, allow_anonymous=True), {}),
             (Auth(jwt=TOKENS, order=("anonymous", "jwt")), {"local": True}),
-            (Auth(allow_anonymous=True), {"plugins": (plugin,)}),
+            (Auth(allow_anonymous=True), {"plugins": (PLUGIN,)}),
             (Auth(allow_anonymous=True), {"alone": False}),
         ):
             error = self.assertRaises(Unauthenticated, log_in, auth, (), "web", "ann", **more)
@@ -58,7 +60,46 @@ class UserNameTests(SynchronousTestCase):
             self.assertRaises(Unauthenticated, log_in, auth, listeners, other, "ann")
 
 
+class BesidePluginTests(SynchronousTestCase):
+    def visit(self, listeners=(), plugin=PLUGIN, anonymous=NOT_BESIDE_PLUGINS, **auth):
+        return log_in(Auth(anonymous=anonymous, **auth), listeners, "web", local=True, plugins=[plugin])
+
+    def test_guest_is_admitted_by_default(self):
+        self.assertEqual(self.visit(anonymous=Anonymous()).method, "anonymous")
+
+    def test_guest_is_refused_with_the_remedy(self):
+        self.assertIn("add anonymous to auth.order", str(self.assertRaises(Unauthenticated, self.visit)))
+
+    def test_plugin_that_does_not_authenticate_leaves_guests(self):
+        self.assertEqual(self.visit(plugin=SimpleNamespace(name="shop")).method, "anonymous")
+
+    def test_guests_can_be_asked_for(self):
+        own_section = [listener("web", access="local")]
+        for settings in ({"order": ("anonymous",)}, {"allow_anonymous": True}, {"listeners": own_section}):
+            self.assertEqual(self.visit(**settings).method, "anonymous")
+
+
+class SessionlessBesidePluginTests(WebCase):
+    def publish_status(self, anonymous):
+        self.use(auth=Auth(anonymous=anonymous), plugins=(PLUGIN,))
+        status, _ = self.ask("/majula/pub", {"topic": "news", "msg": "hi"})
+        return status
+
+    def test_request_without_a_key_follows_the_setting(self):
+        self.assertEqual(self.publish_status(Anonymous()), 200)
+        self.assertEqual(self.publish_status(NOT_BESIDE_PLUGINS), 401)
+
+
 class ListenerTests(SynchronousTestCase):
+    def test_guest_cannot_continue_on_a_listener_that_refuses_unrestricted_guests(self):
+        auth = Auth(procedures=Procedures(authenticator="app.decide", allow_unrestricted=False))
+        listeners = (listener("game", access="public", permissions=ROUTES), listener("web", access="public"))
+        guest = log_in(auth, listeners, "game")
+        chain = AuthenticatorChain(auth, Clock(), None, None, (), lambda: 0.0, listeners=listeners)
+        peer = FakePeer()
+        peer.listener = "web"
+        self.assertRaises(Unauthenticated, chain.as_admitted_on, guest, peer, "default")
+
     def test_opening_one_listener_leaves_the_others_closed(self):
         auth = Auth(jwt=TOKENS)
         listeners = (listener("game", access="public", permissions=ROUTES), listener("web"))

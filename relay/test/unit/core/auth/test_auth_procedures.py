@@ -7,7 +7,7 @@ from relay.config.auth import Anonymous, Auth, Procedures
 from relay.dialects.challenge_auth import cra_signature, salted_key
 from relay.test.support.fixtures.centrifuge import CentrifugeClient
 from relay.test.support.fixtures.credentials import token
-from relay.test.support.fixtures.logins import JWT, LoginNode, identity_of, succeeds
+from relay.test.support.fixtures.logins import JWT, LoginNode, identity_of, refusal_of, succeeds
 from relay.test.support.fixtures.majula_web import WebCase
 from relay.test.support.fixtures.wamp import ROLES, WampClient
 from relay.test.support.samples.wamp_codes import (
@@ -187,6 +187,64 @@ class GuestTests(ProcedureTestCase):
         self.assertEqual(client.peer.closed, kinds.REVOKED)
 
 
+class UnrestrictedRoleTests(ProcedureTestCase):
+    """``allow_unrestricted`` is off."""
+
+    def start(self, auth=None, **procedures):
+        super().start("staff", auth, **{"allow_unrestricted": False, **procedures})
+
+    def connect(self, **hello):
+        client = self.node.start_login(**hello)
+        self.serve()
+        return client
+
+    def test_any_role_is_refused_if_none_is_listed(self):
+        self.start()
+        self.assertIsNone(self.log_in("ticket"))
+        self.assertIsNone(self.log_in("cryptosign"))
+
+    def test_role_without_permissions_is_refused_with_the_remedy(self):
+        self.start(roles=[{"name": "staff"}])
+        client = self.connect(user="ann", password="right")
+        self.assertIn("the role 'staff' would have every permission; give it `permissions`", refusal_of(client))
+
+    def test_role_with_any_restriction_is_admitted(self):
+        for restriction in ({"permissions": {}}, {"rules": [{"uri": "news"}]}, {"authorizer": "app.decide"}):
+            self.start(roles=[{"name": "staff", **restriction}])
+            self.assertIsNotNone(self.log_in("ticket"), restriction)
+
+    def test_role_that_the_common_authorizer_checks_is_admitted(self):
+        self.start(authorizer="app.decide", authorized_roles=["staff"])
+        self.assertIsNotNone(self.log_in("ticket"))
+
+    def test_rules_for_another_realm_do_not_count(self):
+        checked = {"name": "staff", "realm": "other", "rules": [{"uri": "news"}]}
+        self.start(roles=[{"name": "staff", "realm": "default"}, checked])
+        self.assertIsNone(self.log_in("ticket"))
+
+    def test_guest_without_permissions_is_refused_with_the_remedy(self):
+        self.start({"allow_anonymous": True})
+        self.assertIn("give them `permissions` in auth.anonymous", refusal_of(self.connect()))
+
+    def test_guest_with_permissions_is_admitted(self):
+        self.start({"allow_anonymous": True, "anonymous": {"permissions": {"subscribe": ["news"]}}})
+        self.assertTrue(succeeds(self.connect(), kinds.SUBSCRIBE, "news"))
+
+    def test_guest_is_admitted_without_an_authenticator(self):
+        self.start({"allow_anonymous": True}, authenticator="")
+        self.assertIsNotNone(self.log_in("anonymous"))
+
+    def test_approved_guest_needs_a_restricted_role(self):
+        self.start({"allow_anonymous": True}, methods=["anonymous"])
+        self.assertIn("the role 'staff'", refusal_of(self.connect()))
+
+    def test_reload_that_removes_the_last_restriction_closes_the_session(self):
+        self.start(roles=[{"name": "staff", "permissions": {}}])
+        client = self.connect(user="ann", password="right")
+        self.node.reconfigure(procedures=self.settings | {"roles": []})
+        self.assertEqual(client.peer.closed, kinds.REVOKED)
+
+
 class ConfiguredRoleTests(ProcedureTestCase):
     def test_authorizer_is_asked_about_a_configured_user(self):
         self.start(False, authorizer="app.decide", authorized_roles=["intern"])
@@ -224,6 +282,9 @@ class SessionlessGuestTests(WebCase):
 
     def test_accepted_if_no_procedure_is_responsible(self):
         self.assertEqual(self.publish_status(authenticator="app.decide"), 200)
+
+    def test_refused_if_guests_must_be_restricted(self):
+        self.assertEqual(self.publish_status(authenticator="app.decide", allow_unrestricted=False), 401)
 
     def test_refused_if_the_authenticator_decides_about_guests(self):
         self.assertEqual(self.publish_status(authenticator="app.decide", methods=("anonymous",)), 401)
