@@ -5,6 +5,7 @@ Like a node, ``check`` and ``show`` apply ``RELAY_…`` environment variables.
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from collections.abc import Callable
@@ -21,6 +22,7 @@ from relay.config.imports.defaults import default_notes
 from relay.config.loader import load as config_load
 from relay.config.loader.invisible import cleaned
 from relay.config.loader.protocol_plugins import load_plugin
+from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.errors import ConfigError
 
 SCHEMA_DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -40,6 +42,8 @@ def check(file: str, as_json: bool, connect: bool) -> int:
 
     This also reads certificates, imports plugins, and tests directories and ports. Some problems, such as a port that
     is in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
+    If FILE does not have the newest defaults_version, the settings that it would change are listed too. With --json,
+    they are in "newer_defaults".
 
     With --connect, it logs in to Redis, PostgreSQL and brokers, and checks the versions and permissions that the
     configuration needs of the first two. It also connects to the URLs of hooks, webhooks and key sets, but sends no
@@ -48,12 +52,17 @@ def check(file: str, as_json: bool, connect: bool) -> int:
     from relay.cli.config_check import examine
 
     problems, notes = examine(file, os.environ, connect)
+    newer_defaults = {} if problems else config_load.changes_in_newest_defaults(file, os.environ)
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}
         if notes:
             report["notes"] = notes
+        if newer_defaults:
+            report["newer_defaults"] = newer_defaults
         echo_json(report)
     else:
+        if newer_defaults:
+            echo(f"{file}: {_describe_newer_defaults(newer_defaults)}", err=True, multiline=True)
         for note in notes:
             echo(f"{file}: note: {note}", err=True)
         for problem in problems:
@@ -61,6 +70,12 @@ def check(file: str, as_json: bool, connect: bool) -> int:
         if not problems:
             echo(f"{file}: valid")
     return 2 if problems else 0
+
+
+def _describe_newer_defaults(changes: dict[str, object]) -> str:
+    heading = f"`defaults_version: {NEWEST_VERSION}` would change these settings; see docs/reference/defaults.md"
+    lines = [f"  {name}: {json.dumps(value)}" for name, value in changes.items()]
+    return "\n".join([heading, *lines])
 
 
 @config.command()

@@ -120,6 +120,9 @@ class Handlers(Section, frozen=True, kw_only=True):
             "join; after that, the node is ready and reports a problem"
         ),
     ] = 60.0
+    wait_in_tests: Annotated[
+        bool, Meta(description="`relay.testing` waits for plugins to start and components to join before a test runs")
+    ] = False
     cancel_start: Annotated[
         bool, Meta(description="a stopping node cancels a plugin's unfinished `start` before it calls `stop`")
     ] = False
@@ -179,6 +182,16 @@ class Log(Section, frozen=True, kw_only=True):
 class Config(Section, frozen=True, kw_only=True):
     """The configuration of one node."""
 
+    defaults_version: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=1,
+            description="which defaults apply to the settings that are left out; a new site should use 1. See "
+            "docs/reference/defaults.md",
+        ),
+        LIVE,
+    ] = 0
     data: Annotated[
         Text,
         Meta(description="data directory; relay creates it if it is missing"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final, Unpack
 
@@ -19,8 +19,9 @@ from relay.admin.dispatcher import Caller
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder, prefix_with_source
-from relay.config.loader.load import follow_secrets, load, review
+from relay.config.loader.load import follow_secrets, load, load_settings, review
 from relay.config.loader.protocol_plugins import register_protocols
+from relay.config.loader.versioned_defaults import check_applied
 from relay.config.types import Sent
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import protocols
@@ -67,7 +68,7 @@ class RelayService(MultiService):
     started again.
 
     Args:
-        config: The configuration. Use ``from_file`` to read it from a file.
+        config: The configuration. Use ``from_file`` to read it from a file, or ``from_settings`` for a dictionary.
         reactor: The reactor to run on. The default is the global one.
         on_fatal: Called once, in the reactor's thread, with an error that has stopped the node: its disk has failed,
             its cluster has refused it, or a plugin could not start. Without it, the first two end the process.
@@ -116,6 +117,22 @@ class RelayService(MultiService):
         service = cls(load(path, os.environ), reactor)
         service._on_fatal = on_fatal  # A subclass's constructor may not take this argument.
         service.path = path
+        return service
+
+    @classmethod
+    def from_settings(
+        cls,
+        settings: Mapping[str, Any],
+        reactor: Any = None,
+        *,
+        on_fatal: Callable[[BaseException], object] | None = None,
+    ) -> RelayService:
+        """Create a service from a dictionary with the structure of a configuration file.
+
+        Unlike a ``Config``, it can have a ``defaults_version``. The ``RELAY_…`` variables do not override it.
+        """
+        service = cls(load_settings(settings, os.environ), reactor)
+        service._on_fatal = on_fatal
         return service
 
     @property
@@ -286,6 +303,7 @@ class RelayService(MultiService):
         except (msgspec.ValidationError, TypeError) as error:
             raise ConfigError(f"the configuration is invalid: {error}") from None
 
+        check_applied(config)
         config = follow_secrets(config, os.environ)
         register_protocols(config)
         for name in {name for listener in config.listeners for name in listener.protocols} - set(protocols()):

@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 from relay.backend import Backend
 from relay.config.loader.parsers import read_file
 from relay.testing import _process, watchdog
-from relay.testing.settings import environment, for_test, stop_deadline_s
+from relay.testing.settings import environment, for_test, stop_deadline_s, waits_for_plugins
 from relay.util import platforms
 from relay.util.ports import free_port
 
@@ -46,6 +46,7 @@ class RelayServer:
         env: Extra environment variables for the node, such as secrets that the file refers to.
         start_timeout_s: How long to wait until the node is ready.
         wait_for_plugins: Whether ``start`` also waits until the plugins have started and the components have joined.
+            By default, the setting ``handlers.wait_in_tests`` decides, which ``defaults_version: 1`` turns on.
 
     Attributes:
         url: The WebSocket URL, for clients.
@@ -64,7 +65,7 @@ class RelayServer:
         config: str | os.PathLike[str] | None = None,
         env: Mapping[str, str] | None = None,
         start_timeout_s: float = 60.0,
-        wait_for_plugins: bool = False,
+        wait_for_plugins: bool | None = None,
     ) -> None:
         self._config = os.path.abspath(config) if config else ""
         file = read_file(self._config)[0] if config else {}
@@ -93,6 +94,8 @@ class RelayServer:
         self._environment = {**environment(file, tree), "PYTHONPATH": os.pathsep.join(sys.path), **(env or {})}
         self._start_timeout_s = start_timeout_s
         self._stop_timeout_s = STOP_TIMEOUT_S + stop_deadline_s(tree, self._environment)
+        if wait_for_plugins is None:
+            wait_for_plugins = waits_for_plugins(tree, self._environment)
         self._ready_path = "/readyz" if wait_for_plugins else "/readyz?exclude=application"
         self._owner_pid = os.getpid()
         self._watchdog: subprocess.Popen[bytes] | None = None

@@ -15,8 +15,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.config import Config
-from relay.config.loader.coercion import coerce_to_type
+from relay.config.auth import EVERYTHING
 from relay.config.loader.env import LEVEL, PREFIX
+from relay.config.loader.load import effective_value
+from relay.config.loader.schema import as_written
 from relay.errors import ConfigError
 
 Settings = dict[str, Any]
@@ -59,7 +61,7 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
 
     auth = settings.get("auth") or {}
-    first, *others = auth.get("jwt") or [{}]
+    first, *others = auth.get("jwt") or [{"permissions": as_written(EVERYTHING)}]
     settings["auth"] = {**auth, "jwt": [_with_known_secret(first), *others]}
     if not auth:
         settings["auth"]["order"] = ["jwt"]
@@ -119,10 +121,13 @@ def environment(file: Settings, settings: Settings) -> dict[str, str]:
 
 def stop_deadline_s(settings: Settings, variables: Mapping[str, str]) -> float:
     """Return ``timing.stop_max_s``, or 0 if it is not set. The node itself reports an invalid value."""
-    written = variables.get(f"{PREFIX}TIMING{LEVEL}STOP_MAX_S", (settings.get("timing") or {}).get("stop_max_s"))
-    coerced: Any = coerce_to_type({"timing": {"stop_max_s": written}})
-    value = coerced["timing"]["stop_max_s"]
+    value = effective_value(settings, variables, ("timing", "stop_max_s"))
     return value if isinstance(value, int | float) else 0.0
+
+
+def waits_for_plugins(settings: Settings, variables: Mapping[str, str]) -> bool:
+    """Return ``handlers.wait_in_tests``."""
+    return effective_value(settings, variables, ("handlers", "wait_in_tests")) is True
 
 
 def _overrides_setting(variable: str) -> bool:

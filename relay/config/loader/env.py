@@ -23,14 +23,19 @@ from relay.config.loader import schema
 from relay.config.loader.error_messages import format_for_error, suggest_closest
 from relay.config.loader.parsers import Tree, parse_json, parse_yaml
 from relay.config.loader.schema import Path, dotted
+from relay.config.loader.versioned_defaults import default_at
 from relay.errors import ConfigError
 
 PREFIX: Final = "RELAY_"
 LEVEL: Final = "__"
 
 
-def override(tree: dict[str, Tree], environ: Mapping[str, str], remote: Tree = None) -> dict[Path, str]:
+def override(
+    tree: dict[str, Tree], environ: Mapping[str, str], remote: Tree = None, version: int = 0
+) -> dict[Path, str]:
     """Apply the ``RELAY_*`` variables to ``tree``, which the caller then merges over the registry's ``remote`` tree.
+
+    ``version`` selects the defaults from which a section begins if neither tree has it.
 
     Return a mapping from each path that was set to the name of the variable that set it. Raises ``ConfigError`` if a
     variable names no setting. Invalid values are detected later, during validation.
@@ -38,7 +43,7 @@ def override(tree: dict[str, Tree], environ: Mapping[str, str], remote: Tree = N
     variables = [variable for variable in environ if _is_override(variable)]
     sources: dict[Path, str] = {}
     for variable in sorted(variables, key=_application_order):
-        _apply_variable(tree, variable, environ[variable], remote, sources)
+        _apply_variable(tree, variable, environ[variable], remote, version, sources)
     return sources
 
 
@@ -69,7 +74,9 @@ def _application_order(variable: str) -> tuple[int, list[tuple[int, str]]]:
     return len(steps), [(int(step), "") if step.isdecimal() else (0, step) for step in steps]
 
 
-def _apply_variable(tree: dict[str, Tree], variable: str, value: str, remote: Tree, sources: dict[Path, str]) -> None:
+def _apply_variable(
+    tree: dict[str, Tree], variable: str, value: str, remote: Tree, version: int, sources: dict[Path, str]
+) -> None:
     """Set one value in ``tree``, creating its parent sections if necessary.
 
     The paths of the value and of the new sections are recorded in ``sources``.
@@ -98,7 +105,7 @@ def _apply_variable(tree: dict[str, Tree], variable: str, value: str, remote: Tr
             # Sections are merged later, but a local list replaces the registry's, so it must begin as a copy.
             _set_entry(section, step, copy.deepcopy(remote) if isinstance(remote, list) else {})
         elif existing is None or (schema.accepts_reference(inner) and isinstance(existing, str)):
-            default = _default(type_info, step)
+            default = default_at(path, version)
             _set_entry(section, step, default if isinstance(default, dict | list) else _empty_container(inner))
             sources[path] = variable
 
@@ -140,15 +147,6 @@ def _allows(type_info: inspect.Type, *kinds: type[inspect.Type]) -> bool:
 
 def _empty_container(type_info: inspect.Type) -> Tree:
     return [] if _allows(type_info, inspect.VarTupleType) else {}
-
-
-def _default(type_info: inspect.Type, step: str | int) -> Tree:
-    """Return a setting's default as plain data, or None if it has none."""
-    section = schema.section(type_info)
-    field = schema.field(section, step) if section is not None and isinstance(step, str) else None
-    if field is None or field.required:
-        return None
-    return schema.as_written(schema.default(field))
 
 
 def _parse_value(text: str, type_info: inspect.Type) -> Tree:

@@ -24,7 +24,7 @@ import yaml
 from relay.config import Config, Listener
 from relay.config._markers import DIALED, has_marker
 from relay.config.auth import EVERYTHING
-from relay.config.loader import plugin_values, redaction, schema
+from relay.config.loader import plugin_values, redaction, schema, versioned_defaults
 from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader._secret_text import SecretText as SecretText
 from relay.config.loader._urls import expand_urls
@@ -69,7 +69,21 @@ class _Layer(NamedTuple):
 
 def load(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration and resolve its secrets. Raises ``ConfigError`` for the first error."""
-    config = read(path, environ)
+    return _resolve(read(path, environ), path, environ)
+
+
+def load_settings(settings: Mapping[str, Tree], environ: Mapping[str, str]) -> Config:
+    """Load a configuration from data with a file's structure. Variables supply secrets, but override nothing."""
+    try:
+        tree = msgspec.json.decode(msgspec.json.encode(dict(settings), enc_hook=os.fspath))
+    except TypeError as error:
+        raise ConfigError(f"settings: use only dictionaries, lists, text, numbers and Booleans: {error}") from None
+    tree = coerce_to_type(_without_empty_sections(tree, schema.root()))
+    return _resolve(_validate(tree, lambda path: "settings"), None, environ)
+
+
+def _resolve(config: Config, path: str | None, environ: Mapping[str, str]) -> Config:
+    """Expand the paths and resolve the secrets of the configuration that was read from ``path``."""
     try:
         config = expand_all_paths(config, environ, os.path.dirname(path or ""))
         for _, message in source_overlaps(config, path):
@@ -83,35 +97,65 @@ def load(path: str | None, environ: Mapping[str, str]) -> Config:
 def read(path: str | None, environ: Mapping[str, str]) -> Config:
     """Load the configuration without resolving references to secrets. Raises ``ConfigError``."""
     tree, source = _read_merged(path, environ)
+    return with_fabrica_variables(_validate(tree, source), environ)
+
+
+def changes_in_newest_defaults(path: str | None, environ: Mapping[str, str]) -> dict[str, Tree]:
+    """Return the settings that the newest ``defaults_version`` would change, with their new values."""
+    changes = versioned_defaults.changes_in_newest_version(_read_merged(path, environ).tree)
+    return {dotted(setting_path): value for setting_path, value in changes.items()}
+
+
+def effective_value(settings: Tree, environ: Mapping[str, str], setting_path: Path) -> Tree:
+    """Return one setting's value, from its variable, ``settings`` or the defaults, without validating anything."""
+    variables = variables_for(environ, ("defaults_version",), setting_path)
+    tree = _with_variables(_Layer(settings, dotted), variables).tree
+    value = _value_at(tree, setting_path)
+    return versioned_defaults.default_at(setting_path, versioned_defaults.version_of(tree)) if value is None else value
+
+
+def _convert(tree: Tree) -> Config:
+    """Complete ``tree`` with the defaults of its version, and convert it. Raises ``msgspec.ValidationError``."""
+    versioned_defaults.fill_defaults(tree, versioned_defaults.version_of(tree))
+    return versioned_defaults.mark_applied(msgspec.convert(tree, Config))
+
+
+def _validate(tree: Tree, source: Callable[[Path], str]) -> Config:
+    """Convert a whole configuration. Raises ``ConfigError`` for the first error."""
     _keep_queue_limits_strict(tree)
     try:
-        config = msgspec.convert(tree, Config)
+        config = _convert(tree)
     except msgspec.ValidationError as error:
         raise ConfigError(explain(error, tree, source)) from None
     except RecursionError:
         raise ConfigError(f"{source(())}: nested too deeply") from None
     for problem in _unknown_protocols(config, source):
         raise ConfigError(problem)
-    return with_fabrica_variables(config, environ)
+    return config
 
 
-def read_listener(name: str, settings: object, environ: Mapping[str, str], folder: str = "") -> Listener:
+def read_listener(
+    name: str, settings: object, environ: Mapping[str, str], folder: str = "", node: Config | None = None
+) -> Listener:
     """Parse one listener's settings, given as a dictionary or YAML text, and resolve its secrets.
 
     Args:
         folder: An additional directory in which to look for the files that the settings name.
+        node: The configuration whose defaults apply.
 
     Raises:
         BadBody: The settings are malformed.
         ConfigError: A protocol is unknown, or a path or secret cannot be resolved.
     """
-    config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name)
+    config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name, node)
     for problem in _unknown_protocols(config, lambda path: "settings"):
         raise ConfigError(problem)
     return follow_secrets(expand_all_paths(config, environ, folder), environ).listeners[0]
 
 
-def read_part(part: object, called: str, example: str, section: str, name: str | None = None) -> Config:
+def read_part(
+    part: object, called: str, example: str, section: str, name: str | None = None, node: Config | None = None
+) -> Config:
     """Return a ``Config`` in which only ``section`` is set. Raises ``BadBody`` if ``part`` is invalid.
 
     Args:
@@ -119,6 +163,7 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
         called: The name for ``part`` in error messages.
         example: A valid value to show in error messages.
         name: If given, the section is a list and ``part`` is its only entry, with this name.
+        node: The configuration whose defaults apply.
     """
     if isinstance(part, str):
         text = part
@@ -136,8 +181,10 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
     if name:
         part = {"name": name, **part}
     tree = coerce_to_type({section: part if name is None else [part]})
+    if node is not None:
+        tree["defaults_version"] = int(node.defaults_version)
     try:
-        return msgspec.convert(tree, Config)
+        return _convert(tree)
     except msgspec.ValidationError as error:
         raise BadBody(explain(error, tree, lambda path: called)) from None
     except RecursionError:
@@ -165,7 +212,7 @@ def review(
     invalid_paths: list[Path] = []
     while True:
         try:
-            config = msgspec.convert(tree, Config)
+            config = _convert(tree)
             break
         except msgspec.ValidationError as error:
             text = explain(error, tree, source)
@@ -274,7 +321,7 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
         return None
     tree = {name: tree[name] for name in ("data", "registry") if name in tree}
     try:
-        config = msgspec.convert(tree, Config)
+        config = _convert(tree)
     except msgspec.ValidationError as error:
         raise ConfigError(explain(error, tree, source)) from None
     config = follow_secrets(expand_all_paths(config, environ, os.path.dirname(path or "")), environ)
@@ -326,7 +373,10 @@ def _with_variables(file: _Layer, environ: Mapping[str, str], remote: Tree = Non
     if not isinstance(file.tree, dict):
         return file
     tree = copy.deepcopy(file.tree)
-    overrides = override(tree, environ, remote)
+    # The version comes first, because it decides the defaults of the sections that the other variables create.
+    override(tree, variables_for(environ, ("defaults_version",)))
+    version = versioned_defaults.version_of(_merge(remote, tree))
+    overrides = override(tree, environ, remote, version)
     return _Layer(coerce_to_type(tree), lambda path: variable_at(overrides, path) or file.source(path))
 
 
