@@ -322,6 +322,14 @@ class PatternWatcherTests(MessageTestCase):
         self.all.settle(5)
         self.assertCountEqual(self.events(), [("left", "ann"), ("vacated", "room.1")])
 
+    def test_event_during_the_migration_is_not_repeated(self):
+        self.start()
+        self.stall()
+        # The migration waits for the stalled link, and the new node buffers the events meanwhile.
+        self.all.clock.callLater(1, self.ann.disconnect)
+        self.migrate()
+        self.assertCountEqual(self.events(), [("left", "ann"), ("vacated", "room.1")])
+
     def test_briefly_unreachable_node_keeps_its_members(self):
         self.start()
         self.all.partition(3)

@@ -465,6 +465,15 @@ class TrackedJobTests(FaultCase):
         self.cluster.settle(2)
         self.assertEqual(self.ask(handle)["result"], 7)
 
+    def test_claimed_job_is_running_before_the_new_leader_has_loaded_it(self):
+        self.start_worker(3)
+        handle = self.enqueue_tracked()
+        core = self.cluster.cores[2]
+        slow_store = self.patch(core.queues.registry, "_store", DelayedQueueStore(core.queue_store))
+        self.cluster.elect(2)
+        slow_store.restore()  # The takeover's reads stay unanswered, but those of the request succeed.
+        self.assertEqual(self.ask(handle, node=2)["state"], "running")
+
     def test_leader_of_an_earlier_version_is_unavailable(self):
         handle = self.enqueue_tracked()
         self.patch(self.cluster.cores[1].queues.admin._jobs, "handles", lambda op: False)
