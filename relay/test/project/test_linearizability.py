@@ -133,7 +133,7 @@ def histories(draw: st.DrawFn) -> list[Operation]:
 
 
 class TwinTests(SynchronousTestCase):
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(histories())
     def test_agrees_with_every_order(self, operations: list[Operation]) -> None:
         self.assertIs(linearizable(operations, NIL, register), every_order(operations))

@@ -16,10 +16,9 @@ Strategy = st.SearchStrategy[Any]
 
 
 def runs(examples: int) -> settings:
-    """Return Hypothesis settings for a busy host: this many examples, and no time limits."""
+    """Return Hypothesis settings for this many examples, which may be large or heavily filtered."""
     return settings(
         max_examples=examples,
-        deadline=None,
         suppress_health_check=[
             HealthCheck.too_slow,
             HealthCheck.data_too_large,

@@ -89,7 +89,7 @@ steps = st.one_of(
 
 
 class JoinedOutputTests(SynchronousTestCase):
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(st.lists(steps, max_size=30))
     def test_bytes_match_plain_writes(self, script: list[tuple[str, Any]]) -> None:
         kernel = FakeKernel()
@@ -114,7 +114,7 @@ class JoinedOutputTests(SynchronousTestCase):
         loop.end()
         self.assertEqual(b"".join(kernel.sends), plain)
 
-    @settings(max_examples=50, deadline=None)
+    @settings(max_examples=50)
     @given(st.lists(st.binary(min_size=1, max_size=64), min_size=1, max_size=50))
     def test_small_writes_become_one_send_per_iteration(self, written: list[bytes]) -> None:
         kernel = FakeKernel()
@@ -246,7 +246,7 @@ class TurnTests(ReactorTestCase):
 
 
 class JoinedOverSocketTests(ReactorTestCase):
-    @settings(max_examples=15, deadline=None)
+    @settings(max_examples=15)
     @given(st.lists(st.lists(pieces, max_size=6), min_size=1, max_size=6))
     def test_bytes_match_plain_writes(self, turns: list[list[bytes]]) -> None:
         case = JoinedOverSocketTests("runTest")

@@ -203,7 +203,6 @@ class ChromiumExactnessTests(ExactnessCase):
 
     @settings(
         max_examples=10,
-        deadline=None,
         database=None,
         phases=[Phase.explicit, Phase.generate],
         suppress_health_check=list(HealthCheck),

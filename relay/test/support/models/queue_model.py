@@ -362,7 +362,7 @@ def campaign(examples: int, seed: int) -> dict[str, Any]:
     drawn = deliveries = messages = 0
     failure = ""
 
-    @settings(max_examples=examples, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples, database=None, suppress_health_check=list(HealthCheck))
     @hypothesis_seed(seed)
     @given(st.lists(STEPS, min_size=30, max_size=120))
     def histories(steps: list[Any]) -> None:

@@ -16,7 +16,6 @@ SETTINGS = settings(
     phases=[Phase.generate],
     report_multiple_bugs=False,
     stateful_step_count=12,
-    deadline=None,
     derandomize=True,
     suppress_health_check=list(HealthCheck),
 )

@@ -202,7 +202,7 @@ STREAM = (
 
 
 class NatsBytesTests(SynchronousTestCase):
-    @settings(max_examples=50, deadline=None)
+    @settings(max_examples=50)
     @given(st.lists(st.integers(0, len(STREAM)), max_size=20).map(sorted))
     def test_messages_are_independent_of_chunking(self, cuts: list[int]):
         protocol, received = subscribed_nats()

@@ -370,7 +370,7 @@ STEPS = st.lists(
 
 class ModelTests(SynchronousTestCase):
     @given(STEPS, st.integers(1, 4))
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     def test_every_event_is_delivered_in_partition_order(self, steps, batch_max):
         harness = OutboxHarness(batch_max=batch_max)
         sent: list[OutboxBatch] = []

@@ -124,7 +124,7 @@ class WebSocketTests(unittest.TestCase):
             self.assertIn(line, lines)
         self.assertEqual(lines[-2:], ["", ""])
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.sampled_from(["binary", "json"]), st.lists(st.integers(0, 400), max_size=8))
     def test_any_chunking_gives_the_same(self, form: str, cuts: list[int]) -> None:
         encode = text.encode_json if form == "json" else binary.encode_frame
@@ -182,7 +182,7 @@ class WebSocketTests(unittest.TestCase):
         framing.receive(websocket.server_frame(websocket.TEXT, b"{}"))
         self.assertIsInstance(framing.failed, RemoteProtocolError)
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.lists(st.binary(max_size=200), max_size=5), st.booleans())
     def test_garbage_fails_and_nothing_else(self, chunks: list[bytes], opened: bool) -> None:
         framing = self.open() if opened else self.framing()

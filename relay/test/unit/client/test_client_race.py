@@ -218,7 +218,7 @@ class RaceTests(unittest.TestCase):
         race.retry()
         self.assertEqual(race.attempts[4:], ["udp://one:1"])
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(
         st.lists(
             st.tuples(st.sampled_from(("open", "maybe", "lost", "welcome", "wait")), st.integers(1, 8)), max_size=40

@@ -208,7 +208,7 @@ class LossyWire:
 
 
 class LossTests(unittest.TestCase):
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(st.lists(st.tuples(st.sampled_from(WIRE_STEPS), st.integers(0, 8)), max_size=60))
     def test_a_lossy_connection_loses_nothing(self, steps: list[tuple[str, int]]) -> None:
         wire = LossyWire()
@@ -231,7 +231,7 @@ class LossTests(unittest.TestCase):
 
 
 class SettlingTests(unittest.TestCase):
-    @settings(max_examples=50, deadline=None)
+    @settings(max_examples=50)
     @given(st.data())
     def test_every_question_is_settled_once(self, data: st.DataObject) -> None:
         """Each request that is not abandoned completes exactly once, and none is sent in two sessions."""
@@ -413,7 +413,7 @@ class SubscriptionTests(unittest.TestCase):
         self.assertEqual([effect.listener for effect in bench.effects_of(effects.Ended)], ["on a"])
         self.assertIsInstance(bench.result("on b"), ConnectionClosed)
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(st.data())
     def test_any_order_of_joins_and_leaves_ends_right(self, data: st.DataObject) -> None:
         """The server ends up with exactly the channels that have listeners, and each listener is answered once."""

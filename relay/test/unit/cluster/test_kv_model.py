@@ -195,12 +195,12 @@ def restored(machine: KeyValueMachine, size: int = 7) -> KeyValueMachine:
 
 
 class ModelTests(SynchronousTestCase):
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(st.lists(commands, max_size=40), st.integers(0, 40), st.integers(1, 50))
     def test_state_machine_matches_model(self, given_commands: list[c.Command], restart_at: int, chunk: int) -> None:
         self.compare(given_commands, restart_at, chunk)
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(st.lists(leased, max_size=14), st.integers(0, 16))
     def test_leases_match_model(self, given_commands: list[c.Command], restart_at: int) -> None:
         self.compare(given_commands, restart_at, 50)
@@ -230,7 +230,7 @@ class ModelTests(SynchronousTestCase):
             self.assertEqual(following, model.revision + 1)
         self.assertEqual(digest(machine), digest(restored(machine)))
 
-    @settings(max_examples=50, deadline=None)
+    @settings(max_examples=50)
     @given(st.lists(commands, max_size=30), st.integers(1, 8))
     def test_batching_does_not_change_results(self, given_commands: list[c.Command], size: int) -> None:
         entries = [
@@ -244,7 +244,7 @@ class ModelTests(SynchronousTestCase):
         self.assertEqual([result for batch in batches for result in many.apply(batch)], results)
         self.assertEqual(digest(one), digest(many))
 
-    @settings(max_examples=50, deadline=None)
+    @settings(max_examples=50)
     @given(st.lists(commands, max_size=30), st.integers(1, 5), st.integers(1, 12))
     def test_watch_in_pieces(self, given_commands: list[c.Command], events_max: int, kept: int) -> None:
         machine = KeyValueMachine()

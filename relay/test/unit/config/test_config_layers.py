@@ -73,7 +73,7 @@ class LayerTests(SynchronousTestCase):
     def read(self, **variables):
         return read(str(self.file), variables)
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(SOURCES, st.data())
     def test_variable_changes_only_its_own_setting(self, sources, data):
         variables = self.write(sources)

@@ -165,7 +165,7 @@ class PublishingTests(SynchronousTestCase):
         st.lists(st.sampled_from(["a", "b", "a.b", "a.*", "*", "**", "a.**", "*.b", "b.*"]), max_size=8),
         st.sampled_from(["a", "b", "a.b", "a.c", "b.b", "a.b.c"]),
     )
-    @settings(max_examples=80, deadline=None)
+    @settings(max_examples=80)
     def test_receivers_match_reference(self, subscriptions, name):
         core = Core()
         guests = [core.connect(f"u{number}") for number in range(3)]

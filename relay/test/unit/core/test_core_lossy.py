@@ -64,7 +64,7 @@ class SequencingTests(SynchronousTestCase):
         ),
         st.sampled_from((LossyDevice, OutOfBandDevice)),
     )
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     def test_nothing_counted_is_lost_or_done_twice(self, steps: Any, device_of: Any):
         core = Core()
         other = core.connect("other")

@@ -40,7 +40,7 @@ class FullBufferTests(SynchronousTestCase):
 
 class ResumeTests(SynchronousTestCase):
     @given(STEPS)
-    @settings(max_examples=120, deadline=None)
+    @settings(max_examples=120)
     def test_frames_arrive_once_in_order(self, steps):
         core = Core()
         other = core.connect("other")

@@ -71,7 +71,7 @@ class BrowserCase(FastPathCase):
 
 
 class JsonTests(BrowserCase):
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(HEADS, METADATA, BODIES, STYLES)
     def test_any_usual_message_takes_fast_path(self, head, metadata, body, style):
         self.connect_clients()
@@ -88,7 +88,7 @@ class JsonTests(BrowserCase):
         else:
             self.assertEqual(received.body.decode(), message.get("text", ""))
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(st.binary(max_size=20) | VALUES.map(msgspec.json.encode) | TEXT.map(str.encode), st.integers(0, 3))
     def test_any_binary_body_reaches_a_browser(self, body, codec):
         self.connect_clients(ann="tcp")

@@ -366,7 +366,7 @@ class TableTests(SynchronousTestCase):
         self.assertEqual(examined, ["state"])
 
     @given(st.lists(st.tuples(names, st.booleans()), max_size=25), patterns)
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     def test_lookup_matches_brute_force(self, changes: list[tuple[str, bool]], pattern: str) -> None:
         table: NameTable[str] = NameTable()
         held: set[str] = set()

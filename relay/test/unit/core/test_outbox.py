@@ -90,7 +90,7 @@ class CoalescedWriteTests(SynchronousTestCase):
             st.one_of(st.binary(min_size=1, max_size=40), st.sampled_from(["turn", "pause", "resume"])), max_size=60
         )
     )
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     def test_bytes_match_reference(self, steps):
         box, turn, written, _ = outbox(queue_bytes_max=1 << 20)
         plain = ReferenceOutbox()
@@ -140,7 +140,7 @@ class ImmediateWriteTests(SynchronousTestCase):
             max_size=60,
         ),
     )
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     def test_behaviour_matches_coalescing_outbox(self, policy, steps):
         twins = [outbox(policy, 200, kind) for kind in (Outbox, WriteThroughOutbox)]
         for step in steps:

@@ -27,7 +27,7 @@ def patterns(draw: st.DrawFn) -> str:
 
 
 class CoversTests(SynchronousTestCase):
-    @settings(max_examples=600, deadline=None)
+    @settings(max_examples=600)
     @given(patterns(), patterns())
     def test_covers_means_every_name(self, permission: str, wanted: str):
         every = all(names.matches(permission, name) for name in NAMES if names.matches(wanted, name))
@@ -124,7 +124,7 @@ class PermissionsTests(SynchronousTestCase):
         allowed = [user for user in ("bob", "**", "team.bob", "other.bob", "bob.") if granted.allows_user("push", user)]
         self.assertEqual(allowed, ["bob", "**", "team.bob"])
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(st.text("ab.*%$4{}user", min_size=1, max_size=6), st.sampled_from(NAMES))
     def test_user_name_cannot_widen_permissions(self, user: str, name: str):
         """No character in a user's name acts as a wildcard or a separator."""
@@ -139,7 +139,7 @@ class PermissionsTests(SynchronousTestCase):
         self.assertNotIn(".", own)
         self.assertNotIn("*", own)
 
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(st.text("a.*%$2E54", max_size=6), st.text("a.*%$2E54", max_size=6))
     def test_user_segments_differ(self, one: str, other: str):
         for pattern in ("{user}", "a.{user}"):

@@ -83,7 +83,7 @@ STEPS = st.lists(STEP, min_size=30, max_size=60)
 
 class ModelTests(SynchronousTestCase):
     @given(STEPS, st.sampled_from([2.0, 2.0, 0.0]))
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     def test_events_reproduce_member_list(self, steps, grace_s):
         core = Core(config(grace_s), EVERYTHING)
         watching = Watcher(core.connect("watcher"), {name: {} for name in CHANNELS})

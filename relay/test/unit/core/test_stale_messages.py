@@ -113,7 +113,7 @@ class ServerToClientTests(SynchronousTestCase):
             max_size=40,
         )
     )
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     def test_counts_agree_after_random_breaks_and_pauses(self, steps: Any) -> None:
         self.setUp()
         plain: list[bytes] = []

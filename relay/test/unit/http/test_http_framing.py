@@ -62,12 +62,11 @@ CUTS = st.lists(st.integers(0, 10_000), max_size=8)
 
 
 class FramingTests(SynchronousTestCase):
-    @settings(deadline=None)
     @given(st.binary(max_size=50), CUTS)
     def test_sized_body_is_independent_of_chunking(self, body, cuts):
         self.assertEqual(split_body(ContentLengthFraming(len(body)), body + NEXT_REQUEST, cuts), (body, NEXT_REQUEST))
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(
         st.lists(st.binary(min_size=1, max_size=40), max_size=6),
         st.sampled_from([b"", b";a=b", b';quoted="x y"']),
@@ -78,7 +77,7 @@ class FramingTests(SynchronousTestCase):
         data = encode_chunks(pieces, extension, trailers)
         self.assertEqual(split_body(ChunkedFraming(), data + NEXT_REQUEST, cuts), (b"".join(pieces), NEXT_REQUEST))
 
-    @settings(max_examples=500, deadline=None)
+    @settings(max_examples=500)
     @given(
         st.lists(
             st.sampled_from(

@@ -151,7 +151,7 @@ class HeadTests(SynchronousTestCase):
         )
         self.assertEqual(self.rejection_status(fields=b"Expect: the worst\r\n"), 417)
 
-    @settings(max_examples=400, deadline=None)
+    @settings(max_examples=400)
     @given(
         st.sampled_from([b"GET / HTTP/1.1", b"POST /x HTTP/1.0", b"OPTIONS * HTTP/1.1", b"CONNECT a:1 HTTP/1.1"])
         | st.binary(max_size=30),

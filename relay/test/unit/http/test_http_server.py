@@ -100,7 +100,7 @@ class RequestTests(SynchronousTestCase):
         ]
     )
 
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(st.lists(st.integers(0, len(CONVERSATION)), max_size=10))
     def test_requests_are_independent_of_chunking(self, cuts):
         conversation = HttpConversation(MIRROR, Route("GET", "/", responding_with(b"page")))
@@ -127,7 +127,7 @@ class RequestTests(SynchronousTestCase):
         )
         self.assertEqual(responses[3].headers[b"content-length"], b"%d" % len(b"HEAD /mirror x y "))
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(
         st.lists(
             st.sampled_from(

@@ -148,7 +148,7 @@ class ProxiesTests(SynchronousTestCase):
         headers = (HOST, (b"forwarded", b"for=6.6.6.6"), (b"x-forwarded-for", b"192.0.2.7"))
         self.assertEqual(ClientAddressResolver(CHAIN).client("127.0.0.1", headers), ClientAddress("192.0.2.7", False))
 
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(
         st.lists(st.text(st.characters(max_codepoint=255)), max_size=4),
         st.sampled_from(("x-forwarded-for", "forwarded")),

@@ -71,7 +71,7 @@ class OriginTests(SynchronousTestCase):
         ):
             self.assertEqual(names_this_machine(host), expected, host)
 
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(st.text(max_size=30), st.text(max_size=30))
     def test_any_origin_text_gets_a_verdict(self, origin, host):
         if same_host(origin, host):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from relay import errors
@@ -146,7 +146,7 @@ class AnswerTests(ProxyCase):
         """Send a request, and return the client's and the backend's connections."""
         return self.get(*args, **more), self.backend_request()[1]
 
-    @settings(max_examples=40, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow])
+    @settings(max_examples=40, database=None)
     @given(st.lists(st.integers(1, 30), min_size=1, max_size=8))
     def test_response_is_independent_of_chunking(self, sizes):
         client, backend = self.start_request()

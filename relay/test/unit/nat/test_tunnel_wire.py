@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -255,7 +255,7 @@ class InvalidFrameTests(SynchronousTestCase):
         send_pings()
         self.assertIn("without reading the replies", str(self.assertRaises(RemoteProtocolError, send_pings)))
 
-    @settings(max_examples=200, deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+    @settings(max_examples=200, derandomize=True)
     @given(st.lists(st.tuples(st.integers(0, 12), st.integers(0, 2), st.integers(0, 9), st.binary(max_size=9))))
     def test_garbage_raises_only_protocol_error(self, parts: list[tuple[int, int, int, bytes]]) -> None:
         pair = Pair()

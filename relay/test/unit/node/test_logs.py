@@ -87,7 +87,7 @@ class TextTests(SynchronousTestCase):
         self.assertIn("ValueError: one", written.getvalue())
 
     @given(st.text())
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     def test_message_cannot_forge_a_line(self, text):
         line = logs.text_line(event(log_format="{text}", text=text))
         self.assertEqual((len(line.splitlines()), line[-1]), (1, "\n"), line)

@@ -52,7 +52,7 @@ HEADERS = st.builds(
 
 
 class ParserTests(SynchronousTestCase):
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(HEADERS)
     def test_round_trip(self, header):
         data, source, port = header
@@ -60,14 +60,14 @@ class ParserTests(SynchronousTestCase):
         assert info is not None
         self.assertEqual((ipaddress.ip_address(info.host), info.port, info.size), (source, port, len(data)))
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(HEADERS)
     def test_truncated_header_needs_more_data(self, header):
         data, _, _ = header
         for end in range(len(data)):
             self.assertIsNone(parse(data[:end]), data[:end])
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(st.sampled_from(PREFIXES), st.binary(max_size=120))
     def test_garbage_is_refused_or_bounded(self, prefix, data):
         try:

@@ -54,7 +54,7 @@ class SniffTests(SynchronousTestCase):
             self.assertLessEqual(len(one), sniff.SNIFF_BYTES_MAX)
             self.assertEqual([other for other in prefixes if other.startswith(one)], [one])
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(
         st.one_of(st.binary(max_size=20), st.sampled_from(list(SAMPLES.values()))),
         st.sets(st.sampled_from(ALL_PROTOCOLS)),

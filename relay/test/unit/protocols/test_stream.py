@@ -105,7 +105,7 @@ class FirstBytesTests(SynchronousTestCase):
         protocol.dataReceived(binary_stream(*MESSAGES))
         self.assertEqual((door.listener_context.unknown, door.gate.connections, transport.protocol), (1, [], protocol))
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(st.sampled_from([binary_stream, json_lines]), st.lists(st.integers(1, 40), max_size=30))
     def test_messages_are_independent_of_chunking(self, form, sizes):
         door = ListenerHarness()
@@ -117,7 +117,7 @@ class FirstBytesTests(SynchronousTestCase):
         transport.feed(data)
         self.assertEqual(door.gate.last.names, NAMES)
 
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(st.binary(max_size=64), st.sampled_from([b"", kinds.PREFACE, b"{", binary_stream(publication())]))
     def test_garbage_closes_only_its_connection(self, data, prefix):
         door = ListenerHarness()

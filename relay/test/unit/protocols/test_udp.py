@@ -261,7 +261,7 @@ class MessagingTests(SynchronousTestCase):
         self.assertLess(transport._paused_bytes, BUFFERED_BYTES_MAX + 60_000)
 
     @given(st.lists(st.binary(max_size=80), max_size=20))
-    @settings(max_examples=50, deadline=None)
+    @settings(max_examples=50)
     def test_garbage_does_not_end_secure_connection(self, datagrams: list[bytes]):
         harness = UdpHarness(secure=True)
         client = Client(harness)

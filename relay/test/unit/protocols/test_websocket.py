@@ -168,7 +168,7 @@ class HandshakeTests(SynchronousTestCase):
         self.assertIn(b" 101 ", transport.take())
         self.assertEqual(listener.gate.last.names, NAMES)
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(st.integers(1, 400))
     def test_frames_with_the_handshake(self, at):
         """Frames that arrive in the same read as the handshake are not lost."""
@@ -179,7 +179,7 @@ class HandshakeTests(SynchronousTestCase):
         transport.feed(data[at:])
         self.assertEqual(listener.gate.last.names, NAMES)
 
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(
         st.sampled_from(["GET ", "HEAD ", "OPTIONS "]),
         st.text(max_size=20),

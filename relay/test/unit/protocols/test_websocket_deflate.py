@@ -202,7 +202,7 @@ class ExtensionTests(SynchronousTestCase):
         transport.feed(client_frame(PING, b"x" * 100, MASK) * 200)
         self.assertEqual(listener.gate.last.peer.ended, "closed: slow_consumer")
 
-    @settings(max_examples=40, deadline=None)
+    @settings(max_examples=40)
     @given(
         st.lists(st.tuples(st.booleans(), st.binary(max_size=300)), max_size=8),
         st.lists(st.integers(1, 100), max_size=20),

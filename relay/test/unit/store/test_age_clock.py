@@ -20,7 +20,7 @@ HOUR_MS = 3_600_000
 class PastTests(SynchronousTestCase):
     """Compares ``before_ms`` with a model that records the clock's reading at every millisecond."""
 
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(st.lists(st.tuples(st.integers(1, 40), st.integers(-5, 5)), max_size=8), st.integers(0, 60))
     def test_past_time_matches_reference_model(self, changes, age_ms):
         """The result is the lowest reading in the period, extrapolated for the time before start-up."""

@@ -63,7 +63,7 @@ class KeptEventsTests(TestCase):
     def test_store_provides_its_interface(self) -> None:
         verifyObject(IEventHistory, MemoryStore(Store(), lambda: NOW_MS, os.urandom).history)
 
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(
         st.lists(
             st.tuples(st.sampled_from("ab"), st.integers(0, 120), st.integers(0, 40), st.booleans(), st.integers(0, 3)),

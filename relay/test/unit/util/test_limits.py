@@ -12,7 +12,7 @@ from relay.util.token_bucket import TokenBucket
 
 class BucketTests(SynchronousTestCase):
     @given(st.lists(st.tuples(st.floats(0, 0.5), st.integers(1, 20)), min_size=1, max_size=200))
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     def test_waiting_as_advised_keeps_the_rate(self, steps):
         bucket = TokenBucket(rate=10, depth=20, now=0.0)
         now = taken = 0.0

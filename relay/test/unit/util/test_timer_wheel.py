@@ -23,7 +23,7 @@ class DeadlineTests(SynchronousTestCase):
         self.addCleanup(self.wheel.stop)
 
     @given(st.lists(st.tuples(st.floats(0, 3), st.booleans()), max_size=30))
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     def test_deadlines_fire_within_one_tick(self, deadlines):
         clock = Clock()
         wheel = TimerWheel(clock)

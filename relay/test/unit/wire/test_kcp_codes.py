@@ -37,7 +37,7 @@ class CipherTests(SynchronousTestCase):
         for size in (1, 63, 64, 65, 700):
             self.assertEqual(Salsa20(KEY).stream(bytes(range(8)), size), long[:size])
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(st.sampled_from(CIPHERS), st.binary(min_size=1, max_size=1400), st.randoms(use_true_random=False))
     def test_round_trip(self, name, payload, rng):
         cipher = cipher_of(name, KEY)
@@ -45,7 +45,7 @@ class CipherTests(SynchronousTestCase):
         self.assertEqual(len(datagram), len(payload) + cipher.overhead)
         self.assertEqual(cipher.open(datagram), payload)
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.sampled_from(CIPHERS[:-1]), st.binary(max_size=100), st.data())
     def test_garbage_does_not_decrypt(self, name, noise, data):
         """Ciphers without authentication rely on the CRC."""
@@ -92,7 +92,7 @@ class ReedSolomonTests(SynchronousTestCase):
             self.assertEqual(power(a, 3), times(a, times(a, a)))
         self.assertEqual((power(0, 0), power(0, 5), times(0, 7)), (1, 0, 0))
 
-    @settings(max_examples=40, deadline=None)
+    @settings(max_examples=40)
     @given(st.integers(1, 12), st.integers(1, 6), st.randoms(use_true_random=False))
     def test_any_sufficient_shards_recover_the_rest(self, data, parity, rng):
         code = ReedSolomon(data, parity)
@@ -124,7 +124,7 @@ class FecTests(SynchronousTestCase):
         )
         self.assertTrue(all(map(is_fec, packets)))
 
-    @settings(max_examples=40, deadline=None)
+    @settings(max_examples=40)
     @given(st.sampled_from([(1, 1), (2, 1), (3, 2), (10, 3)]), st.randoms(use_true_random=False))
     def test_decoder_learns_shard_counts(self, shape, rng):
         encoder = FecEncoder(*shape)
@@ -157,7 +157,7 @@ class FecTests(SynchronousTestCase):
             decoder.receive(number.to_bytes(4, "little") + b"\xf1\0\x03\0x")
         self.assertLessEqual(sum(map(len, decoder._groups.values())), SHARDS_HELD_MAX)
 
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(st.lists(st.tuples(st.integers(0, 60), st.sampled_from([0xF1, 0xF2, 0xF3, 7]), st.binary(max_size=20))))
     def test_garbage_decodes_or_raises_protocol_error(self, packets):
         decoder = FecDecoder(2, 1)
@@ -261,7 +261,7 @@ class SmuxTests(SynchronousTestCase):
             with self.assertRaises(RemoteProtocolError):
                 smux.Smux(False, 1).input(bytes.fromhex(wrong) + bytes(8))
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.binary(max_size=300), st.integers(1, 2), st.integers(1, 50))
     def test_events_are_independent_of_chunking(self, noise, version, step):
 

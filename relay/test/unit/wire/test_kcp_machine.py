@@ -287,7 +287,7 @@ shards = st.sampled_from([(0, 0), (1, 1), (2, 1), (3, 2), (10, 3)])
 
 
 class NetworkTests(SynchronousTestCase):
-    @settings(max_examples=40, deadline=None)
+    @settings(max_examples=40)
     @given(kcp_options, shards, weathers, st.lists(st.integers(1, 380), min_size=1, max_size=12), st.integers(0, 2**32))
     def test_bytes_survive_bad_network(self, options, fec, weather, sizes, seed):
         options = msgspec.structs.replace(options, data_shards=fec[0], parity_shards=fec[1])
@@ -313,7 +313,7 @@ class NetworkTests(SynchronousTestCase):
                 self.assertEqual(side_data, messages)
         self.assertEqual((pair.left.wrong, pair.right.wrong), (0, 0))
 
-    @settings(max_examples=15, deadline=None)
+    @settings(max_examples=15)
     @given(st.sampled_from(["aes-256-gcm", "aes", "salsa20"]), st.integers(0, 2**32))
     def test_corrupt_datagrams_count_as_lost(self, cipher, seed):
         pair = Pair(PROFILES["game"], Weather(noise=0.3), seed, cipher)
@@ -357,7 +357,7 @@ class NetworkTests(SynchronousTestCase):
         latencies_ms.sort()
         self.assertLessEqual(latencies_ms[len(latencies_ms) * 99 // 100], 60)
 
-    @settings(max_examples=150, deadline=None)
+    @settings(max_examples=150)
     @given(st.binary(max_size=200), st.integers(0, 3), st.integers(0, 2**32))
     def test_garbage_is_counted_and_ignored(self, noise, kind, seed):
         rng = random.Random(seed)

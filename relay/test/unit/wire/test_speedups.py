@@ -107,7 +107,7 @@ class PlainTests(SynchronousTestCase):
         self.take = speedups.take
         self.frame: Callable[..., bytes | None] = speedups.frame
 
-    @settings(max_examples=500, deadline=None)
+    @settings(max_examples=500)
     @given(streams, st.integers(0, 30), st.sampled_from([-1, 0, 12, 30, 1 << 20, sys.maxsize]))
     def test_frame_parsing_matches_python(self, data: bytes, at: int, length_max: int) -> None:
         at = min(at, len(data))
@@ -117,7 +117,7 @@ class PlainTests(SynchronousTestCase):
         self.assertEqual(end, reference_take(data, at, length_max, Message, expected))
         self.assertEqual(decoded, expected)
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(streams, st.lists(st.integers(0, 200), max_size=6), st.sampled_from([16, 60, 1 << 20]))
     def test_decoder_matches_python(self, data: bytes, cuts: list[int], length_max: int) -> None:
         edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]
@@ -134,7 +134,7 @@ class PlainTests(SynchronousTestCase):
         with mock.patch.object(binary, "compiled_take", None):
             self.assertEqual(compiled, decoded())
 
-    @settings(max_examples=500, deadline=None)
+    @settings(max_examples=500)
     @given(
         st.builds(
             Message,
@@ -190,7 +190,7 @@ class PlainTests(SynchronousTestCase):
             message = Message(kinds.EVENT, "", bytes(size - 12))
             self.assertEqual(encode_websocket(message), websocket.server_frame(websocket.BINARY, encode_frame(message)))
 
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(websockets, st.lists(st.integers(0, 200), max_size=3), st.sampled_from([10, 125, 1 << 20]))
     def test_websocket_parser_matches_python(self, data: bytes, cuts: list[int], size_max: int) -> None:
         edges = [0, *sorted(min(cut, len(data)) for cut in cuts), len(data)]

@@ -68,7 +68,7 @@ class Network:
 
 class LinkTests(SynchronousTestCase):
     @given(st.integers(0, 2**32), st.sampled_from((0.0, 0.05, 0.3)), st.sampled_from((0.0, 0.05)), st.integers(1, 200))
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     def test_reliable_frames_arrive_once_in_order(self, seed: int, loss: float, jitter_s: float, count: int):
         network = Network(seed, loss, jitter_s, duplication=0.1)
         sent: tuple[list[bytes], list[bytes]] = ([], [])
@@ -198,7 +198,7 @@ class LinkTests(SynchronousTestCase):
         self.assertGreater(sender.oldest_s(31.0), 0.5)
 
     @given(st.integers(0, 2**32), st.sampled_from((0.0, 0.1)))
-    @settings(max_examples=10, deadline=None)
+    @settings(max_examples=10)
     def test_busy_peer_does_not_time_out(self, seed: int, loss: float):
         """The round trip is longer than any retransmission timeout."""
         network = Network(seed, loss, 0.5, delay_s=3.0)

@@ -199,7 +199,7 @@ REAL_READ = upgrade.read
 
 
 class UpgradeTests(SynchronousTestCase):
-    @settings(max_examples=500, deadline=None)
+    @settings(max_examples=500)
     @given(heads(), st.booleans(), st.sampled_from(ORIGINS), st.booleans())
     @example(request_head(), False, (), False)
     def test_as_its_plain_twin(

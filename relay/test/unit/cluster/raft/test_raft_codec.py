@@ -63,14 +63,14 @@ def messages(draw: st.DrawFn) -> Message:
 
 
 class MessageTests(SynchronousTestCase):
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(messages())
     def test_messages_round_trip(self, message: Message) -> None:
         encoded = encode_message(message)
         self.assertEqual(decode_message(encoded), message)
         self.assertEqual(decode_message(memoryview(b"x" + encoded + b"y")[1:-1]), message)
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.binary(max_size=60))
     def test_garbage_decodes_or_raises_codec_error(self, garbage: bytes) -> None:
         try:
@@ -79,7 +79,7 @@ class MessageTests(SynchronousTestCase):
             return
         self.assertEqual(decode_message(encode_message(message)), message)
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(messages(), st.data())
     def test_corrupt_message_decodes_or_raises_codec_error(self, message: Message, choice: st.DataObject) -> None:
         encoded = bytearray(encode_message(message))
@@ -125,7 +125,7 @@ class MessageTests(SynchronousTestCase):
 
 
 class ConfChangeTests(SynchronousTestCase):
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(
         st.one_of(
             st.builds(ConfChange, st.integers(0, 3), number, data),
@@ -146,7 +146,7 @@ class ConfChangeTests(SynchronousTestCase):
         self.assertEqual(decode_conf_change(Entry(ENTRY_CONF_CHANGE_V2)), ConfChangeV2())
         self.assertEqual(decode_conf_change(Entry(ENTRY_CONF_CHANGE)), ConfChange())
 
-    @settings(max_examples=60, deadline=None)
+    @settings(max_examples=60)
     @given(st.sampled_from([ENTRY_CONF_CHANGE, ENTRY_CONF_CHANGE_V2]), st.binary(max_size=20))
     def test_garbage_decodes_or_raises_codec_error(self, kind: int, garbage: bytes) -> None:
         try:

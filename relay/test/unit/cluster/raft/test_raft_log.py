@@ -30,7 +30,7 @@ def terms(log: RaftLog) -> list[int]:
 
 
 class LogTests(SynchronousTestCase):
-    @settings(max_examples=120, deadline=None)
+    @settings(max_examples=120)
     @given(logs, st.integers(0, 8), st.integers(0, 8))
     def test_it_does_not_matter_what_is_durable(self, content: list[int], durable: int, cut: int) -> None:
         """Entries, terms and slices are the same whether they come from the storage, the tail or both."""
@@ -44,7 +44,7 @@ class LogTests(SynchronousTestCase):
         for high in range(low, len(content) + 1):
             self.assertEqual(log.slice(low + 1, high + 1, NO_LIMIT), all_entries[low:high])
 
-    @settings(max_examples=120, deadline=None)
+    @settings(max_examples=120)
     @given(logs, st.integers(0, 8), logs, st.integers(0, 8), st.booleans())
     def test_append_against_a_list(self, ours: list[int], durable: int, theirs: list[int], at: int, fits: bool) -> None:
         """A matching append follows the paper's rules. Any other append leaves the log unchanged."""
@@ -68,7 +68,7 @@ class LogTests(SynchronousTestCase):
                 expected = [*expected[:position], term]
         self.assertEqual((last, terms(log)), (len(theirs), expected))
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(logs, st.integers(0, 9), st.integers(0, 5))
     def test_highest_possible_match_is_found(self, content: list[int], index: int, term: int) -> None:
         log = log_over(stored(entries(*content)))
@@ -133,7 +133,7 @@ class LogTests(SynchronousTestCase):
         self.assertEqual(visited, [1, 2, 3, 4])
         self.assertFalse(any_entry_matches(log, 1, 4, NO_LIMIT, visit))
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.lists(st.binary(max_size=5), max_size=6), st.integers(0, 200))
     def test_size_limit_keeps_at_least_one_entry(self, payloads: list[bytes], size_max: int) -> None:
         all_entries = tuple(Entry(data=payload) for payload in payloads)
@@ -202,7 +202,7 @@ class UnstableTests(SynchronousTestCase):
 
 
 class MemoryStorageTests(SynchronousTestCase):
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(
         st.lists(st.tuples(st.sampled_from(["append", "compact"]), st.integers(1, 9), st.integers(1, 4)), max_size=12)
     )

@@ -56,17 +56,17 @@ def vote_by_definition(nodes: frozenset[int], ballots: dict[int, bool]) -> int:
 
 
 class QuorumTests(SynchronousTestCase):
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(voters, acknowledged)
     def test_committed_index_is_highest_on_a_majority(self, nodes: frozenset[int], indexes: dict[int, int]) -> None:
         self.assertEqual(committed_index(nodes, indexes.get), committed_by_definition(nodes, indexes))
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(voters, votes)
     def test_vote_is_won_lost_or_pending(self, nodes: frozenset[int], ballots: dict[int, bool]) -> None:
         self.assertEqual(vote_result(nodes, ballots), vote_by_definition(nodes, ballots))
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(voters, voters, acknowledged, votes)
     def test_joint_quorum_needs_both_majorities(
         self, new: frozenset[int], old: frozenset[int], indexes: dict[int, int], ballots: dict[int, bool]
@@ -84,7 +84,7 @@ class QuorumTests(SynchronousTestCase):
             result = VOTE_WON
         self.assertEqual(joint_vote_result(new, old, ballots), result)
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.lists(st.integers(0, 9), max_size=6))
     def test_the_leaders_own_count(self, matches: list[int]) -> None:
         """The leader's optimized count over ``Progress`` objects agrees with ``committed_index``."""
@@ -113,7 +113,7 @@ def learners_of(members: Members) -> dict[int, bool]:
 
 
 class ConfigurationTests(SynchronousTestCase):
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(steps)
     def test_changes_keep_configuration_valid(self, sequence: list[tuple[str, bool, list[ConfChangeSingle]]]) -> None:
         current = changer()
@@ -141,7 +141,7 @@ class ConfigurationTests(SynchronousTestCase):
             self.assertEqual(restored, result[0])
             self.assertEqual(learners_of(members), learners_of(result[1]))
 
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(st.frozensets(st.integers(1, 6), min_size=1), singles)
     def test_a_simple_change_keeps_majorities_in_touch(self, before: frozenset[int], single: ConfChangeSingle) -> None:
         """Every old majority overlaps every new majority (thesis 4.1)."""
@@ -181,7 +181,7 @@ class ConfigurationTests(SynchronousTestCase):
 
 
 class InflightsTests(SynchronousTestCase):
-    @settings(max_examples=100, deadline=None)
+    @settings(max_examples=100)
     @given(
         st.integers(1, 4),
         st.integers(0, 20),

@@ -104,7 +104,7 @@ class TokenValidationTests(TokenTestCase):
                 found.append([getattr(identity, name) for name in names] + [identity.permissions.permit])
         return found
 
-    @settings(max_examples=400, deadline=None)
+    @settings(max_examples=400)
     @given(st.lists(damaged(), min_size=1, max_size=4))
     @example([sign({"sub": "ann"}), sign({"sub": "ann"}, key=OTHER), sign({"sub": "bob"})])
     def test_verdict_does_not_depend_on_earlier_tokens(self, tokens: list[str]) -> None:

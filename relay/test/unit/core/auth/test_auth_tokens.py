@@ -255,7 +255,7 @@ class SignatureTests(TokenTestCase):
         for text in ("x", "a.b", "a.b.c", "...", "a.b.c.d", "e30.e30.", "é.é.é", "\ud800.\ud800.\ud800", forge({}, {})):
             self.declined(text)
 
-    @settings(max_examples=300, deadline=None)
+    @settings(max_examples=300)
     @given(st.data())
     def test_tampered_tokens_are_rejected(self, data: st.DataObject):
         token = sign({"sub": "ann", "exp": NOW + 60})

@@ -26,7 +26,7 @@ class PasswordTests(SynchronousTestCase):
         self.assertTrue(stored.verify("correct horse"))
         self.assertFalse(stored.verify("correct hors"))
 
-    @settings(max_examples=20, deadline=None)
+    @settings(max_examples=20)
     @given(st.text(min_size=1, max_size=20), st.binary(min_size=8, max_size=32))
     def test_round_trip(self, password: str, salt: bytes):
         stored = hash_password(password, salt, 16, 1, 1)
@@ -69,7 +69,7 @@ class PasswordTests(SynchronousTestCase):
             if line:
                 self.assertNotIn(line, str(caught.exception))
 
-    @settings(max_examples=200, deadline=None)
+    @settings(max_examples=200)
     @given(st.text("scrypt$0123456789AB=+/", max_size=60))
     def test_garbage_parses_or_raises_value_error(self, line: str):
         try:

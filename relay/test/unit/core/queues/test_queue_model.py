@@ -11,7 +11,7 @@ from relay.test.support.models.queue_model import STEPS, run
 
 class QueueModelTests(SynchronousTestCase):
     @given(st.lists(STEPS, min_size=5, max_size=60))
-    @settings(max_examples=150, deadline=None, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=150, suppress_health_check=list(HealthCheck))
     def test_queue_guarantees_hold(self, steps):
         """Nothing is lost or reordered within a key, and only an expired lease or a crash causes a duplicate."""
         run(steps)

@@ -41,7 +41,7 @@ RESUME: dict[str, Any] = {"features": ["resume"]}
 
 
 class PureTests(SynchronousTestCase):
-    @settings(max_examples=150, deadline=None, database=None)
+    @settings(max_examples=150, database=None)
     @given(STATES, STATES)
     def test_applying_changes_yields_new_state(self, old, new):
         before = copy.deepcopy(old)
@@ -49,7 +49,7 @@ class PureTests(SynchronousTestCase):
         delta = compute_delta(old, new, gone)
         self.assertEqual((apply_delta(old, delta, gone), old, bool(delta or gone)), (new, before, old != new))
 
-    @settings(max_examples=50, deadline=None, database=None)
+    @settings(max_examples=50, database=None)
     @given(st.lists(st.tuples(st.integers(-30, 30), st.integers(-30, 30)), min_size=1), st.integers(1, 20))
     def test_grid_matches_brute_force_search(self, places, radius):
         things = {number: {"x": x, "y": y} for number, (x, y) in enumerate(places)}

@@ -56,7 +56,7 @@ class SnapshotTests(unittest.TestCase):
         self.files = SimulatedFiles()
         self.store = open_store(self.files)
 
-    @settings(deadline=None, max_examples=40)
+    @settings(max_examples=40)
     @given(st.lists(st.binary(min_size=1, max_size=50), max_size=5), st.integers(1, 2**64 - 1))
     def test_round_trip(self, chunks, index):
         store = open_store(SimulatedFiles())

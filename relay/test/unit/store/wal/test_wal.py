@@ -51,7 +51,7 @@ from relay.test.support.requirements import require
 u8 = st.integers(0, 255)
 u32 = st.integers(0, 2**32 - 1)
 u64 = st.integers(0, 2**64 - 1)
-few_examples = settings(deadline=None, max_examples=60)
+few_examples = settings(max_examples=60)
 kinds = st.sampled_from([int(kind) for kind in RecordType])
 
 
