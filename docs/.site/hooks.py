@@ -15,15 +15,21 @@ ROOT = DOCS.parent
 IMAGES = (".png", ".svg")
 # Code is matched too, so that text in it is never mistaken for a link.
 LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
-INDEX_ENTRY = re.compile(r"^## (?P<section>.+)|^- \[(?P<title>[^]]+)\]\((?P<page>[^)#]+\.md)\)", re.MULTILINE)
+INDEX_ENTRY = re.compile(
+    r"^## (?P<section>.+)|^### (?P<group>.+)|^- \[(?P<title>[^]]+)\]\((?P<page>[^)#]+\.md)\)", re.MULTILINE
+)
 
 
 def on_config(config):
-    """Build the navigation from the index."""
+    """Build the navigation from the index: a tab for each section, and a group of pages for each subsection."""
     sections = {}
     for entry in INDEX_ENTRY.finditer((DOCS / "README.md").read_text("utf-8")):
         if entry["section"]:
-            pages = sections[entry["section"]] = []
+            section = sections[entry["section"]] = []
+            pages = section
+        elif entry["group"]:
+            pages = []
+            section.append({entry["group"]: pages})
         elif not entry["page"].startswith(".."):
             pages.append({entry["title"]: entry["page"]})
     config.nav = [{"Home": "README.md"}, *({title: pages} for title, pages in sections.items() if pages)]
