@@ -52,7 +52,7 @@ from relay.core.auth.sources import source_name
 from relay.core.auth.verification import IdentifyToken, Purpose, verify_bearer_token
 from relay.core.identity import Identity
 from relay.core.internode.interfaces import PeerRequests
-from relay.core.permissions import Permissions, permissions_for
+from relay.core.permissions import Permissions, backend_permissions
 from relay.core.sessions.internal_session import METHOD
 from relay.errors import Expired, RelayError, Unauthenticated, Unavailable
 from relay.http.message import HttpError, Request, SiteLogin
@@ -637,7 +637,7 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
     return Identity(
         user,
         caller.realm or "default",
-        permissions_for(permit, user),
+        backend_permissions(permit, user),
         METHOD,
         expires_at=caller.expires_at,
         source=source_of(caller) if caller.source else "",

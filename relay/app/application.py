@@ -486,6 +486,9 @@ class Application:
 
     def _caller_of(self, method: Method, session: Session) -> Hashable:
         """Return the key under which a session's running calls to ``method`` are counted."""
+        # Unlike its user, a session cannot drop the owner of its budget, and guests have one too.
+        if session.budget_owner is not None and method.limit is self._handlers:
+            return session.budget_owner
         identity = session.identity
         # Each call from another worker has a stand-in of its own, so those are counted by user. So are the plugins'
         # handlers, because a push's handler outlives its session, and the user could otherwise reconnect to start more.

@@ -17,7 +17,7 @@ Sections:
     cable, due, fabrica, majula, teleport      the protocols of other systems
     auth, api, _credentials, _procedures       logins and API keys
     _permit_sections, _permission_lists        permissions, and their flat form
-    limits, timing                             resource limits and timeouts
+    limits, user_budget, timing                resource limits and timeouts
     store, history, last_values, sessions      what is stored
     queues, schedules                          jobs
     key_groups, config_sources, _local_access  keys and documents

@@ -61,6 +61,13 @@ class Permit(Section, frozen=True, kw_only=True):
         SubscriberPermit | UnsetType, Meta(description="permissions that apply only while subscribed to the channel")
     ] = UNSET
     deny: Annotated[DeniedChannels | UnsetType, Meta(description="exceptions from `publish` and `subscribe`")] = UNSET
+    unmetered: Annotated[
+        tuple[Name, ...] | UnsetType,
+        Meta(
+            description="channels, queues, users and procedures for which `user_budget` is not charged; `**` lifts the "
+            "whole budget. It allows no action by itself"
+        ),
+    ] = UNSET
 
     def __repr__(self) -> str:
         # Sessions identify their API key by a digest of this text, which must be the same in every version.

@@ -47,6 +47,7 @@ from relay.config.timing import Timing
 from relay.config.tracing import Tracing
 from relay.config.tunnels import Tunnels
 from relay.config.types import Count, Name, Positive, Seconds, Section, Text
+from relay.config.user_budget import UserBudget
 from relay.config.webhooks import Webhook
 
 Level = Literal["debug", "info", "warn", "error", "critical"]
@@ -243,6 +244,11 @@ class Config(Section, frozen=True, kw_only=True):
     auth: Annotated[Auth, LIVE] = Auth()
     api: Annotated[Api, LIVE] = Api()
     limits: Annotated[Limits, LIVE] = Limits()
+    user_budget: Annotated[
+        UserBudget | None,
+        Meta(description="limit what each user may store and hold, so that none blocks the others"),
+        LIVE,
+    ] = None
     timing: Annotated[Timing, LIVE] = Timing()
     slow: Annotated[Slow, LIVE] = Slow()
     channels: Annotated[tuple[ChannelRule, ...], Meta(description="options of channels by name"), LIVE] = (

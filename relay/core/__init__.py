@@ -12,6 +12,7 @@ Packages:
     journal     MQTT's QoS 1 and 2 between nodes
     rpc         procedure registration, load balancing and pending calls
     queues      work queues
+    budgets     what each user may store and hold
     rooms       game rooms
     http_hooks  decisions that the application makes over HTTP
     internode   messages to and from other nodes

@@ -155,6 +155,17 @@ async def consult_authorizer(session: Session, action: Action, kind: TargetKind,
         await session.hub.authorizer.approve(session, AccessRequest(action, kind, name))
 
 
+def is_fixed_channel(permissions: Permissions, user: str, channel: str) -> bool:
+    """Return whether ``publish`` names ``channel`` without a wildcard, so that the client cannot have chosen it.
+
+    ``{user}`` stands for ``user``, unless that is empty. ``{room}`` never matches, because clients can name rooms.
+    """
+    patterns = permissions.permit.publish
+    if channel in patterns:
+        return True
+    return bool(user) and any(own_pattern(pattern, user) == channel for pattern in patterns if OWN_NAME in pattern)
+
+
 def denial(permissions: Permissions, action: Action, kind: TargetKind, name: str) -> Denied:
     """Build the error for an action that ``permissions`` do not allow."""
     return _denial(permissions.rules[action], action, kind, name)

@@ -50,11 +50,12 @@ Action = Literal[
     "expose",
     "enqueue",
     "history",
+    "unmetered",
 ]
 _ALL_ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
 _FALLBACKS: Final[dict[Action, Action]] = {"enqueue": "push", "history": "subscribe"}
-"""The actions whose list is optional, each with the action whose list applies without it."""
-ACTIONS: Final[tuple[Action, ...]] = tuple(action for action in _ALL_ACTIONS if action not in _FALLBACKS)
+"""The actions that follow another action's list if they have none of their own."""
+ACTIONS: Final[tuple[Action, ...]] = tuple(action for action in _ALL_ACTIONS if getattr(Permit(), action) is not UNSET)
 """The actions for which every ``Permit`` has a list."""
 
 # Results cached per action. A session rarely uses more names than this; if it does, the cache is cleared.
@@ -371,11 +372,11 @@ class Permissions:
 
 
 def _deciding_action(permit: Permit, action: Action) -> Action:
-    return _FALLBACKS[action] if getattr(permit, action) is UNSET else action
+    return _FALLBACKS.get(action, action) if getattr(permit, action) is UNSET else action
 
 
 def _patterns_of(permit: Permit, action: Action) -> tuple[str, ...]:
-    patterns: tuple[str, ...] = getattr(permit, _deciding_action(permit, action))
+    patterns: tuple[str, ...] = getattr(permit, _deciding_action(permit, action)) or ()
     return patterns
 
 
@@ -439,3 +440,15 @@ def _depends_on_user(permit: Permit) -> bool:
 def permissions_for(permit: Permit, user: str) -> Permissions:
     """Compile ``permit`` for ``user``. If it does not contain ``{user}``, all users share one instance."""
     return Permissions(permit, user) if _depends_on_user(permit) else _shared_permissions(permit)
+
+
+@functools.lru_cache(maxsize=SHARED_MAX)
+def backend_permissions(permit: Permit, user: str) -> Permissions:
+    """Compile ``permit`` for a session that never has a budget, such as that of an API key.
+
+    The C fast path sees only the compiled rules, so this keeps the session on it. The permit itself stays as it is,
+    because it is sent to other nodes, and those before version 0.8 reject ``unmetered``.
+    """
+    permissions = Permissions(permit, user)
+    permissions.rules = permissions.rules | {"unmetered": _shared_rule(("**",))}
+    return permissions

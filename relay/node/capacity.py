@@ -35,6 +35,11 @@ class CapacityService(NodeService):
         keys = self._node.key_store()
         if keys is not None:
             yield from key_problems(keys)
+        yield from self._core.hub.budgets.refusals.problems()
+
+    def tick(self, now_s: float) -> None:
+        """Forget the users whose budgets have recovered."""
+        self._core.hub.budgets.expire(now_s)
 
     def _core_capacities(self) -> Iterator[Capacity]:
         config = self._core.hub.config

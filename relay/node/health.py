@@ -21,6 +21,7 @@ from relay.admin.schema._problems import PROBLEMS_MAX, EndedProblem
 from relay.admin.schema.node import NodeProblem
 from relay.admin.schema.status import NodeHealth
 from relay.config import Config
+from relay.core.budgets.refusals import BUDGETS_EXCEEDED
 from relay.interfaces.problems import CONNECTING_TO_REDIS, PROBLEM_KINDS, Problem
 from relay.node._outages import OutageTracker
 from relay.node.admission import AdmissionService
@@ -86,7 +87,7 @@ class HealthService(NodeService):
         problems = self._node.problems()
         if self._workers is not None:
             problems += self._workers.other_workers_problems()
-        return sorted(dict.fromkeys(problems), key=lambda problem: not problem.unready)
+        return sorted(dict.fromkeys(problems), key=lambda problem: (not problem.unready, _is_about_budgets(problem)))
 
     def ended_problems(self) -> tuple[EndedProblem, ...]:
         """Return the problems that have ended most recently. Every worker sees the same, so only one reports them."""
@@ -171,6 +172,8 @@ class HealthService(NodeService):
                 self._problem_started(problem)
             elif self._latest_problems[kind] == CONNECTING_TO_REDIS and problem != CONNECTING_TO_REDIS:
                 self._log_problem(problem)  # There has been no warning yet.
+            elif _is_about_budgets(self._latest_problems[kind]) and not _is_about_budgets(problem):
+                self._log_problem(problem)  # Any user can cause the earlier one, so it must not hide this one.
         for kind in self._first_seen_s.keys() - problem_by_kind.keys():
             ended = self._latest_problems[kind]
             self._record_ended(kind, ended.message, self._first_seen_s.pop(kind), now_s, unready=ended.unready)
@@ -223,6 +226,10 @@ class HealthService(NodeService):
             self._admission.draining.cancel()
         elif kind == "majority":
             self._has_disconnected_clients = False
+
+
+def _is_about_budgets(problem: Problem) -> bool:
+    return problem.public_message == BUDGETS_EXCEEDED
 
 
 class HealthCollector(Collector):

@@ -111,3 +111,15 @@ def is_loopback(address: str) -> bool:
         return ipaddress.ip_address(address.partition("%")[0]).is_loopback
     except ValueError:
         return False
+
+
+def client_network(address: str) -> str:
+    """Return the address or network by which a client's use of a shared resource is counted.
+
+    IPv6 addresses are grouped by /64 network, because one client can usually use any address in its network.
+    """
+    try:
+        parsed = ipaddress.IPv6Address(address)
+    except ValueError:
+        return address
+    return str(parsed.ipv4_mapped or ipaddress.IPv6Network((parsed.packed, 64), strict=False))

@@ -13,7 +13,8 @@ import { dateAndTime, duration } from "./format.js";
 const HOURS = { "10 minutes": 600, "1 hour": 3600, "1 day": 86_400, "30 days": 2_592_000 };
 const ACTIONS = /** @type {const} */ (["publish", "subscribe", "push", "enqueue", "call", "register", "broadcast", "presence", "bind", "consume", "manage", "direct", "expose",
   "history", "user_channels", "deny.publish", "deny.subscribe",
-  "as_subscriber.publish", "as_subscriber.presence", "as_subscriber.join_leave", "as_subscriber.history", "as_subscriber.recover"]);
+  "as_subscriber.publish", "as_subscriber.presence", "as_subscriber.join_leave", "as_subscriber.history", "as_subscriber.recover",
+  "unmetered"]);
 
 /** @implements {Page} */
 export class Tokens {

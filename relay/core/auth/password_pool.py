@@ -17,7 +17,6 @@ import hmac
 import itertools
 import os
 from collections import OrderedDict
-from ipaddress import IPv6Address
 from typing import Final, TypeVar
 
 import attrs
@@ -28,6 +27,7 @@ from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 
 from relay.core.auth.passwords import CheckableHash
+from relay.util.addresses import client_network
 
 VERIFIED_MAX: Final = 250_000
 """The number of correct passwords to remember. Wrong passwords have their own table, so they never evict these."""
@@ -95,7 +95,7 @@ class PasswordCheckPool:
         of these guesses, the remembered password is therefore forgotten until a full check has verified it again.
         """
         verified = self._verified.get(stored)
-        network = _network_of(address)
+        network = client_network(address)
         if verified is None or network in verified.guessers:
             return False
 
@@ -118,7 +118,7 @@ class PasswordCheckPool:
         check = self._checks.get(fingerprint)
         if check is None:
             position = self._abandoned_positions.pop(fingerprint, next(self._next_position))
-            check = _Check(stored, password, fingerprint, _network_of(address), position)
+            check = _Check(stored, password, fingerprint, client_network(address), position)
             self._checks[fingerprint] = check
             self._by_network.setdefault(check.network, set()).add(check)
 
@@ -185,15 +185,3 @@ def _remember(table: OrderedDict[K, V], key: K, value: V, size_max: int) -> None
     table[key] = value
     if len(table) > size_max:
         table.popitem(last=False)
-
-
-def _network_of(address: str) -> str:
-    """Return the key of the queue for ``address``.
-
-    IPv6 addresses are grouped by /64 network, because one client can usually use any address in its network.
-    """
-    try:
-        parsed = IPv6Address(address)
-    except ValueError:
-        return address
-    return str(parsed.ipv4_mapped or parsed.packed[:8].hex())

@@ -14,6 +14,7 @@
     skipped_delays  an index of the delayed messages that did not fit in a window
     overdue         measures how long the oldest due message has waited
     inbox_events    reports the messages that are stored for an offline user
+    shares          divides a queue that is half full among the senders that have a budget
     recount         recounts a queue that appears to be full
     expiry          forgets idle queues whose messages have expired
     settlement      acknowledgements, retries and lease expiry

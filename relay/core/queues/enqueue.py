@@ -36,7 +36,7 @@ from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
 from relay.wire.binary import encode_frame
-from relay.wire.internode import USER, Target
+from relay.wire.internode import USER, MeteredSender, Target
 from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message, Sender
 
@@ -187,7 +187,8 @@ class EnqueueHandler:
         key = message.get(kinds.IDEMPOTENCY_KEY, "")
         check_key(key)
         key = f"{session.user}\n{key}" if key else ""
-        self.store(session.realm.name, name, message, session.sender, key, done, by=session)
+        metered = None if session.budget_owner is None else hub.budgets.describe_sender(session, message)
+        self.store(session.realm.name, name, message, session.sender, key, done, by=session, metered=metered)
         self._sequencer.begin_writes(session, QUEUE)
 
     def store(
@@ -200,6 +201,7 @@ class EnqueueHandler:
         done: Callable[[QueuePut], None],
         key_s: float = 0.0,
         by: Session | None = None,
+        metered: MeteredSender | None = None,
     ) -> None:
         """Store ``message`` in the queue with stored name ``name``, and call ``done(put)`` with the result.
 
@@ -225,7 +227,19 @@ class EnqueueHandler:
         put = self._build_put(realm, name, rule, message, encode_frame(to_store), key, key_s)
         if hub.on_lifecycle_event is not None and name.startswith(f"{INBOX}."):
             done = partial(self._finish_inbox_put, name.removeprefix(f"{INBOX}."), to_store, done)
-        registry.put(registry.get(realm, name) if queue is None else queue, put, done)
+        if metered is None:
+            registry.put(registry.get(realm, name) if queue is None else queue, put, done)
+        else:
+            self._put_metered(put, metered, done)
+
+    def _put_metered(self, put: QueuePut, sender: MeteredSender, done: Callable[[QueuePut], None]) -> None:
+        """Store the message of a sender that has a budget, leaving room for the others."""
+        registry = self._registry
+        if put.queue.startswith(f"{INBOX}."):  # A job must not be lost, so only pushes to users expire.
+            _limit_lifetime(put, sender.inbox_ttl_s)
+        if registry.find(put.realm, put.queue) is None:
+            registry.check_room_for_metered_sender()
+        registry.put(registry.get(put.realm, put.queue), put, done, sender)
 
     def _finish_inbox_put(self, user: str, message: Message, done: Callable[[QueuePut], None], put: QueuePut) -> None:
         report_if_offline(self._hub, user, message, put)
@@ -273,3 +287,13 @@ class EnqueueHandler:
                 # A repetition with another handle is a conflict, because that handle would call the job gone.
                 put.digest ^= crc32(metadata[TRACKING_LABEL].encode())
         return put
+
+
+def _limit_lifetime(put: QueuePut, inbox_ttl_s: float) -> None:
+    """Make a message expire in time. Unlike a ``ttl_ms``, this includes its delay, during which it takes room too."""
+    latest_ms = put.at_ms + int(inbox_ttl_s * 1000)
+    if put.due_ms >= latest_ms:
+        raise errors.LimitExceeded(
+            f"a user's push is deleted after {inbox_ttl_s:.0f} s (user_budget.inbox_ttl_s); use an earlier deliver_at"
+        )
+    put.expires_ms = min(put.expires_ms or latest_ms, latest_ms)

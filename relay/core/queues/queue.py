@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
     from relay.core.queues.overdue import OverdueScan
     from relay.core.queues.registry import QueueRegistry
+    from relay.core.queues.shares import SenderShares
     from relay.interfaces.records import QueuePut
     from relay.util.timer_wheel import TimerCall
 
@@ -72,6 +73,7 @@ class Queue:
         "registry",
         "rule",
         "settling",
+        "shares",
         "survey_cursor",
         "takeover",
         "waiting",
@@ -109,6 +111,7 @@ class Queue:
         """
         self.putting_bytes = 0
         self.settling = 0
+        self.shares: SenderShares | None = None
         self.consumers: dict[Consumer, None] | None = None
         self.window: QueueWindow | None = None
         self.withheld: set[int] | None = None
@@ -387,6 +390,7 @@ class Queue:
 
     def on_purged(self) -> None:
         """Reset the window and counts after all waiting messages were purged or have expired."""
+        self.shares = None
         self.overdue_scan = None
         window = self.window
         if window is not None:

@@ -115,7 +115,7 @@ class Queues:
             return
         try:
             if message.kind == kinds.PUSH:
-                self.push(session, message)
+                self.push(session, message, is_charged=True)
             else:
                 self.handlers[message.kind](session, message)
         except errors.RelayError as error:
@@ -145,11 +145,16 @@ class Queues:
         self._early_bytes += size
         early.append((session, message))
 
-    def push(self, session: Session, message: Message) -> bool:
-        """Enqueue a push if it belongs in a queue. Return False if it does not."""
+    def push(self, session: Session, message: Message, is_charged: bool = False) -> bool:
+        """Enqueue a push if it belongs in a queue. Return False if it does not.
+
+        ``is_charged`` is true for a buffered push, for which its sender's budget has paid already.
+        """
         name = self.puts.queue_for(session, message)
         if name is None:
             return False
+        if session.budget_owner is not None and not is_charged:
+            self._hub.budgets.charge_push(session, message)
         if self.proxy is not None:
             self.proxy.push(session, message, name)
         elif self._early is not None:

@@ -16,7 +16,7 @@ as soon as an ack has waited in vain. Any other write to the store takes the wai
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -31,6 +31,7 @@ from relay.core.queues.metrics import QueueCounts
 from relay.core.queues.queue import Queue
 from relay.core.queues.recount import PERIOD_S, Recount
 from relay.core.queues.settlement import SettlementHandler
+from relay.core.queues.shares import Stored, take_share
 from relay.core.queues.tracking.ends import JobEnds
 from relay.core.queues.tracking.followers import Followers
 from relay.core.queues.window import OVERHEAD_BYTES, MemoryUsage
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from relay.core.queues.cluster.holders import JobHolders
     from relay.interfaces import IQueueStore
     from relay.util.timer_wheel import TimerCall
+    from relay.wire.internode import MeteredSender
 
 log = Logger(namespace="relay.core.queue_store")
 
@@ -68,8 +70,8 @@ SETTLE_RETRY_S: Final = 1.0
 ACK_DELAY_S: Final = 0.005
 MEMORY_POLL_S: Final = 0.1
 """Poll interval for queues that are waiting for memory."""
-
-Stored = Callable[[QueuePut], None]
+METERED_QUEUES_PERCENT: Final = 80
+"""Senders that have a budget create no queue beyond this part of ``queues_max``."""
 
 
 class QueueRegistry:
@@ -185,6 +187,15 @@ class QueueRegistry:
             self._expiry.start()
         return queue
 
+    def check_room_for_metered_sender(self) -> None:
+        """Raise ``LimitExceeded`` if a sender that has a budget may not create another queue."""
+        if 100 * len(self.queues) >= METERED_QUEUES_PERCENT * self._hub.config.queue_limits.queues_max:
+            raise errors.LimitExceeded(
+                f"{METERED_QUEUES_PERCENT}% of queue_limits.queues_max is used, and the rest is reserved for the back "
+                "end and for consumers (user_budget); try again when some queues have been emptied",
+                temporary=True,
+            )
+
     def forget(self, queue: Queue) -> None:
         """Unregister a queue that has neither messages nor consumers."""
         if self.queues.get((queue.realm, queue.name)) is queue:
@@ -194,7 +205,7 @@ class QueueRegistry:
 
     # --- store writes -------------------------------------------------------------------------------------------------
 
-    def put(self, queue: Queue, put: QueuePut, done: Stored) -> None:
+    def put(self, queue: Queue, put: QueuePut, done: Stored, metered: MeteredSender | None = None) -> None:
         """Add a message to the next batch for the store. Raises ``Full``."""
         size = len(put.frame) + OVERHEAD_BYTES
         limits = self._hub.config.queue_limits
@@ -203,6 +214,8 @@ class QueueRegistry:
             raise errors.Full("too many messages are waiting to be stored (queue_limits.pending_max); try again later")
         try:
             queue.check_capacity(size)
+            if metered is not None:
+                done = take_share(queue, put, metered, done)
         except errors.Full:
             self._recount(queue)
             queue.run()

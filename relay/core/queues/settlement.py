@@ -277,6 +277,8 @@ class SettlementHandler:
                     registry.dead_letters.report(queue, entry, settlement.reason)
                 else:
                     queue.bytes = max(0, queue.bytes - entry.size)
+                    if queue.shares is not None:
+                        queue.shares.release(entry.number)
             else:
                 # The message is still in the store, so redeliver it as after a restart.
                 window.settled(entry, False)

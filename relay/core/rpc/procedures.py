@@ -154,6 +154,8 @@ class ProcedureRouter:
             if kinds.DEADLINE_MS in fields:
                 deadline_s = min(fields[kinds.DEADLINE_MS] / 1000, limits.deadline_s_max)
             if kinds.USER in fields or kinds.SESSION in fields:
+                if session.budget_owner is not None:
+                    hub.budgets.charge_call(session, message)
                 self.call_session(session, message, deadline_s)
                 return
             if kinds.PROCEDURE in fields:
@@ -164,6 +166,9 @@ class ProcedureRouter:
         if name != message.name:
             authorize(session, "call", "procedure", message.name)  # the provider chooses its handler by this name
 
+        # The handlers in this node have their own limit for each client.
+        if session.budget_owner is not None and name not in hub.local_providers:
+            hub.budgets.charge_call(session, message, name)
         if hub.remote_nodes is not None and self.remote.try_remote_call(session, message, name, deadline_s):
             return
         handler, registration = self.find_provider(session.realm, name, message)

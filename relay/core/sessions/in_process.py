@@ -20,7 +20,7 @@ from relay.config.auth import EVERYTHING, Permit
 from relay.config.components import TRUSTED_ROLE
 from relay.core.auth.grant import check_permit, check_user
 from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
+from relay.core.permissions import backend_permissions
 from relay.core.sessions.connection import Connection
 from relay.wire.handshake import Hello
 
@@ -45,7 +45,7 @@ def in_process_identity(realm: str, user: str = "", permit: Permit = ALL_PERMISS
     if user:
         check_user(user)
     check_permit(permit, "permissions")
-    permissions = permissions_for(permit, user)
+    permissions = backend_permissions(permit, user)
     return Identity(user, realm, permissions, IN_PROCESS, authrole=TRUSTED_ROLE, own_permissions=True)
 
 

@@ -99,7 +99,8 @@ class SessionManager:
         device = identity.device or hello.device
         if device:
             check_user(device, "device")
-        self.wills.check(identity, connection.peer)
+        budget_owner = None if connection.is_in_process else hub.budgets.owner_of(identity, connection.peer.address)
+        self.wills.check(identity, connection.peer, budget_owner)
 
         realm = get_or_create_realm(hub, identity.realm)
         existing = _continued_session(realm, identity, device, connection.peer, hello)
@@ -114,8 +115,13 @@ class SessionManager:
 
         try:
             if not connection.is_in_process:
-                if (identity.user, device) not in realm.devices:  # Otherwise it replaces a session.
+                replaced = realm.devices.get((identity.user, device))
+                if replaced is None:
                     check_session_count(hub, realm)
+                # A guest's device replaces a session only in the protocols whose client IDs are unique.
+                frees_budget = replaced is not None and replaced.budget_owner == budget_owner
+                if not frees_budget or not (identity.user or isinstance(hello, Login)):
+                    hub.budgets.check_session_count(budget_owner, remote_sessions)
                 self._enforce_session_limits(realm, identity.user, device, isinstance(hello, Login), remote_sessions)
         except errors.RelayError:
             _drop_realm_if_empty(hub, realm)
@@ -233,6 +239,7 @@ class SessionManager:
     def _attach(self, session: Session, connection: Connection) -> None:
         connection.attach(session)
         session.peer = connection.peer
+        self._hub.budgets.assign(session)
         session.http_headers = forwarded_headers_of(connection.peer)
         session.is_reconnect_expected = False
         self.connections[session] = connection
@@ -421,6 +428,7 @@ class SessionManager:
 
         hub.sessions[session.id] = session
         _emit_event(hub, "session_started", session)  # It has a new ID. The former ID gets its own ``session_ended``.
+        hub.budgets.assign(session)
         realm.add_session(session)
         self.detached_count += 1
         session.resume_timer = ResumeWindow(
@@ -515,6 +523,7 @@ class SessionManager:
         """Remove a session that has already left its realm from the node's remaining indexes."""
         _drop_realm_if_empty(self._hub, session.realm)
         del self._hub.sessions[session.id]
+        self._hub.budgets.release(session)
         self.tokens.unwatch(session)
         if self._hub.migrations is not None:
             self._hub.migrations.on_session_removed(session)
@@ -568,6 +577,9 @@ class SessionManager:
             raise errors.Denied(
                 f"the token is for realm {identity.realm}; this session belongs to realm {session.realm.name}"
             )
+        budgets = self._hub.budgets
+        if identity.owner != session.identity.owner and session.peer is not None and not session.is_in_process:
+            budgets.check_session_count(budgets.owner_of(identity, session.peer.address))
         changes_user = identity.user != session.user
         if changes_user:
             self._enforce_session_limits(session.realm, identity.user, session.device)
@@ -586,6 +598,7 @@ class SessionManager:
             permissions = identity.permissions.in_rooms(session.identity.permissions.rooms)
             identity = attrs.evolve(identity, permissions=permissions)
         session.bind(identity)
+        budgets.assign(session)
         came_online = session.realm.add_session(session)
         self.tokens.watch(session)
 

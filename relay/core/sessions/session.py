@@ -31,6 +31,7 @@ from relay.wire.senders import sender_of
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from relay.core.budgets.budgets import BudgetOwner
     from relay.core.channel_access import SubscriptionGrant
     from relay.core.hub import Hub
     from relay.core.identity import Identity
@@ -140,6 +141,7 @@ class Session:
         "__weakref__",
         "_end",
         "acked",
+        "budget_owner",
         "device",
         "ended",
         "expiry_timer",
@@ -259,6 +261,8 @@ class Session:
         """Protocol adapter state that survives reconnects, such as the client's acknowledgements."""
         self.persistent: PersistentSession | None = None
         """The session's persistence state, or None if the session does not survive a restart."""
+        self.budget_owner: BudgetOwner | None = None
+        """Whose ``user_budget`` the session's requests are charged to, or None if they are free."""
         self.is_in_process = False
         """Whether the client runs inside the node, like one from ``node.connect()``."""
         self.is_offline = False

@@ -31,6 +31,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
+    from relay.core.budgets.budgets import BudgetOwner
     from relay.core.hub import Hub
     from relay.core.identity import Identity
     from relay.core.router import Router
@@ -96,8 +97,9 @@ class Wills:
             self._hub.send_reply(session, message.seq)
             return
 
-        self._hub.channel_rule(message.name)
+        rule = self._hub.channel_rule(message.name)
         authorize(session, "publish", "channel", message.name)
+        self._hub.budgets.check_retaining(session.budget_owner, session.identity, rule, message)
         limit = self._hub.config.limits.will_bytes_max
         if buffered_bytes(message) > limit:
             raise errors.LimitExceeded(f"a will may have at most {limit} bytes (limits.will_bytes_max)")
@@ -113,7 +115,7 @@ class Wills:
         if self._registered.pop(session, None) is not None:
             self.cancel_waiting(session)
 
-    def check(self, identity: Identity, peer: IPeer) -> None:
+    def check(self, identity: Identity, peer: IPeer, budget_owner: BudgetOwner | None) -> None:
         """Raise ``Denied`` if the client may not publish to the channel of one of its wills.
 
         This checks the wills that a third-party protocol supplies at login.
@@ -122,6 +124,9 @@ class Wills:
             return
         for _, message in peer.machine.will_messages():
             require(identity.permissions, "publish", "channel", message.name)
+            if budget_owner is not None:
+                rule = self._hub.channel_rule(message.name)
+                self._hub.budgets.check_retaining(budget_owner, identity, rule, message)
 
     def on_connection_lost(self, session: Session, peer: IPeer) -> None:
         """Publish or schedule the session's wills, because its connection was lost or replaced."""

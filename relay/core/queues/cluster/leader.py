@@ -284,7 +284,9 @@ class QueueLeader:
             # Race with a retry: puts that were in flight when an earlier one failed must not be stored before it.
             if not self._broken.admit(pipeline, request.pipelined):
                 raise errors.Unavailable("an earlier message to the queue has to be stored first")
-            self._queues.puts.store(realm, request.queue, message, message.sender, request.key, done, request.key_s)
+            self._queues.puts.store(
+                realm, request.queue, message, message.sender, request.key, done, request.key_s, metered=request.metered
+            )
         except errors.RelayError as error:
             failed(error)
 

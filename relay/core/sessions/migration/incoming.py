@@ -268,6 +268,7 @@ class IncomingMigration:
         session.migration = self
 
         hub.sessions[session.id] = session
+        hub.budgets.assign(session)
         realm.add_session(session)
         self._migrations.sessions.tokens.watch(session)
         return session
