@@ -64,7 +64,9 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
         return getattr(self._coroutine, name)
 
     def __await__(self) -> Generator[Any, None, T]:
-        return self._coroutine.__await__()
+        # Another task factory, such as Sentry's, may await this in a coroutine of its own. Each step must still pass
+        # through ``send`` and ``throw``.
+        return _AwaitedSteps(self)
 
     def send(self, value: Any) -> Any:
         """Run the coroutine until it next suspends."""
@@ -108,6 +110,30 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
         self._waiter = DeferredWaiter(awaited)
         # This marks the future as awaited, which the task checks. A bare yield resumes the task if it is done already.
         return next(self._waiter.__await__(), None)
+
+
+class _AwaitedSteps(Generator[Any, None, T]):
+    """The iterator with which ``await`` drives a ``DeferredAwareCoroutine``.
+
+    If that were its own iterator, every task would take a detour through ``__next__`` at each step.
+    """
+
+    __slots__ = ("_coroutine",)
+
+    def __init__(self, coroutine: DeferredAwareCoroutine[T]) -> None:
+        self._coroutine = coroutine
+
+    def send(self, value: None) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, error: Any, *details: Any) -> Any:
+        try:
+            return self._coroutine.throw(error, *details)
+        finally:
+            del error, details  # The error's traceback refers to this frame.
+
+    def close(self) -> None:
+        self._coroutine.close()
 
 
 class _TaskFactory:

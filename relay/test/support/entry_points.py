@@ -245,6 +245,22 @@ def __getattr__(name):
     return factories[name](Script.current)
 
 
+def wrap_tasks(loop):
+    """Have a task factory await each coroutine in its own, as Sentry's does. Return the exceptions that it sees."""
+    previous = loop.get_task_factory() or (lambda loop, steps, **options: asyncio.Task(steps, loop=loop, **options))
+    seen = []
+
+    async def watch(coroutine):
+        try:
+            return await coroutine
+        except Exception as error:
+            seen.append(error)
+            raise
+
+    loop.set_task_factory(lambda loop, coroutine, **options: previous(loop, watch(coroutine), **options))
+    return seen
+
+
 @implementer(IReactorThreads)
 class PooledClock(ThreadedLoopClock):
     """A fake reactor with a real thread pool."""

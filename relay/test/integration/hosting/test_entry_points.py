@@ -399,6 +399,15 @@ class AsyncioTaskTests(Properties, EntryPointCase):
         self.check(observe, [4, "done"])
 
 
+class WrappedTaskTests(AsyncioTaskTests):
+    """A library's task factory stands between the tasks and relay's coroutines, and must see no exception."""
+
+    def create_clock(self):
+        clock = super().create_clock()
+        self.addCleanup(self.assertEqual, entry_points.wrap_tasks(clock.loop), [])
+        return clock
+
+
 class DeclarationTests(EntryPointCase):
     style = TWISTED
 

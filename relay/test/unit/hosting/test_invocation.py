@@ -19,7 +19,7 @@ from relay.hosting.error_log import ErrorKind, ErrorLog
 from relay.hosting.host import Host
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.hosting.threads import track_default_executor, track_reactor_pool
-from relay.test.support.entry_points import PooledClock
+from relay.test.support.entry_points import PooledClock, wrap_tasks
 from relay.test.support.polling import wait_until
 
 TENANT = ContextVar("tenant", default="nobody")
@@ -98,6 +98,14 @@ class CancellationTests(InvocationCase):
         self.addCleanup(gc.enable)
         entry = weakref.ref(Entry(self.host, "shop", ErrorKind.CALLBACK, "news", context=copy_context()))
         self.assertIsNone(entry())
+
+
+class WrappedCancellationTests(CancellationTests):
+    """A library has added its task factory after relay's."""
+
+    def setUp(self):
+        super().setUp()
+        wrap_tasks(self.clock.loop)
 
 
 class ThreadTests(InvocationCase):
