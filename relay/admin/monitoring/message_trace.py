@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.bodies import describe_body
-from relay.admin.monitoring.trace_access import has_credential_field
+from relay.admin.monitoring.trace_access import has_credential
 from relay.admin.monitoring.trace_assembly import TraceFragment
 from relay.admin.schema.traces import Follow, ReplyShown, StepShown, TraceShown
 from relay.core.auth.dynamic import is_authenticator
@@ -521,7 +521,7 @@ class MessageTracer(MessageObserver):
         self._budget -= 1
         trace = MessageTrace(message, user, session, int(self._hub.unix_time() * 1000), self.now())
         trace.has_credentials = is_authenticator(self._hub.config.auth.procedures, message.name)
-        trace.has_credentials |= has_credential_field(message.name, message.body)
+        trace.has_credentials |= has_credential(message.name, message.body)
         trace.may_show_reply = message.kind == kinds.PULL and not self._has_secret_reply(message.name)
         trace.subscribers = subscribers
         trace.fragment_subscribers = fragment_subscribers

@@ -23,12 +23,16 @@ if TYPE_CHECKING:
 PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$keys.", "$raft.")
 DOCUMENT_PREFIXES: Final = ("$config.", "$admin.kv.document", "$admin.kv.save")
 ALL_DOCUMENTS: Final = "config.**"
-CREDENTIAL_FIELDS: Final = {"$room.join": ("code", "key"), "$direct.rejoin": ("key",)}
-"""The arguments that admit a client to a room or call. Their names are too common for ``redact`` to mask them."""
+CREDENTIAL_FIELDS: Final = {"$room.join": ("code", "key")}
+"""The optional arguments that admit a client. Their names are too common for ``redact`` to mask them."""
+CREDENTIAL_BODIES: Final = frozenset(("$direct.rejoin", "$direct.signal", "$direct.verify", "$tunnel.carrier"))
+"""The messages that carry a credential without its name: as the whole body, by position, or inside other text."""
 
 
-def has_credential_field(name: str, body: bytes) -> bool:
-    """Return whether a call has one of the ``CREDENTIAL_FIELDS``, whether its body is JSON or MessagePack."""
+def has_credential(name: str, body: bytes) -> bool:
+    """Return whether a message to or from a built-in procedure carries a credential, in any encoding."""
+    if name in CREDENTIAL_BODIES:
+        return bool(body)
     fields = CREDENTIAL_FIELDS.get(name, ())
     return any(msgspec.json.encode(field) in body or msgspec.msgpack.encode(field) in body for field in fields)
 

@@ -54,6 +54,10 @@ class SessionTraceTests(InProcessCase):
         self.assertTrue(self.shows("$room.join", {"room": SECRET}))
         self.assertFalse(self.shows("$room.join", {"room": "lobby", "code": SECRET}))
 
+    def test_ticket_of_a_tunnel_is_hidden(self):
+        self.start_trace()
+        self.assertFalse(self.shows("$tunnel.carrier", SECRET))
+
     def test_reader_of_one_group_sees_only_that_group(self):
         self.start_trace("$raft.range")
         self.assertTrue(self.shows("$raft.put", KEY))
