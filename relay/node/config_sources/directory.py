@@ -61,7 +61,7 @@ class DirectorySource:
 
     async def is_missing(self, path: str) -> bool:
         """Return whether the file is gone, although the directory is there."""
-        return await self._in_thread(lambda root: not os.path.lexists(root / path))
+        return await self._in_thread(lambda root: _is_missing(root / path))
 
     async def write(self, path: str, data: bytes, previous: Document | None) -> bool:
         """Replace or create a file, unless it has changed."""
@@ -124,15 +124,15 @@ class DirectorySource:
 def _read_all(root: Path) -> list[Document]:
     documents = []
     size = 0
-    for path in _document_paths(root):
-        documents.append(_read_document(root, path))
-        size += len(documents[-1].data)
+    for document in _walk_documents(root):
+        documents.append(document)
+        size += len(document.data)
         if len(documents) > DOCUMENTS_MAX or size > BYTES_MAX:
             raise SourceTooLarge(f"it has more than {DOCUMENTS_MAX} documents or {BYTES_MAX} bytes; split it")
     return documents
 
 
-def _document_paths(root: Path) -> Iterator[str]:
+def _walk_documents(root: Path) -> Iterator[Document]:
     pending: list[tuple[Path, tuple[Path, ...]]] = [(root, ())]
     count = 0
     while pending:
@@ -140,7 +140,17 @@ def _document_paths(root: Path) -> Iterator[str]:
         target = Path(os.path.realpath(directory))
         if not target.is_relative_to(root) or target in ancestors:
             continue
-        for name in os.listdir(directory):
+        try:
+            # The dot also requires the right to enter the directory, without which its subdirectories look like files.
+            names = os.listdir(os.path.join(directory, os.curdir))
+        except OSError as error:
+            if directory == root:
+                raise
+            reason = f"it cannot be listed: {error.strerror}; let the node read it, or keep it outside the source"
+            yield Document(f"{directory.relative_to(root).as_posix()}/", error=reason)
+            continue
+
+        for name in names:
             count += 1
             if count > FILES_MAX:
                 raise SourceTooLarge(f"it has more than {FILES_MAX} files; give the documents a directory of their own")
@@ -150,7 +160,16 @@ def _document_paths(root: Path) -> Iterator[str]:
             if os.path.isdir(child):
                 pending.append((child, (*ancestors, target)))
             elif child.suffix.lower() in FORMATS:
-                yield child.relative_to(root).as_posix()
+                yield _read_document(root, child.relative_to(root).as_posix())
+
+
+def _is_missing(path: Path) -> bool:
+    """Return whether a file is certainly gone. ``lexists`` would say so of one that the node may not look for."""
+    try:
+        os.lstat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def _read_document(root: Path, path: str) -> Document:

@@ -26,7 +26,8 @@ class Document:
     """A file or a key, as it was read.
 
     Attributes:
-        path: Its location within the source, with ``/`` as the separator.
+        path: Its location within the source, with ``/`` as the separator. A path that ends in ``/`` stands for a
+            subdirectory that could not be listed.
         version: A registry's number for this version of the key.
         error: Why it could not be read, or "".
     """

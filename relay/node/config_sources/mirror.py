@@ -11,6 +11,7 @@ write is conditional on what the round has read. A process that resumes after a 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -123,11 +124,13 @@ class Mirror:
         self.faults = {name: fault for name, fault in self.faults.items() if name in names}
         self._checked_digests = {name: digest for name, digest in self._checked_digests.items() if name in names}
         self._sizes = {name: sum(len(document.data) for document in group) for name, group in documents.items()}
+        unlisted_directories = tuple(document.path for document in all_documents if document.path.endswith("/"))
+        mirror_item = partial(self._mirror, unlisted_directories=unlisted_directories)
         for name in sorted(names):
             item = _Item(name, documents.get(name, ()), entries.get(name), records.get(name))
             # An editor may truncate or remove a file before it writes it, so a version counts once it is read twice.
             if item.documents == previous_documents.get(name, ()) and item != self._finished.get(name):
-                await self._run_or_report(self._mirror, item)
+                await self._run_or_report(mirror_item, item)
         return documents != previous_documents
 
     async def _write_deletions(self, entries: dict[str, Pair], records: dict[str, Pair]) -> None:
@@ -182,9 +185,11 @@ class Mirror:
             log.error("{subject!r} is not mirrored: {reason}", subject=subject, reason=reason)
         self.faults[item.name] = fault
 
-    async def _mirror(self, item: _Item) -> None:
+    async def _mirror(self, item: _Item, unlisted_directories: tuple[str, ...]) -> None:
         """Take the one step that brings a document and its entry closer. The next round takes any further step."""
         record = replace(decode_record(item.record), prefix=self._section.prefix, is_writable=self._section.writable)
+        if record.path.startswith(unlisted_directories):
+            return  # Its document may still be there, so both the entry and any change by a client must wait.
         document = self._content_of_document(item)
         entry = None if item.entry is None else decode_content(item.entry)
         document_digest = "" if document is None else document.digest

@@ -1,5 +1,6 @@
 """Tests for mirroring a directory into ``$config``, on one node."""
 
+import errno
 import json
 import os
 from pathlib import Path
@@ -263,6 +264,50 @@ class FailureTests(SourceCase):
         self.write("tax.json", "19")
         self.assertIn("split it", self.wait_for_problem())
         self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+
+class UnreadableSubdirectoryTests(SourceCase):
+    """The refusal is simulated, because permissions do not apply to root."""
+
+    writable = True
+
+    def setUp(self):
+        super().setUp()
+        self.write("eu/tax.json", "19")
+        self.wait_for("shop.eu.tax", 19)
+        self.refusal = self.refuse("listdir", self.directory / "eu")
+        self.wait_for_problem()
+
+    def refuse(self, function_name, refused_path):
+        original = getattr(os, function_name)
+
+        def refusing(path, **options):
+            if Path(path) == refused_path:
+                raise PermissionError(errno.EACCES, "Permission denied")
+            return original(path, **options)
+
+        return self.patch(os, function_name, refusing)
+
+    def test_other_documents_are_mirrored_and_its_own_keep_their_values(self):
+        self.write("prices.yaml", "tea: 3")
+        self.wait_for("shop.prices", {"tea": 3})
+        self.assertEqual(self.value("shop.eu.tax"), 19)
+
+    def test_problem_names_it_until_it_can_be_read(self):
+        self.assertIn("('eu/')", self.wait_for_problem())
+        self.refusal.restore()
+        self.wait_until(lambda: not self.problems())
+
+    def test_deletion_by_a_client_is_written_afterwards(self):
+        self.wait(self.client.config.delete("shop.eu.tax"))
+        self.pass_rounds()
+        self.refusal.restore()
+        self.pass_rounds()
+        self.assertEqual((self.value("shop.eu.tax"), os.listdir(self.directory / "eu")), (None, []))
+
+    def test_file_that_cannot_be_looked_for_is_not_missing(self):
+        self.refuse("lstat", self.directory / "eu/tax.json")
+        self.assertFalse(directory._is_missing(self.directory / "eu/tax.json"))
 
 
 class EmptiedFileTests(SourceCase):
