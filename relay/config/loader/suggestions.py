@@ -34,6 +34,10 @@ TYPO_SIMILARITY_MIN: Final = 0.75
 PORTS: Final = ("port", "listen", "bind", "http_port", "tcp_port")
 HOSTS: Final = ("host", "interface", "ip", "bind_address")
 """The names that other servers use for the host setting of a listener. ``PORTS`` lists their names for the port."""
+ATTEMPT_LIMIT: Final = re.compile(
+    r"(max(imum)?|num)?(retry|retries|attempts|tries|deliver|deliveries)(max|limit|count)?"
+)
+"""Matches other systems' names for a queue's ``deliveries_max``, in lower case and without separators."""
 
 
 def line_for(name: str, value: object) -> str:
@@ -82,6 +86,9 @@ def corrected_name(path: Path, beside: Any) -> str:
     value = beside.get(name)
     if path[:1] == ("listeners",) and len(path) == 3 and name in (*PORTS, *HOSTS):
         return _address_hint(beside)
+    if path[0] == "queues" and len(path) == 3 and ATTEMPT_LIMIT.fullmatch(re.sub("[-_]", "", name.lower())):
+        # The closest name is often retries_max, which limits how many messages wait for a retry.
+        return "to limit how often a job is tried, set deliveries_max, which includes the first attempt"
     if len(path) == 1 and name in PORTS:
         address = endpoint_for(value, _host(beside))
         if address:

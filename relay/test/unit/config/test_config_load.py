@@ -133,6 +133,10 @@ class SentenceTests(ConfigCase):
             "FILE: timing.drain-s: there is no such setting; did you mean drain_s?",
         )
 
+    def test_other_systems_limit_on_retries_suggests_the_setting_with_that_meaning(self):
+        for name in ("max_retries", "maxRetries", "retries", "retry_limit", "attempts", "attempts_max", "max-tries"):
+            self.assertIn("set deliveries_max", self.load_error(f"queues: [{{pattern: mails, {name}: 3}}]"))
+
     def test_unknown_name_without_a_near_one(self):
         """The valid names are listed instead of a suggestion."""
         self.assertEqual(
