@@ -119,6 +119,7 @@ class _Importer:
             "limits": self._convert_limits(),
         }
         listeners = self._convert_listeners()
+        self._note_health_path()
         unsupported = self._unsupported_restrictions()
         if unsupported:
             self._notes.append(
@@ -129,6 +130,14 @@ class _Importer:
         align_size_limits(converted)
         self._notes += differing_defaults("Centrifugo", _ORIGINAL_DEFAULTS, converted)
         return converted
+
+    def _note_health_path(self) -> None:
+        file = self._file
+        # A file of version 6 may have no other section by which to recognize it.
+        for key, path_key in (("health.enabled", "health.handler_prefix"), ("health", "health_handler_prefix")):
+            if file.take_any(key):
+                path = file.take(path_key, "/health")
+                file.note(key, f"relay answers health checks at /healthz; point the probes of {path} there")
 
     def _unsupported_restrictions(self) -> list[str]:
         """Return the settings that may restrict access and have not been converted."""

@@ -236,3 +236,22 @@ class ProxyTests(ImportedCase):
         (reply,) = self.request(self.connect(meta=[1]), {"rpc": {"method": "a:b"}}, result={"data": 2})
         request = self.node.last_request()
         self.assertEqual((request["method"], request["meta"], reply["rpc"]), ("a:b", [1], {"data": 2}))
+
+
+class HealthNoteTests(SynchronousTestCase):
+    def notes_on_health(self, **settings):
+        path = Path(self.mktemp() + ".json")
+        path.write_text(json.dumps(settings), "utf-8")
+        _, notes = convert(str(path))
+        return [note for note in notes if "health" in note]
+
+    def test_version_5(self):
+        (note,) = self.notes_on_health(health=True)
+        self.assertEqual(note, "health: relay answers health checks at /healthz; point the probes of /health there")
+
+    def test_version_6_with_its_own_path(self):
+        (note,) = self.notes_on_health(http_server={"port": 1}, health={"enabled": True, "handler_prefix": "/up"})
+        self.assertIn("/healthz; point the probes of /up there", note)
+
+    def test_disabled_check_needs_no_note(self):
+        self.assertEqual(self.notes_on_health(health=False), [])
