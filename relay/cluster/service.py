@@ -50,7 +50,7 @@ from relay.cluster.membership.dynamic_members import KV_GROUP, DynamicMembers
 from relay.cluster.membership.founding import Founding, size_feature
 from relay.cluster.membership.join_tokens import read_token, token_claims_of
 from relay.cluster.membership.peer_finder import DialBackTransport
-from relay.cluster.membership.removed_nodes import RemovedNodes
+from relay.cluster.membership.removed_nodes import REMOVED_FEATURE, RemovedNodes
 from relay.cluster.membership.roster import is_other_cluster, roster_feature, roster_of
 from relay.cluster.multiraft.colocation import COLOCATION_FEATURE
 from relay.cluster.multiraft.interfaces import RaftStores
@@ -152,6 +152,9 @@ class ClusterService(Service):
         self._on_fatal = on_fatal
         self._on_refused = on_refused
         self._on_started = on_started
+        self._removed_nodes: RemovedNodes | None = None
+        self._removal_witnesses: set[NodeId] = set()
+        """The nodes whose hellos have said that this one was removed, since it last had a leader."""
         self.features = [FEATURE, COLOCATION_FEATURE]
         """The optional features that this node announces in the link handshake."""
         self.peer_features: dict[int, tuple[str, ...]] = {}
@@ -347,6 +350,7 @@ class ClusterService(Service):
         self.groups = groups
 
         removed = RemovedNodes(identity.node, groups.replicas, self.transport, identity.founders)
+        self._removed_nodes = removed
         self._poller = LoopingCall(self._poll, groups, removed)
         self._poller.clock = self._reactor
         polling = self._poller.start(MEMBERS_POLL_S)  # the first call runs before anything is applied
@@ -367,6 +371,8 @@ class ClusterService(Service):
 
     def _poll(self, groups: MultiRaft, removed: RemovedNodes) -> None:
         removed.poll()
+        if groups.groups[KV_GROUP].leader:
+            self._removal_witnesses.clear()  # This node has been added back, or their logs were out of date.
         self._compare_clocks()
         if self.level.allows(LEVEL_1):
             groups.batcher.outbound.send_clock(max(0, int(self.clock.system_s() * 1000)))
@@ -379,6 +385,13 @@ class ClusterService(Service):
         """Return the nodes that this one has failed to reach or to discover."""
         undiscovered = () if self.founding is None else self.founding.undiscovered_nodes()
         return self.transport.absent_nodes().union(undiscovered)
+
+    def is_reported_as_removed(self) -> bool:
+        """Return whether most of the other voters say that this node was removed. One alone may be out of date."""
+        if self.groups is None or self.groups.groups[KV_GROUP].leader:
+            return False
+        other_voters = set(self.groups.groups[KV_GROUP].status().voters) - {self.identity.node}
+        return 2 * len(other_voters & self._removal_witnesses) > len(other_voters)
 
     def abort(self, why: str) -> None:
         """Log ``why`` and shut the node down."""
@@ -416,6 +429,8 @@ class ClusterService(Service):
             features.append(size_feature(self.config.size))
         if identity.roster:
             features.append(roster_feature(identity.roster))
+        if self._removed_nodes is not None and self._removed_nodes.is_former_member(to):
+            features.append(REMOVED_FEATURE)
 
         own_address = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
@@ -476,6 +491,10 @@ class ClusterService(Service):
             self.identity.record_founding(self.identity.founders, roster)
         self.identity.record_peer(hello.node, hello.incarnation)
         self.peer_features[hello.node] = hello.features
+        if REMOVED_FEATURE in hello.features:
+            self._removal_witnesses.add(hello.node)
+        else:
+            self._removal_witnesses.discard(hello.node)
         if self.groups is None and hello.founders and hello.founders != self.founders:
             self.abort(
                 f"cluster.peers: the cluster was founded by the voters {_join(hello.founders)}, the file says "

@@ -13,11 +13,15 @@ that entry.
 
 This node keeps dialling a node that has never been a member, because that node may be about to join. After a restart,
 former members are identified from the list of founding voters, the log and the snapshot.
+
+A node that was down during its removal never receives that log entry. The others therefore put ``REMOVED_FEATURE`` into
+their hellos to it. This affects only what it reports about itself, and never Raft.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from twisted.logger import Logger
 
@@ -26,6 +30,9 @@ from relay.cluster.multiraft.replica import Replica
 from relay.cluster.raft.confchange import Configuration
 from relay.config.cluster import MEMBERS
 from relay.util.node_ids import NodeId
+
+REMOVED_FEATURE: Final = "receiver-removed"
+"""In a hello: the sender's log says that the receiver is no longer a member. Versions before 0.8 ignore it."""
 
 log = Logger(namespace="relay.cluster.membership")
 
@@ -78,10 +85,16 @@ class RemovedNodes:
                 self._dropped.add(node)
                 self._transport.drop(node)
 
-        removed = self._node in self._ever_members and self._node not in self._members
+        removed = self.is_former_member(self._node)
         if removed and not self._is_removed:
             log.warn("this node, {node}, was removed from the cluster: you can stop it", node=self._node)
         self._is_removed = removed
+
+    def is_former_member(self, node: NodeId) -> bool:
+        """Return whether ``node`` had been removed from all groups at the last poll."""
+        if not self._members or self._replaying:
+            return False
+        return node in self._ever_members and node not in self._members
 
     def _update_members(self) -> None:
         changed = False

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from relay.cluster.slots.membership import REFERENCE_GROUP
 from relay.config.cluster import MEMBERS
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from relay.cluster.multiraft.manager import MultiRaft
     from relay.cluster.slots.manager import SlotManager
     from relay.errors import RelayError
+
+REMOVED: Final = Problem("removed", "this node was removed from the cluster; stop it", unready=True)
 
 
 class ClusterHealth:
@@ -43,6 +45,7 @@ class ClusterHealth:
         groups: Returns the Raft groups, or None until the cluster has bootstrapped.
         slots: The Raft groups for histories and queues, or None in a single-node cluster.
         absent: Returns the nodes that this one has failed to reach.
+        is_reported_as_removed: Returns whether the other nodes know of a removal that this node's log lacks.
     """
 
     def __init__(
@@ -55,6 +58,7 @@ class ClusterHealth:
         now_s: Callable[[], float],
         unready_after_s: float,
         has_startup_grace: bool,
+        is_reported_as_removed: Callable[[], bool] = lambda: False,
     ) -> None:
         self._node = node
         self._was_member = founder
@@ -62,6 +66,7 @@ class ClusterHealth:
         self._slots = slots
         self._get_absent_nodes = absent
         self._has_startup_grace = has_startup_grace
+        self._is_reported_as_removed = is_reported_as_removed
         self._now_s = now_s
         self._unready_after_s = unready_after_s
         self._leaderless_since: dict[int, float] = {}
@@ -97,6 +102,8 @@ class ClusterHealth:
                 yield Problem("majority", message, unready=True)
             elif not self._has_startup_grace:
                 yield Problem("catching-up", "this node is waiting for the other founding voters", unready=True)
+        elif self._is_reported_as_removed():
+            yield REMOVED
         elif not self._is_member(groups.groups[REFERENCE_GROUP]):
             yield self._membership_problem()
         elif groups.groups[REFERENCE_GROUP].forked:  # the slot groups report this themselves, and are rebuilt
@@ -113,6 +120,8 @@ class ClusterHealth:
             yield Problem("majority", message, unready=True)
         elif not self._has_caught_up() and not self._is_in_startup_grace(groups.groups[REFERENCE_GROUP]):
             message = "histories and queues are still catching up with the other nodes; wait before you stop any node"
+            if not groups.groups[REFERENCE_GROUP].leader:
+                message = "this node has not heard from a leader yet; if this lasts, check that it was not removed"
             yield Problem("catching-up", message, unready=True)
 
     def lacks_majority(self) -> bool:
@@ -123,7 +132,7 @@ class ClusterHealth:
         if self._node in MEMBERS:
             message = "this member has not joined the cluster yet; if this lasts, check cluster.find and the voters"
         elif self._was_member:
-            return Problem("removed", "this node was removed from the cluster; stop it", unready=True)
+            return REMOVED
         else:
             message = (
                 f"this node is not a member of the cluster yet; add it with `relay raft member add {self._node}` and "

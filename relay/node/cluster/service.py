@@ -181,6 +181,7 @@ class ClusterNodeService(NodeService):
             reactor.seconds,
             section.unready_after_s,
             section.startup_grace,
+            service.is_reported_as_removed,
         )
         self.collectors = (
             create_cluster_collector(service),

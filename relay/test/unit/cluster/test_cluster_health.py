@@ -81,6 +81,10 @@ class ClusterHealthTests(SynchronousTestCase):
         self.set_links(self.cluster.groups.restore_link)
         self.cluster.until(lambda: not self.problem_kinds(3))
 
+    def test_node_without_a_leader_does_not_claim_to_be_fetching_data(self):
+        self.restart_without_leader()
+        self.assertIn("has not heard from a leader", next(self.health[3].problems()).message)
+
     def test_first_node_to_start_is_ready(self):
         self.restart_without_leader(absent=(1, 2))
         self.assertEqual(self.problem_kinds(3), [])
