@@ -40,8 +40,8 @@ def config() -> None:
 def check(file: str, as_json: bool, connect: bool) -> int:
     """Report every error in the configuration FILE, and exit with 2 if there are any.
 
-    This also reads certificates, imports plugins, and tests directories and ports. Some problems, such as a port that
-    is in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
+    This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
+    port in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
     If FILE does not have the newest defaults_version, the settings that it would change are listed too. With --json,
     they are in "newer_defaults".
 

@@ -18,6 +18,7 @@ from relay.config.loader.error_messages import is_caused_by_placeholder
 from relay.config.loader.file_notes import file_notes, variable_notes
 from relay.config.loader.load import review
 from relay.config.loader.schema import Path
+from relay.core.rooms.room_types import RoomTypes
 from relay.errors import ConfigError
 from relay.node.checks.components import is_classname
 from relay.node.checks.config import problems
@@ -27,7 +28,7 @@ from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
-from relay.node.plugins import add_config_directory_to_path, load_plugins
+from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
 from relay.node.process.directories import visit_working_directory
 
 
@@ -44,8 +45,8 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
 
     check_errors = problems(config)
     earlier_modules = set(sys.modules)
-    plugins, plugin_errors, component_errors = _import_application(config, os.path.abspath(file))
-    check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *component_errors]
+    plugins, plugin_errors, class_errors = _import_application(config, os.path.abspath(file))
+    check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *class_errors]
     check_errors += code_overlaps(config)
     check_errors = _without_side_effects(check_errors, bad_paths)
     if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
@@ -90,14 +91,15 @@ def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]
 
 
 def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str]]:
-    """Import the application in its working directory. Return the plugins, their errors and those of the components."""
+    """Import the application in its working directory. Return the plugins, their errors and all other errors."""
     components = [
         replace(each, directory=each.directory and os.path.abspath(each.directory)) for each in config.components
     ]
     try:
         with visit_working_directory(config):
             plugins, plugin_errors = _import_plugins(config, file)
-            return plugins, plugin_errors, _import_components(replace(config, components=tuple(components)))
+            component_errors = _import_components(replace(config, components=tuple(components)))
+            return plugins, plugin_errors, [*component_errors, *_import_rooms(config)]
     except ConfigError as error:
         return [], [str(error)], []
 
@@ -115,6 +117,21 @@ def _import_components(config: Config) -> list[str]:
                 import_component(component, f"components[{index}].classname")
         except ConfigError as error:
             errors.append(str(error))
+    return errors
+
+
+def _import_rooms(config: Config) -> list[str]:
+    """Build the room types as the node does, and return the errors. Call this after ``_import_plugins``."""
+    valid_classes: list[object] = []
+    errors = []
+    for reference in config.rooms.classes:
+        try:
+            room_class = import_attribute(reference, "rooms.classes")
+            RoomTypes([*valid_classes, room_class])  # It may have the pattern of an earlier one.
+        except ConfigError as error:
+            errors.append(str(error))
+        else:
+            valid_classes.append(room_class)
     return errors
 
 

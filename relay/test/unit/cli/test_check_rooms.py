@@ -1,0 +1,48 @@
+"""Tests that ``relay config check`` refuses the room classes with which a node would not start."""
+
+import json
+import sys
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cli.config_check import examine
+from relay.rooms import Room
+
+
+class Arena(Room):
+    pattern = "arena.*"
+
+
+class SecondArena(Arena):
+    pass
+
+
+class Waiting(Room):
+    pattern = "waiting.*"
+
+    async def closed(self):
+        pass
+
+
+class RoomCheckTests(SynchronousTestCase):
+    def check(self, *names, **settings):
+        self.patch(sys, "path", list(sys.path))
+        file = Path(self.mktemp() + ".json")
+        rooms = {"classes": [f"{__name__}:{name}" for name in names]}
+        file.write_text(json.dumps({"listeners": [{"address": "127.0.0.1:0"}], "rooms": rooms, **settings}))
+        return examine(str(file), {})
+
+    def test_valid_room_leaves_a_note_a_note(self):
+        errors, notes = self.check("Arena", direct={"ice_servers": ["turn:localhost"]})
+        self.assertEqual(errors, [])
+        self.assertIn("TURN needs credentials", "".join(notes))
+
+    def test_each_invalid_class_is_reported(self):
+        (waiting, missing), _ = self.check("Waiting", "Missing")
+        self.assertIn("closed must not wait", waiting)
+        self.assertIn("has no 'Missing'", missing)
+
+    def test_shared_pattern_is_reported(self):
+        (error,), _ = self.check("Arena", "SecondArena")
+        self.assertIn("two classes have the pattern arena.*", error)
