@@ -137,10 +137,13 @@ def decode_text(data: bytes, what: str, errors: str = "strict") -> str:
         raise ConfigError(f"{what}: not UTF-8 (byte {error.start}, line {line}); save the file as UTF-8") from None
 
 
-def parse_yaml(text: str, *, allows_aliases: bool = True) -> Tree:
-    """Parse YAML text. Raises ``yaml.YAMLError`` or ``ValueError``, which includes ``TooComplex``."""
+def parse_yaml(text: str, *, allows_aliases: bool = True, assumes_1_2: bool = False) -> Tree:
+    """Parse YAML text. Raises ``yaml.YAMLError`` or ``ValueError``, which includes ``TooComplex``.
+
+    A text that names no version is read as YAML 1.1, unless ``assumes_1_2`` is true.
+    """
     check_yaml(text, allows_aliases=allows_aliases)
-    loader = _Loader(text, allows_aliases=allows_aliases)
+    loader = _Loader(text, allows_aliases=allows_aliases, assumes_1_2=assumes_1_2)
     try:
         return loader.get_single_data()
     finally:
@@ -176,17 +179,17 @@ def _parse_foreign_json(text: str) -> Tree:
 class _Loader(DepthLimitedLoader):
     """A safe YAML loader that applies the limits, rejects duplicate keys and honours ``%YAML 1.2``."""
 
-    def __init__(self, stream: str, *, allows_aliases: bool = True) -> None:
+    def __init__(self, stream: str, *, allows_aliases: bool = True, assumes_1_2: bool = False) -> None:
         super().__init__(stream)
         self._limits = YamlLimits(allows_aliases=allows_aliases)
-        self._is_1_2 = False
+        self._is_1_2 = assumes_1_2
 
     def get_event(self) -> Any:
         """Return the parser's next event."""
         event = super().get_event()  # type: ignore[no-untyped-call]
         self._limits.count(event)
-        if isinstance(event, yaml.DocumentStartEvent):
-            self._is_1_2 = event.version is not None and event.version >= VERSION_1_2
+        if isinstance(event, yaml.DocumentStartEvent) and event.version is not None:
+            self._is_1_2 = event.version >= VERSION_1_2
         return event
 
     def resolve(self, kind: type[yaml.Node], value: Any, implicit: Any) -> Any:

@@ -44,6 +44,10 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "auth.http.*.permissions": {},
         "auth.janus.permissions": {},
         "redis.users.permissions": {},
+        "auth.push_implies_enqueue": False,
+        "auth.jwt.*.require_expiry": True,
+        "auth.anonymous.beside_plugins": False,
+        "auth.procedures.allow_unrestricted": False,
         "auth.local_sys_topics": False,
         "cluster.api": "auto",
         "redis.api": "auto",
@@ -57,6 +61,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "listeners.*.wamp.uris": "verbatim",
         "standby_listeners.*.wamp.uris": "verbatim",
         "limits.realm_documents_percent": 10,
+        "yaml_1_2_documents": True,
     },
 }
 """A row never turns on an optional section, such as ``cluster``. It applies only if that section is present."""

@@ -15,7 +15,7 @@ write it. ``relay.node.config_sources`` mirrors entries from outside.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 from xml.etree import ElementTree
@@ -85,13 +85,16 @@ def entry_key(realm: str, name: str) -> str:
     return f"{KEYS}{quote(realm, safe='')}/{name}"
 
 
-def encode_entry(text: str, text_format: Format, *, quotes_text: bool = True) -> bytes:
+def encode_entry(text: str, text_format: Format, *, quotes_text: bool = True, assumes_yaml_1_2: bool = False) -> bytes:
     """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid.
 
     Turn ``quotes_text`` off if the error is for the log, because the faulty line may hold a secret.
     """
     try:
-        value = _PARSERS[text_format](text)
+        if text_format == "yaml":
+            value = parse_yaml(text, allows_aliases=False, assumes_1_2=assumes_yaml_1_2)
+        else:
+            value = _PARSERS[text_format](text)
         return msgspec.json.encode(StoredConfig(text_format, text, value))
     except TooComplex as error:
         raise errors.BadBody(f"text: {error}") from None
@@ -100,7 +103,8 @@ def encode_entry(text: str, text_format: Format, *, quotes_text: bool = True) ->
         if not quotes_text and isinstance(error, yaml.MarkedYAMLError):
             line = "" if error.problem_mark is None else f" (line {error.problem_mark.line + 1})"
             problem = describe_yaml_error(error, text) + line
-        elif text_format == "yaml" and isinstance(error, TypeError):  # A key such as ``on`` has no form in JSON.
+        elif text_format == "yaml" and isinstance(error, TypeError) and not assumes_yaml_1_2:
+            # A key such as ``on`` has no form in JSON.
             problem += next((f"; {found}" for found in find_ambiguities(text) if found.is_key), "")
         raise errors.BadBody(f"text: not {text_format}: {problem}") from None
 
@@ -134,7 +138,6 @@ def _convert_element(element: ElementTree.Element) -> object:
 
 _PARSERS: Final[dict[str, Callable[[str], object]]] = {
     "json": parse_json,
-    "yaml": partial(parse_yaml, allows_aliases=False),
     "toml": parse_toml,
     "xml": _parse_xml,
     "text": str,
@@ -150,6 +153,7 @@ class AppConfig:
             the reactor for longer than the Raft election timeout.
         sources: The sources that this node has configured.
         registry: The settings of the registry that holds some of those.
+        assumes_yaml_1_2: Whether a YAML text that names no version is read as YAML 1.2.
     """
 
     def __init__(
@@ -158,10 +162,12 @@ class AppConfig:
         in_thread: Callable[..., Awaitable[Any]],
         sources: Sequence[ConfigSource] = (),
         registry: Registry | None = None,
+        assumes_yaml_1_2: bool = False,
     ) -> None:
         self._keys = keys
         self._mirrored = MirroredEntries(sources)
         self._registry = registry
+        self._assumes_yaml_1_2 = assumes_yaml_1_2
         self._in_thread = in_thread
         self._waiters: dict[str, set[Deferred[None]]] = {}
         self._is_listening = False
@@ -183,8 +189,9 @@ class AppConfig:
         compare = () if revision is None else (Compare(key, "mod", "=", revision),)
         realm = ctx.session.realm.name
         self._mirrored.check_name(self._keys.state, realm, name)
-        entry = await self._in_thread(encode_entry, text, format)
-        notes = await self._in_thread(ambiguity_notes, text) if format == "yaml" else []
+        entry = await self._in_thread(encode_entry, text, format, assumes_yaml_1_2=self._assumes_yaml_1_2)
+        may_be_ambiguous = format == "yaml" and not self._assumes_yaml_1_2
+        notes = await self._in_thread(ambiguity_notes, text) if may_be_ambiguous else []
         self._check_capacity(realm, name, text)
         result = await self._change(realm, name, (Put(key, entry),), compare)
         if not result.succeeded:

@@ -73,12 +73,14 @@ class Mirror:
         capacity: Capacity,
         keys: KeyValueClient,
         in_thread: Callable[..., Awaitable[Any]],
+        assumes_yaml_1_2: bool,
     ) -> None:
         self._section = section
         self._source = source
         self._capacity = capacity
         self._keys = keys
         self._in_thread = in_thread
+        self._assumes_yaml_1_2 = assumes_yaml_1_2
         self._previous_documents: dict[str, tuple[Document, ...]] | None = None
         self._finished: dict[str, _Item] = {}
         """The items for which nothing can be done until they change."""
@@ -195,7 +197,7 @@ class Mirror:
         document_digest = "" if document is None else document.digest
         entry_digest = "" if entry is None else entry.digest
 
-        if document is not None and document.format == "yaml":
+        if document is not None and document.format == "yaml" and not self._assumes_yaml_1_2:
             await self._warn_about_ambiguities(item, document)
         if document_digest == entry_digest:
             await self._finish(item, _agreed(record, item, entry_digest))
@@ -253,7 +255,9 @@ class Mirror:
             raise errors.BadBody("it has become empty; if that is intended, write a comment in it, or delete it")
 
     async def _import(self, item: _Item, record: Record, document: Content, has_entry_changed: bool) -> None:
-        value = await self._in_thread(encode_entry, document.text, document.format, quotes_text=False)
+        value = await self._in_thread(
+            encode_entry, document.text, document.format, quotes_text=False, assumes_yaml_1_2=self._assumes_yaml_1_2
+        )
         record = replace(record, is_created=record.is_created or item.entry is None)
         is_stored = await self._store(item, _agreed(record, item, document.digest), Put(self._entry_key(item), value))
         if is_stored and has_entry_changed:

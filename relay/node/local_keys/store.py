@@ -45,7 +45,11 @@ class LocalKeyValueStore:
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
         in_thread = partial(PARSING.run, node.reactor)
-        core.provide(AppConfig(client, in_thread, node.config.config_sources, node.config.registry))
+        core.provide(
+            AppConfig(
+                client, in_thread, node.config.config_sources, node.config.registry, node.config.yaml_1_2_documents
+            )
+        )
         self.client = client
 
     def close(self) -> Deferred[None]:

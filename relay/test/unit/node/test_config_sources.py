@@ -369,6 +369,27 @@ class AmbiguityTests(SourceCase):
         self.assertRegex(line, "line 1: .* Boolean")
 
 
+class YamlVersionTests(SourceCase):
+    def start_with(self, **settings):
+        super().start_with(yaml_1_2_documents=True, **settings)
+
+    def test_file_is_read_as_1_2_without_a_warning(self):
+        with capturedLogs() as events:
+            self.write("hours.yaml", "closes: 17:30")
+            self.wait_for("shop.hours", {"closes": "17:30"})
+        self.assertNotIn("quotes", "".join(map(formatEvent, events)))
+
+    def test_text_of_a_client_is_read_as_1_2_without_a_warning(self):
+        with capturedLogs() as events:
+            self.put("country", "{code: NO, zip: 01234, on: true}", format="yaml")
+        self.assertEqual(self.value("country"), {"code": "NO", "zip": 1234, "on": True})
+        self.assertNotIn("quotes", "".join(map(formatEvent, events)))
+
+    def test_document_may_ask_for_1_1(self):
+        self.put("door", "%YAML 1.1\n---\nopen: no", format="yaml")
+        self.assertEqual(self.value("door"), {"open": False})
+
+
 class CapacityTests(SourceCase):
     writable = True
 

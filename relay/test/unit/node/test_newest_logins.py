@@ -1,0 +1,64 @@
+"""Tests the logins of a whole node with ``defaults_version: 1``, and what it tells those whom it refuses."""
+
+from pathlib import Path
+
+import jwt
+from zope.interface import implementer
+
+from relay.core.authorization import require
+from relay.errors import Denied, Unauthenticated
+from relay.interfaces import IRelayPlugin
+from relay.node.auth import AuthService
+from relay.test.support.fixtures.core import FakePeer
+from relay.test.support.fixtures.in_process import InProcessCase
+from relay.test.support.fixtures.logins import JWT
+from relay.testing.settings import for_test
+from relay.wire.handshake import Hello
+
+YEAR_2100 = 4_102_444_800
+
+
+@implementer(IRelayPlugin)
+class Directory:
+    name = "directory"
+
+    def authenticate(self, hello, peer):
+        return None
+
+
+class NewestLoginTests(InProcessCase):
+    def log_in(self, **claims):
+        token = jwt.encode(claims, self.service.config.auth.jwt[0].secret) if claims else ""
+        return self.service.parts[AuthService].identify(Hello(token=token), FakePeer())
+
+    def test_credential_without_permissions_is_told_the_remedy(self):
+        self.start(defaults_version=1, auth={"jwt": [JWT]})
+        permissions = self.log_in(sub="ann", exp=YEAR_2100).permissions
+        error = self.assertRaises(Denied, require, permissions, "publish", "channel", "news")
+        self.assertIn("List it under `publish` in the `permissions`", str(error))
+
+    def test_token_must_expire(self):
+        self.start(defaults_version=1, auth={"jwt": [JWT]})
+        self.assertRaises(Unauthenticated, self.log_in, sub="ann")
+
+    def test_push_allows_no_queue(self):
+        self.start(defaults_version=1, auth={"jwt": [JWT]})
+        identity = self.log_in(sub="ann", exp=YEAR_2100, permissions={"push": ["**"]})
+        self.assertFalse(identity.permissions.allows("enqueue", "mails"))
+
+    def test_issuer_of_a_test_allows_queues(self):
+        settings = for_test({"defaults_version": 1}, {}, Path("data"), (0, 0), "key")
+        self.start(defaults_version=1, auth=settings["auth"])
+        self.assertTrue(self.log_in(sub="ann", exp=YEAR_2100).permissions.allows("enqueue", "mails"))
+
+    def test_plugin_keeps_guests_out(self):
+        self.start(Directory(), defaults_version=1, auth={}, listeners=[{"address": "127.0.0.1:0"}])
+        self.assertRaises(Unauthenticated, self.log_in)
+
+    def test_authenticator_keeps_unrestricted_guests_out(self):
+        self.start(defaults_version=1, auth={"allow_anonymous": True, "procedures": {"authenticator": "app.decide"}})
+        self.assertRaises(Unauthenticated, self.log_in)
+
+    def test_client_in_the_node_may_enqueue(self):
+        self.start(defaults_version=1)
+        self.assertEqual(self.wait(self.connect().enqueue("mails", 1)).offset, 1)
