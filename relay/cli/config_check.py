@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder
 from relay.config.loader.file_notes import file_notes, variable_notes
-from relay.config.loader.load import review
+from relay.config.loader.load import review, settings_left_to_version
 from relay.config.loader.schema import Path
 from relay.core.rooms.room_types import RoomTypes
 from relay.errors import ConfigError
@@ -24,6 +24,7 @@ from relay.node.checks.components import is_classname
 from relay.node.checks.config import problems
 from relay.node.checks.config_sources import code_overlaps
 from relay.node.checks.declarations import declaration_warnings
+from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.singletons import singleton_problems
@@ -63,6 +64,7 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
 
     warnings = [*file_notes(file), *variable_notes(environ)]
     warnings += [message for message, _ in notes(config)]
+    warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
     warnings += [*directory_warnings, *check_ports(config)]
     if not connect:

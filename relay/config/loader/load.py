@@ -106,6 +106,12 @@ def changes_in_newest_defaults(path: str | None, environ: Mapping[str, str]) -> 
     return {dotted(setting_path): value for setting_path, value in changes.items()}
 
 
+def settings_left_to_version(path: str | None, environ: Mapping[str, str]) -> list[Path]:
+    """Return the settings that a configuration leaves out, and that its ``defaults_version`` fills in."""
+    tree = _read_merged(path, environ).tree
+    return list(versioned_defaults.fill_defaults(tree, versioned_defaults.version_of(tree)))
+
+
 def effective_value(settings: Tree, environ: Mapping[str, str], setting_path: Path) -> Tree:
     """Return one setting's value, from its variable, ``settings`` or the defaults, without validating anything."""
     variables = variables_for(environ, ("defaults_version",), setting_path)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from msgspec import Struct
 
 from relay.config import Config
-from relay.config.auth import CallOut, JanusTokens, Jwt, KeyUser, Permit, StaticUser, WampUser
-from relay.config.loader.schema import dotted
+from relay.config.auth import Jwt
+from relay.config.loader.schema import Path, dotted
 from relay.config.redis import RedisUsers
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.chain import anonymous_settings_for
@@ -17,28 +17,31 @@ from relay.node.checks.guards.sections import walk_sections
 from relay.node.checks.wide_access import name_settings
 
 
-def missing_access_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning, with the remedy, for each kind of login that lacks permissions."""
-    settings = [dotted(path) for path, section in walk_sections(config) if _allows_nothing(section)]
-    if settings:
-        yield (
-            f"{name_settings(settings)}: without `permissions`, a client that brings none of its own may do nothing; "
-            'list what it needs, as in `permissions: {subscribe: ["news.**"]}`. If that is intended, write '
-            "`permissions: {enqueue: []}` to silence this warning"
-        )
+def refused_login_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for the roles and guests that ``auth.procedures.allow_unrestricted`` keeps out."""
     yield from _refused_role_warnings(config)
     yield from _refused_guest_warnings(config)
 
 
-def _allows_nothing(section: Struct) -> bool:
-    """Return whether ``section`` admits users, and gives them neither permissions nor subscriptions."""
-    if isinstance(section, RedisUsers):
-        return bool(section.auth_prefix) and section.permissions == Permit()
-    if isinstance(section, Jwt) and section.token_kind == "subscription":
-        return False
-    if isinstance(section, CallOut | JanusTokens | Jwt | KeyUser | StaticUser | WampUser):
-        return section.permissions == Permit() and not section.subscriptions
-    return False
+def omitted_permission_warnings(config: Config, omitted: Iterable[Path]) -> Iterator[str]:
+    """Yield one warning if credentials allow nothing because their ``permissions`` are among the ``omitted`` settings.
+
+    A written ``permissions: {}`` has the same value, but says that each login brings its own.
+    """
+    sections = dict(walk_sections(config))
+    credentials = [path[:-1] for path in omitted if path[-1] == "permissions"]
+    settings = [dotted(path) for path in credentials if _admits_users(sections[path])]
+    if settings:
+        yield (
+            f"{name_settings(settings)}: without `permissions`, a client that brings none of its own may do nothing; "
+            'list what it needs, as in `permissions: {subscribe: ["news.**"]}`, or confirm it with `permissions: {}`'
+        )
+
+
+def _admits_users(credential: Struct) -> bool:
+    if isinstance(credential, RedisUsers):
+        return bool(credential.auth_prefix)
+    return not isinstance(credential, Jwt) or credential.token_kind != "subscription"
 
 
 def _refused_role_warnings(config: Config) -> Iterator[str]:

@@ -28,7 +28,7 @@ from relay.node.checks.auth import access_warnings
 from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings, message_size_notes
-from relay.node.checks.missing_access import missing_access_warnings
+from relay.node.checks.missing_access import refused_login_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.published_directories import published_directory_warnings
 from relay.node.checks.secrets import secret_warnings
@@ -76,7 +76,7 @@ def log_setting_warnings(subject: str, settings: object, root: Path) -> None:
 
 def log_guard_warnings(config: Config) -> None:
     """Log the access settings that cannot take effect, or are missing. ``log_config_notes`` includes them."""
-    for text in (*guard_warnings(config), *unrestricted_credential_warnings(config), *missing_access_warnings(config)):
+    for text in (*guard_warnings(config), *unrestricted_credential_warnings(config), *refused_login_warnings(config)):
         log.warn("{sentence}", sentence=text)
 
 
@@ -96,7 +96,7 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
     for text in unrestricted_credential_warnings(config):
         yield text, True
-    for text in missing_access_warnings(config):
+    for text in refused_login_warnings(config):
         yield text, True
     for text in published_directory_warnings(config):
         yield text, True

@@ -1,8 +1,13 @@
 """Tests the notes about logins that lack permissions."""
 
+import json
+import sys
+from pathlib import Path
+
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cli.config_check import examine
 from relay.config import Config
 from relay.node.checks.warnings import notes
 from relay.node.checks.wide_access import plugin_beside_guests_warnings
@@ -16,15 +21,31 @@ def notes_on_permissions(**auth):
     return [text for text, _ in notes(msgspec.convert({"auth": auth}, Config)) if "permissions" in text]
 
 
-class MissingAccessTests(SynchronousTestCase):
-    def test_credential_that_allows_nothing(self):
-        (note,) = notes_on_permissions(jwt=[JWT | {"permissions": {}}])
-        self.assertIn("auth.jwt[0]: without `permissions`, a client that brings none of its own may do nothing", note)
+class OmittedPermissionTests(SynchronousTestCase):
+    def check(self, issuer, version=1, **settings):
+        self.patch(sys, "path", list(sys.path))
+        file = Path(self.mktemp() + ".json")
+        settings |= {"defaults_version": version, "listeners": [{"address": "127.0.0.1:0"}], "auth": {"jwt": [issuer]}}
+        file.write_text(json.dumps(settings))
+        errors, found = examine(str(file), {})
+        self.assertEqual(errors, [])
+        return [note for note in found if "may do nothing" in note]
 
-    def test_credential_that_is_meant_to_allow_nothing(self):
-        for settings in ({"permissions": {"enqueue": []}}, {"subscriptions": ["news"]}, {"token_kind": "subscription"}):
-            self.assertEqual(notes_on_permissions(jwt=[JWT | {"permissions": {}} | settings]), [])
+    def test_omitted_permissions(self):
+        (note,) = self.check(JWT)
+        self.assertIn("auth.jwt[0]: without `permissions`", note)
 
+    def test_written_permissions_may_be_empty(self):
+        self.assertEqual(self.check(JWT | {"permissions": {}}), [])
+
+    def test_version_0(self):
+        self.assertEqual(self.check(JWT, version=0), [])
+
+    def test_sections_that_admit_no_users(self):
+        self.assertEqual(self.check(JWT | {"token_kind": "subscription"}, redis={"users": {}}), [])
+
+
+class RefusedLoginTests(SynchronousTestCase):
     def test_authenticator_without_roles(self):
         (note,) = notes_on_permissions(procedures=STRICT)
         self.assertIn("the authenticator's logins are refused", note)
