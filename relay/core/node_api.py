@@ -17,6 +17,7 @@ from relay.core.internode.outbound import CANNOT_RECEIVE, able_to_receive
 from relay.core.rpc.pending_calls import NodeCall
 from relay.core.sessions.stored_subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
+from relay.hosting.contexts import CURRENT_TRACE
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.interfaces import ICountingNode
 from relay.interfaces.records import HistoryQuery, HistoryResult
@@ -185,6 +186,8 @@ class NodeApi:
         **extras: Any,
     ) -> Deferred[int]:
         """Encode ``value`` and publish it, with the same options that clients have."""
+        if CURRENT_TRACE.get():
+            extras.setdefault("traceparent", CURRENT_TRACE.get())
         message = compose(kinds.PUBLISH, channel, value, extras, codec, flags)
         if sender is not None:
             message.sender = sender.sender

@@ -3,6 +3,7 @@
 service              opens the clients of ``node.connect()``, and winds them down with the node
 runtime              the event loop adapter of those clients
 callback_host        runs their callbacks as invocations
+tracing              continues an invocation's trace in their messages
 following            subscribes for an operator, who has only the admin API
 components           runs Autobahn components
 component_session    imports a component, and connects one instance of it

@@ -15,6 +15,7 @@ from typing import Any
 from relay.client.launcher import FINISHED, CallbackKind, Step
 from relay.client.runtime import Task
 from relay.client.tx import log
+from relay.hosting.contexts import CURRENT_TRACE
 from relay.hosting.entry import Entry, is_never_expected
 from relay.hosting.error_log import ErrorKind, ErrorLog, describe_exception
 from relay.hosting.host import Host
@@ -105,7 +106,12 @@ class EntryLauncher:
     def _new_context(self, message: Message | None) -> Context:
         if message is None or self._entry.host.on_trace is None:
             return self._entry.new_context()
-        return self._entry.new_context(traceparent=message.get(kinds.TRACEPARENT, ""))
+        # A message without a trace must not join the current one, which may be that of the call that subscribed.
+        token = CURRENT_TRACE.set(message.get(kinds.TRACEPARENT, ""))
+        try:
+            return self._entry.new_context()
+        finally:
+            CURRENT_TRACE.reset(token)
 
 
 def is_cancellation(error: BaseException) -> bool:

@@ -24,6 +24,7 @@ from relay.hosting.error_records import without_forwarding
 from relay.hosting.invocation import Invocation, current_loop, discard_reported
 from relay.hosting.portable_deferred import wait_in_any_task
 from relay.node.in_process.callback_host import NodeCallbackHost, is_cancellation
+from relay.node.in_process.tracing import InvocationTracing
 from relay.protocols.in_process import connect_in_process
 
 if TYPE_CHECKING:
@@ -63,7 +64,8 @@ class InProcessRuntime(TwistedRuntime):
     ) -> None:
         options = options or ClientOptions()
         frame_bytes_max = max(options.frame_bytes_max, 2 * admission.hub.config.limits.frame_bytes_max)
-        options = msgspec.structs.replace(options, resume=False, frame_bytes_max=frame_bytes_max)
+        tracing = options.tracing or InvocationTracing()
+        options = msgspec.structs.replace(options, resume=False, frame_bytes_max=frame_bytes_max, tracing=tracing)
         super().__init__(reactor, options, _keeps_clock=True)  # An embedded node must not change the reactor.
         self._admission = admission
         self._identity = identity
