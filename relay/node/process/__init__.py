@@ -9,6 +9,7 @@ Starting:
 Running:
     early_signals, signals           signals before and after the start
     logs, stdlib_logging             log output, and the bridge from Python's ``logging``
+    standard_streams                 ``sys.stdout`` and ``sys.stderr``, which lead to the log
     fd_limit                         the limit on open files
     garbage_collection, malloc_trim  free memory, and return it to the system
 

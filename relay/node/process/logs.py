@@ -221,6 +221,7 @@ class LogFile:
         """Open the file, or raise ``ConfigError``."""
         self._path = Path(path).absolute()  # twistd changes its directory later
         self._mode: int | None = None
+        self._lent: tuple[int, os.stat_result] | None = None  # A descriptor, and the file to which it was last set.
         try:
             self._file = self._open()
         except OSError as error:
@@ -231,6 +232,7 @@ class LogFile:
         if self._was_rotated():
             self.close()
             self._file = self._open()
+            self._redirect_lent_descriptor()
         # The file is unbuffered, so data from a failed write is not retried later.
         data = text.encode("utf-8", "backslashreplace")
         while data:
@@ -245,6 +247,33 @@ class LogFile:
         if stat.S_ISREG(status.st_mode):
             self._mode = stat.S_IMODE(status.st_mode)
         self._file.close()
+
+    def lend_descriptor(self) -> int:
+        """Return a descriptor that others may keep, and that follows the file when it is reopened."""
+        self.write("")  # This reopens the file if necessary.
+        descriptor = self._lent_descriptor()
+        if descriptor is None:
+            descriptor = os.dup(self._file.fileno())
+            self._lent = (descriptor, os.fstat(descriptor))
+        return descriptor
+
+    def _redirect_lent_descriptor(self) -> None:
+        descriptor = self._lent_descriptor()
+        if descriptor is not None and descriptor != self._file.fileno():
+            os.dup2(self._file.fileno(), descriptor, inheritable=False)
+            self._lent = (descriptor, os.fstat(descriptor))
+        else:
+            self._lent = None
+
+    def _lent_descriptor(self) -> int | None:
+        """Return the lent descriptor, unless a borrower has closed it. Its number may then belong to any other file."""
+        if self._lent is None:
+            return None
+        descriptor, status = self._lent
+        try:
+            return descriptor if os.path.samestat(os.fstat(descriptor), status) else None
+        except OSError:
+            return None
 
     def _open(self) -> io.FileIO:
         if self._mode is not None:
@@ -293,6 +322,7 @@ class LogWriter:
 
     Attributes:
         lost: The number of events that could not be written.
+        file: The log file, or None if the log goes to standard output.
     """
 
     def __init__(
@@ -304,6 +334,7 @@ class LogWriter:
         self._error_stream = error_stream
         self._failing = False
         self.lost = 0
+        self.file = out if isinstance(out, LogFile) else None
 
     def __call__(self, event: LogEvent) -> None:
         if self._levels(event) is PredicateResult.no:
@@ -322,8 +353,8 @@ class LogWriter:
 
     def close(self) -> None:
         """Close the file; the next event opens it again. Standard output stays open."""
-        if isinstance(self._out, LogFile):
-            self._out.close()
+        if self.file is not None:
+            self.file.close()
 
 
 def create_log_observer(log: Log, levels: LogLevelFilter, default_file: str = "") -> LogWriter:

@@ -51,6 +51,7 @@ from relay.node.process.privileges import DaemonStartupTerminal, chown_files, un
 from relay.node.process.reload_supervisor import announce_stop_deadline
 from relay.node.process.restart import Launch, RestartState
 from relay.node.process.signals import STOPPING, Signals
+from relay.node.process.standard_streams import complete_standard_streams
 from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.reloading import reject_emptied_file
 from relay.node.restart_wait import RestartWaitService
@@ -142,6 +143,7 @@ class Node(RelayService):
     def privilegedStartService(self) -> None:
         """Create the services and open the ports, before twistd drops root privileges."""
         globalLogPublisher.addObserver(cast(ILogObserver, self.observe_log))
+        complete_standard_streams(None if self._writer is None else self._writer.file)
         LoggingBridge(self._levels).install(self.reactor)
         make_steady(self.reactor)
         tune_malloc()

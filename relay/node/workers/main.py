@@ -34,6 +34,7 @@ from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogLevelFilter, LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.reactor import choose_reactor, track_application_threads
+from relay.node.process.standard_streams import complete_standard_streams
 from relay.node.process.stdlib_logging import LoggingBridge
 from relay.node.service import TICK_S, NodeServices
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_from_fd, receive, send
@@ -198,6 +199,7 @@ def main() -> None:
     levels = LogLevelFilter(config.log)
     writer = create_log_observer(config.log, levels)
     globalLogBeginner.beginLoggingTo([writer])
+    complete_standard_streams(writer.file)
     LoggingBridge(levels).install(reactor)
     make_steady(reactor)
     raise_fd_limit(0)
