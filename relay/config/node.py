@@ -169,11 +169,16 @@ class Log(Section, frozen=True, kw_only=True):
         NEEDS_RESTART,
         OUTPUT_PATH,
     ] = ""
-    level: Annotated[Level, Meta(description="lowest level that is written")] = "info"
+    level: Annotated[
+        Level, Meta(description="lowest level that is written, unless a plugin's own `logging` handler asks for more")
+    ] = "info"
     levels: Annotated[
         dict[str, Level],
         Meta(description="levels for individual loggers, by the name at the start of their lines: `relay.core: debug`"),
     ] = msgspec.field(default_factory=lambda: {"twisted": "warn", "log_legacy": "warn"})
+    extra_fields: Annotated[
+        bool, Meta(description="JSON entries and their exports include the `extra` fields of Python's `logging`")
+    ] = False
     syslog: Annotated[Syslog | None, Meta(description="also send the log to a syslog server"), NEEDS_RESTART] = None
     otlp: Annotated[
         OtlpLogs | None, Meta(description="also send the log to an OpenTelemetry collector"), NEEDS_RESTART

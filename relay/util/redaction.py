@@ -31,6 +31,12 @@ _RULES: Final = tuple(
     )
 )
 _JWT: Final = re.compile(r"eyJ[\w-]*(\.[\w-]+\.[\w-]*)?", re.ASCII)
+_SECRET_IN_REPR: Final = re.compile(
+    # The name of an attribute, a key, or the first half of a pair, and then a string or a collection.
+    rf"""((?:{_SECRET_WORDS})[\w-]{{0,30}}(?:=|['"][:,] ?))"""
+    r"""(?:b?'(?:[^'\\]|\\.)*'?|b?"(?:[^"\\]|\\.)*"?|[\[({].*)""",
+    re.ASCII | re.IGNORECASE | re.DOTALL,
+)
 
 
 def redact(text: str) -> str:
@@ -41,6 +47,14 @@ def redact(text: str) -> str:
     if "eyJ" in text:  # Every JSON Web Token starts with this: base64 for '{"'.
         text = _JWT.sub(lambda match: MASK if match[1] else match[0], text)
     return text
+
+
+def redact_repr(text: str) -> str:
+    """Like ``redact``, for Python's text of a dictionary, dataclass or model.
+
+    If a whole collection has a secret's name, the rest of the text is masked too, since its end is hard to tell.
+    """
+    return redact(_SECRET_IN_REPR.sub(rf"\1'{MASK}'", text))
 
 
 def mask_values(text: str, *secrets: str) -> str:

@@ -24,13 +24,15 @@ import msgspec
 from twisted.logger import ILogFilterPredicate, ILogObserver, LogEvent, LogLevel, PredicateResult
 from zope.interface import implementer
 
+from relay.app.settings import Secret
 from relay.config import Log
+from relay.config.loader._secret_text import SecretText
 from relay.config.types import WHOLE_MAX
 from relay.core.observers import CURRENT_TRACE
 from relay.errors import ConfigError
 from relay.util import platforms
 from relay.util.log_text import format_log_message, format_log_traceback
-from relay.util.redaction import redact
+from relay.util.redaction import MASK, is_secret_name, redact, redact_repr
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
 CACHED_NAMES_MAX: Final = 10_000
@@ -144,8 +146,8 @@ class LogLevelFilter:
         name = event.get("log_namespace") or ""
         if level is None or level >= self.level(name):
             return PredicateResult.maybe
-        # The default level does not hide the debug records that an application's own ``logging`` set-up asks for.
-        if "log_is_requested" in event and self._level is LogLevel.info and not self.is_named(name):
+        # The default level does not hide the records that an application's own ``logging`` set-up asks for.
+        if "log_is_requested" in event and not self.is_named(name):
             return PredicateResult.maybe
         return PredicateResult.no
 
@@ -185,6 +187,8 @@ def json_entry(event: LogEvent) -> dict[str, Any]:
     fields = {
         key: _json_scalar(value) for key, value in event.items() if not key.startswith("log_") and key not in hidden
     }
+    for name, value in event.get("log_extra", {}).items():
+        fields[redact(name)] = _extra_field(name, value)
     if fields:
         entry["fields"] = fields
     traceback = format_log_traceback(event)
@@ -385,14 +389,30 @@ def _level(event: LogEvent) -> str:
     return "info" if level is None else str(level.name)
 
 
+def _extra_field(name: str, value: object) -> object:
+    """Like ``_json_scalar``, for one of the application's ``extra`` fields, which may hold any secret."""
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        # The encoder refuses subclasses, such as NumPy's. A number under a name such as ``tokens`` is a count.
+        return _json_scalar(int(value) if isinstance(value, int) else float(value))
+    if value is None or isinstance(value, bool):
+        return value
+    if is_secret_name(name) or isinstance(value, Secret | SecretText):
+        return MASK
+    return _masked_text(value, redact_repr)
+
+
 def _json_scalar(value: object) -> object:
     """Return ``value`` if it is a JSON scalar, and otherwise its string form."""
     if isinstance(value, str):
         return redact(value)
     if value is None or isinstance(value, bool | float) or (isinstance(value, int) and abs(value) <= WHOLE_MAX):
         return value
+    return _masked_text(value, redact)
+
+
+def _masked_text(value: object, mask: Callable[[str], str]) -> str:
     try:
-        return redact(str(value))[:FIELD_CHARACTERS_MAX]
+        return mask(str(value))[:FIELD_CHARACTERS_MAX]
     except Exception as error:  # noqa: BLE001 - a failing __str__ must not lose the log line
         return f"<{type(value).__name__} without text: {type(error).__name__}>"
 

@@ -23,6 +23,7 @@ from typing import Any, Final
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
+from relay.config import Log
 from relay.hosting.error_records import ERROR_LOGGER, handlers_of, writes_to_twisted_log
 from relay.node.process.logs import LogLevelConstant, LogLevelFilter
 
@@ -33,6 +34,8 @@ _NUMBER_BY_LEVEL: Final = {
     LogLevel.info: logging.INFO,
     LogLevel.debug: logging.DEBUG,
 }
+_RECORD_ATTRIBUTES: Final = frozenset((*vars(logging.LogRecord("", 0, "", 0, "", (), None)), "message", "asctime"))
+"""What ``logging`` itself puts into a record. The other attributes come from ``extra``, or from a filter."""
 
 _thread_state = threading.local()
 
@@ -49,7 +52,7 @@ class LoggingBridge:
 
     def install(self, reactor: Any) -> None:
         """Install the bridge for the rest of the process's life. Call this before any plugin is imported."""
-        logging.lastResort = _NodeLogHandler()
+        logging.lastResort = _NodeLogHandler(self._levels)
         logging.setLogRecordFactory(self._create_record_and_prepare_handlers)
         self._levels.watch(self._apply_levels)
         self._apply_levels()
@@ -81,7 +84,7 @@ class LoggingBridge:
         if isinstance(logger, logging.Logger):
             handlers = list(handlers_of(logger))
             for handler in filter(writes_to_twisted_log, handlers):
-                _divert(handler)
+                _divert(handler, self._levels)
             if handlers and all(map(_discards, handlers)) and self._levels.is_named(record.name):
                 self._add_library_handler(logger)
         return record
@@ -100,19 +103,19 @@ class LoggingBridge:
 class _NodeLogHandler(logging.Handler):
     """Writes each record to the node's log."""
 
+    def __init__(self, levels: LogLevelFilter) -> None:
+        super().__init__()
+        self._levels = levels
+
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            _write(record, record.getMessage())
+            _write(record, record.getMessage(), self._levels.log)
         except Exception:  # noqa: BLE001 - as in every handler, a bad record must not break its caller
             self.handleError(record)
 
 
 class _LibraryHandler(_NodeLogHandler):
     """Writes the records of the loggers that ``levels`` names, unless a real handler takes them."""
-
-    def __init__(self, levels: LogLevelFilter) -> None:
-        super().__init__()
-        self._levels = levels
 
     def emit(self, record: logging.LogRecord) -> None:
         others = [handler for handler in handlers_of(logging.getLogger(record.name)) if handler is not self]
@@ -123,14 +126,15 @@ class _LibraryHandler(_NodeLogHandler):
 class _Diversion:
     """The last filter of the application's ``handler``. It writes to the node's log in the handler's place."""
 
-    def __init__(self, handler: logging.Handler) -> None:
+    def __init__(self, handler: logging.Handler, levels: LogLevelFilter) -> None:
         self._handler = handler
+        self._levels = levels
 
     def __call__(self, record: logging.LogRecord) -> bool:
         if not writes_to_twisted_log(self._handler):
             return True  # It has been given another stream.
         try:
-            _write(record, self._format(record), log_is_requested=True)
+            _write(record, self._format(record), self._levels.log, log_is_requested=True)
         except Exception:  # noqa: BLE001 - as above
             self._handler.handleError(record)
         return False
@@ -144,20 +148,20 @@ class _Diversion:
         return text.removeprefix(f"{record.levelname}:{record.name}:")
 
 
-def _divert(handler: logging.Handler) -> None:
+def _divert(handler: logging.Handler, levels: LogLevelFilter) -> None:
     """Make a diversion the last of the handler's filters, so that the application's filters still apply."""
     filters = handler.filters
     if not filters or not isinstance(filters[-1], _Diversion):
         # The list is replaced rather than changed, because another thread may be iterating over it.
         own_filters = [each for each in filters if not isinstance(each, _Diversion)]
-        handler.filters = [*own_filters, _Diversion(handler)]
+        handler.filters = [*own_filters, _Diversion(handler, levels)]
 
 
 def _discards(handler: logging.Handler) -> bool:
     return isinstance(handler, logging.NullHandler)
 
 
-def _write(record: logging.LogRecord, message: str, **details: Any) -> None:
+def _write(record: logging.LogRecord, message: str, settings: Log, **details: Any) -> None:
     """Write one entry to Twisted's log, unless that has the record's content already."""
     # An application may also forward Twisted's log to ``logging``, which must not result in a loop.
     is_from_twisted = type(record.msg).__module__.startswith("twisted.logger")
@@ -173,6 +177,8 @@ def _write(record: logging.LogRecord, message: str, **details: Any) -> None:
         parts = [record.exc_text, "\n"]
     if record.stack_info:
         parts.append(record.stack_info)
+    if settings.extra_fields:
+        details["log_extra"] = _extra_fields(record)
 
     _thread_state.is_writing = True
     try:
@@ -180,6 +186,12 @@ def _write(record: logging.LogRecord, message: str, **details: Any) -> None:
         logger.emit(_level_of(record), "{log_message}", log_message=message, log_traceback="".join(parts), **details)
     finally:
         _thread_state.is_writing = False
+
+
+def _extra_fields(record: logging.LogRecord) -> dict[str, object]:
+    """Return the attributes that the application has added to ``record``, except private ones such as structlog's."""
+    added = {str(name): value for name, value in vars(record).items() if name not in _RECORD_ATTRIBUTES}
+    return {name: value for name, value in added.items() if not name.startswith("_")}
 
 
 def _level_of(record: logging.LogRecord) -> LogLevelConstant:

@@ -5,11 +5,13 @@ import json
 import logging
 import logging.config
 import sys
+from types import SimpleNamespace
 
 from twisted.internet.testing import MemoryReactor
 from twisted.logger import Logger, LoggingFile, LogLevel, PredicateResult, STDLibLogObserver, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.app import Secret
 from relay.config import Log
 from relay.node.process.logs import LogLevelFilter, json_line
 from relay.node.process.stdlib_logging import LoggingBridge
@@ -147,13 +149,19 @@ class OwnSetUpTests(BridgeCase):
         self.log.debug("shown")
         self.assertEqual(self.lines(), ["debug shop.orders: shown"])
 
-    def test_configured_level_limits_basic_config(self):
+    def test_level_of_a_named_logger_limits_basic_config(self):
         logging.basicConfig(level=logging.DEBUG)
         self.levels.configure(Log(levels={"shop": "info"}))
         self.log.debug("hidden by log.levels")
-        self.levels.configure(Log(level="warn"))
-        self.log.info("hidden by log.level")
         self.assertEqual(self.lines(), [])
+
+    def test_default_level_does_not_limit_basic_config(self):
+        logging.basicConfig(level=logging.INFO)
+        self.levels.configure(Log(level="warn"))
+        self.log.info("refunded")
+        self.log.debug("not asked for")
+        Logger(namespace="relay.core").info("the node's own")
+        self.assertEqual(self.lines(), ["info shop.orders: refunded"])
 
     def test_traceback_is_not_repeated_in_the_message(self):
         logging.basicConfig()
@@ -188,3 +196,55 @@ class OwnSetUpTests(BridgeCase):
         logging.root.handlers[0].setStream(stream)
         self.log.warning("second")
         self.assertEqual((self.lines(), stream.getvalue()), (["warn shop.orders: first"], "second\n"))
+
+
+class ExtraFieldTests(BridgeCase):
+    def fields_of(self, **extra):
+        self.levels.configure(Log(extra_fields=True))
+        self.log.warning("paid", extra=extra)
+        added_by_trial = ("format", "isError", "message", "system", "time")
+        return {name: value for name, value in self.entries[-1]["fields"].items() if name not in added_by_trial}
+
+    def test_fields_are_left_out_by_default(self):
+        self.log.warning("paid", extra={"order": 7})
+        self.assertNotIn("order", self.entries[0].get("fields", {}))
+
+    def test_scalars_keep_their_type_and_other_values_become_text(self):
+        scalars = {"order": 7, "sum": 1.5, "paid": True, "note": None, "user": "ann", "input_tokens": 12}
+        self.assertEqual(self.fields_of(**scalars, items=[1]), {**scalars, "items": "[1]"})
+
+    def test_own_handler_passes_them_on_without_private_ones(self):
+        logging.basicConfig(format="%(asctime)s %(message)s")
+        self.assertEqual(self.fields_of(order=7, _logger="private"), {"order": 7})
+
+    def test_field_cannot_replace_a_part_of_the_entry(self):
+        extra = {"level": "debug", "log_namespace": "relay", "log_format": "{x}"}
+        self.assertEqual((self.fields_of(**extra), self.lines()), (extra, ["warn shop.orders: paid"]))
+
+    def test_subclass_of_a_number(self):
+        self.assertEqual(self.fields_of(share=type("Share", (float,), {})(0.5)), {"share": 0.5})
+
+    def test_value_without_text_does_not_lose_the_entry(self):
+        broken = type("Broken", (), {"__str__": None})()
+        self.assertEqual(self.fields_of(order=broken), {"order": "<Broken without text: TypeError>"})
+
+    def test_field_with_the_name_of_a_secret_is_masked(self):
+        self.assertEqual(self.fields_of(db_password="swordfish"), {"db_password": "********"})
+
+    def test_secrets_within_values_are_masked(self):
+        values = (
+            Secret("swordfish"),
+            "redis://ann:swordfish@db",
+            b'{"token": "swordfish"}',
+            {"headers": {"Authorization": "Bearer swordfish"}},
+            {"password": ["]", "swordfish"]},
+            {"password": "it's swordfish"},
+            [(b"cookie", b"swordfish")],
+            SimpleNamespace(secret_key="swordfish"),
+        )
+        texts = [self.fields_of(detail=value)["detail"] for value in values]
+        self.assertEqual([text for text in texts if "swordfish" in text], [])
+
+    def test_values_beside_a_secret_remain(self):
+        fields = self.fields_of(form={"password": "swordfish", "user": "ann"})
+        self.assertEqual(fields, {"form": "{'password': '********', 'user': 'ann'}"})
