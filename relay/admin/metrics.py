@@ -40,7 +40,7 @@ Only connections dropped before protocol detection are counted.
 """
 
 
-WorkerMetrics = Callable[[], Awaitable[Iterable[Metric]]]
+CollectAll = Callable[[], Awaitable[Iterable[Metric]]]
 StoreStats = Callable[[], dict[str, int]]
 """Returns store statistics, keyed by names from ``STORE_COUNTERS`` and ``STORE_GAUGES``."""
 
@@ -321,7 +321,7 @@ def _labelled_counter(name: str, text: str, label: str, values: Mapping[str, flo
     return family
 
 
-class _FixedRegistry(CollectorRegistry):
+class FixedRegistry(CollectorRegistry):
     """A registry that serves metric families collected earlier."""
 
     def __init__(self, families: Iterable[Metric]) -> None:
@@ -337,7 +337,7 @@ class MetricsEndpoint:
     """Serves ``/metrics`` in the format that the client requests.
 
     Args:
-        worker_metrics: Returns the combined families of all workers, if the node has several.
+        collect_all: Returns the families to serve, if they include those of other workers or of the application.
     """
 
     def __init__(
@@ -345,9 +345,9 @@ class MetricsEndpoint:
         admission: ConnectionAdmission,
         drop_counts: DropCounts = tuple,
         store_stats: StoreStats = dict,
-        worker_metrics: WorkerMetrics | None = None,
+        collect_all: CollectAll | None = None,
     ) -> None:
-        self._worker_metrics = worker_metrics
+        self._collect_all = collect_all
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(NodeCollector(admission, time.time(), drop_counts, store_stats))
 
@@ -362,11 +362,11 @@ class MetricsEndpoint:
     def encode_families(self, accept: str = "", families: Iterable[Metric] | None = None) -> tuple[bytes, str]:
         """Encode metric families in the format that the ``Accept`` header asks for. Return the body and its type."""
         encode, content_type = choose_encoder(accept)
-        return encode(self._registry if families is None else _FixedRegistry(families)), content_type
+        return encode(self._registry if families is None else FixedRegistry(families)), content_type
 
     async def serve(self, request: Request) -> Response:
         """Handle a scrape."""
-        families = None if self._worker_metrics is None else await self._worker_metrics()
+        families = None if self._collect_all is None else await self._collect_all()
         text, content_type = self.encode_families(request.all(b"accept").decode("latin-1"), families)
         headers = [(b"Content-Type", content_type.encode()), (b"Vary", b"Accept, Accept-Encoding")]
         if accepts_gzip(request.all(b"accept-encoding")):

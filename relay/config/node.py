@@ -134,6 +134,10 @@ class Handlers(Section, frozen=True, kw_only=True):
             "dictionary or dataclass, and leaves out the keys that it does not declare"
         ),
     ] = False
+    export_metrics: Annotated[
+        bool,
+        Meta(description="`/metrics` includes the application's metrics in `prometheus_client`'s default registry"),
+    ] = False
     working_directory: Annotated[
         str,
         Meta(

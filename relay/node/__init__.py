@@ -20,6 +20,7 @@ Modules:
     _outages: Finds unreachable Raft members and interrupted bridges, for ``health``.
     portal: Authenticates clients with a ``twisted.cred`` portal.
     config_view, key_files, plugins: Settings for the admin API, key files, and plugin loading.
+    application_metrics: Collects the application's own Prometheus metrics.
     plugin_settings: Gives the plugins their settings.
     offline_handlers: Loads the plugins' handlers without a node, for ``relay openapi``.
     application_view, application_secrets, start_errors: What operators see of plugins, components and their errors.

@@ -39,7 +39,7 @@ from relay.admin.handlers.tokens import TokenOperations
 from relay.admin.handlers.traces import TraceOperations
 from relay.admin.handlers.users import UserOperations
 from relay.admin.handlers.webhooks import WebhookOperations
-from relay.admin.metrics import MetricsEndpoint
+from relay.admin.metrics import CollectAll, MetricsEndpoint
 from relay.admin.monitoring.log_buffer import LogBuffer
 from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.admin.rest.api import RestApi
@@ -51,6 +51,7 @@ from relay.core.collaborators import HubCollaborators
 from relay.core.queues.overdue import OverdueScanner
 from relay.core.rpc.local_access import AnonymousLocalGuard
 from relay.node.admission import AdmissionService
+from relay.node.application_metrics import ApplicationMetrics
 from relay.node.application_start import ApplicationStartService
 from relay.node.application_view import ApplicationView
 from relay.node.auth import AuthService
@@ -65,6 +66,8 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 
 if TYPE_CHECKING:
+    from prometheus_client.metrics_core import Metric
+
     from relay.admin.schema._bridges import BridgeShown
     from relay.cluster.kv.state import KeyValueState
     from relay.config.config_sources import ConfigSource
@@ -92,13 +95,9 @@ class AdminService(NodeService):
         cluster = node.deployment.cluster_backend(node)
         has_workers = False
         first_worker_node = 0
-        worker_metrics = None
         if node.worker is not None:
-            from relay.node.workers.metrics import MetricsAggregator
-
             has_workers = True
             first_worker_node = node.worker.primary_process
-            worker_metrics = MetricsAggregator(node, lambda: self.metrics.families()).collect_all
         self._fanout = FanoutCoordinator(
             hub,
             config.api,
@@ -188,8 +187,9 @@ class AdminService(NodeService):
         core.sessions.rights.reviewers[SOURCE] = keys.review
         self.api = RestApi(dispatcher, keys, config.api.request_bytes_max)
 
+        collect_all = _metrics_source(node, lambda: self.metrics.families())
         self.metrics: MetricsEndpoint = MetricsEndpoint(
-            gate, self._listener_counts, node[StorageService].stores.statistics, worker_metrics
+            gate, self._listener_counts, node[StorageService].stores.statistics, collect_all
         )
         for collector in node.collectors():
             self.metrics.add(collector)
@@ -235,6 +235,27 @@ class AdminService(NodeService):
     def _listener_counts(self) -> Iterable[tuple[str, dict[str, int]]]:
         for name, context in self._core.listener_contexts.items():
             yield name, {"unknown": context.unknown, "timeout": context.expired, "refused": context.refused}
+
+
+def _metrics_source(node: NodeServices, families: Callable[[], Iterable[Metric]]) -> CollectAll | None:
+    """Return the function that collects everything in ``/metrics``, or None if that is only ``families``."""
+    application = None
+    if node.config.handlers.export_metrics:
+        worker = None if node.worker is None else node.worker.number
+        application = ApplicationMetrics(node.reactor, node[CoreService].errors, worker)
+
+    if node.worker is not None:
+        from relay.node.workers.metrics import MetricsAggregator
+
+        return MetricsAggregator(node, families, application).collect_all
+    if application is None:
+        return None
+
+    async def collect_all() -> Iterable[Metric]:
+        report = await application.collect()
+        return application.merge(list(families()), [report])
+
+    return collect_all
 
 
 def _room_manager(node: NodeServices) -> RoomManager | None:

@@ -102,4 +102,7 @@ LOOKUPS: Final = _shared_pool("relay-lookups", 32, "look up host names", "check 
 BLOCKING_CLIENTS: Final = _shared_pool(
     "relay-clients", 10, "wait for syslog, ZooKeeper or PostgreSQL", "check that those servers respond"
 )
-SHARED_POOLS: Final = (KEY_WRITES, BULK_FILES, PARSING, LOOKUPS, BLOCKING_CLIENTS)
+COLLECTORS: Final = _shared_pool(
+    "relay-metrics", 4, "run the application's Prometheus collectors", "give those collectors timeouts"
+)
+SHARED_POOLS: Final = (KEY_WRITES, BULK_FILES, PARSING, LOOKUPS, BLOCKING_CLIENTS, COLLECTORS)

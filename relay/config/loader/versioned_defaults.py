@@ -57,6 +57,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.hook_timeout_s": 30,
         "handlers.cancel_start": True,
         "handlers.wait_in_tests": True,
+        "handlers.export_metrics": True,
+        "log.extra_fields": True,
         # Names and documents
         "listeners.*.wamp.uris": "verbatim",
         "standby_listeners.*.wamp.uris": "verbatim",

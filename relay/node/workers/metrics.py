@@ -2,6 +2,7 @@
 
 Counters and histograms are summed by ``CounterTotals``. Gauges are summed over the workers that answer in time, with
 two exceptions: those in ``HIGHEST`` use the largest value, and those in ``FIRST`` use the value from worker 0.
+The application's metrics are requested separately, so that a slow collector does not make a worker's own metrics late.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from twisted.python.failure import Failure
 
 from relay.core.hub import Hub
 from relay.errors import RelayError
+from relay.node.application_metrics import COLLECT_S_MAX, ApplicationMetrics, Report
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
 from relay.node.workers.counter_totals import CUMULATIVE_TYPES, CounterTotals, Row
@@ -23,6 +25,7 @@ from relay.node.workers.links import WorkerLinkService
 
 WAIT_S: Final = 2.0
 """The timeout after which a worker's gauges are skipped, and its counters keep their last values."""
+REPORT_WAIT_S: Final = COLLECT_S_MAX + 1.0
 HIGHEST: Final = (
     "relay_event_loop_lag_seconds",
     "relay_event_loop_lag_max_seconds",
@@ -42,7 +45,12 @@ FIRST: Final = (
 class MetricsAggregator:
     """Gathers the metrics of all workers. It also supplies this worker's metrics, from ``families``, on request."""
 
-    def __init__(self, node: NodeServices, families: Callable[[], Iterable[Metric]]) -> None:
+    def __init__(
+        self,
+        node: NodeServices,
+        families: Callable[[], Iterable[Metric]],
+        application: ApplicationMetrics | None = None,
+    ) -> None:
         self._count = node.process.count
         self._reactor = node.reactor
         self._links = node[WorkerLinkService]
@@ -50,12 +58,39 @@ class MetricsAggregator:
         self._families = families
         self._totals = CounterTotals(node.reactor)
         self._links.rpc.register("metrics", None, self._handle_request)
+        self._application = application
+        if application is not None:
+            self._links.rpc.register("application_metrics", None, self._handle_report_request)
 
     def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
         answer(_to_rows(self._families()), None)
 
+    def _handle_report_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
+        assert self._application is not None
+        Deferred.fromCoroutine(self._application.collect()).addCallback(answer, None)
+
     async def collect_all(self) -> Iterable[Metric]:
         """Return the combined metrics of all workers."""
+        if self._application is None:
+            return await self._collect_own()
+        pending = [self._request_report(worker) for worker in range(self._count)]
+        own = await self._collect_own()
+        reports = [await report for report in pending]
+        return self._application.merge(own, [report for report in reports if report is not None])
+
+    def _request_report(self, worker: int) -> Deferred[Report | None]:
+        """Ask a worker for the application's metrics. The result is None if it does not answer in time."""
+        rpc = self._links.rpc
+        pending: Deferred[Report | None] = Deferred()
+        number = rpc.request(worker, "application_metrics", None, Report, lambda report, _: pending.callback(report))
+
+        def forget_request(outcome: Any) -> Any:
+            rpc.abandon(number)  # After a timeout or a cancellation, the Deferred ignores the resulting callback.
+            return outcome
+
+        return pending.addTimeout(REPORT_WAIT_S, self._reactor).addBoth(forget_request).addErrback(_ignore_timeout)
+
+    async def _collect_own(self) -> list[Metric]:
         pending = [self._request_from(worker) for worker in range(1, self._count)]
         # A scraper that disconnects cancels this coroutine. A DeferredList would turn that into a result.
         answers = [await answer for answer in pending]

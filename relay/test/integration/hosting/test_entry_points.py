@@ -62,6 +62,7 @@ EXEMPT = {
     "restore": "It is called as created is, and needs a second node.",
     "routes": "Like imports and constructors, it runs once in the base context, and its exception stops the node.",
     "Worker": "It runs in a process of its own. test_backend_application has the same tests for it.",
+    "collect": "A Prometheus collector runs in a thread of relay's, and is no invocation.",
     "protocols": "A custom protocol's parser runs for each byte, and is no invocation.",
 }
 """The places where relay calls the application that are not tested here, each with the reason."""
