@@ -8,6 +8,7 @@ Time and scheduling:
     coroutines, blocking               start a coroutine eagerly, or wait for one in a command
     threads, gil                       relay's own thread pools, and the GIL's switch interval
     decimal_context                    gives the application's threads their own decimal precision
+    duration_histogram                 counts durations for the metrics
     reactor_interface                  the type of a complete reactor
 
 Connections:

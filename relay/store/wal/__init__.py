@@ -8,5 +8,4 @@ Modules:
     recovery               replay and corruption checks at start-up
     threads                the writer and maintenance threads
     rollback_markers       detects a log restored from an older copy
-    sync_histogram         sync latency metrics
 """

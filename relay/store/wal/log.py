@@ -41,8 +41,8 @@ from relay.store.wal.queue import LogFull, SubmissionQueue
 from relay.store.wal.raft_storage import GroupLog
 from relay.store.wal.recovery import LOCK_NAME, RecoveryResult, Replay, SyncedHint, scan
 from relay.store.wal.segment import Segment, SegmentPreallocator
-from relay.store.wal.sync_histogram import SyncHistogram
 from relay.store.wal.writer import Batch, GroupWrite, LogOptions, LogWriter
+from relay.util.duration_histogram import DurationHistogram
 
 EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
 COPY_DIVISOR = 8  # entries copied from the oldest segment fill at most 1/n of a new one
@@ -114,7 +114,7 @@ class WriteAheadLog:
         self.directory = directory
         self.options = options or LogOptions()
         self.counters = LogCounters()
-        self.sync_times = SyncHistogram()  # updated by LogThreads, since this class has no clock
+        self.sync_times = DurationHistogram()  # updated by LogThreads, since this class has no clock
         self.table = GroupTable(self.options, self._read_record)
         self.queue = SubmissionQueue(self.options)
         self.on_work: Callable[[], object] = _noop  # wakes the writer

@@ -18,7 +18,6 @@ from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.node.cluster.metrics import ClusterCollector, MessageCollector, RouteCollector, create_cluster_collector
 from relay.store.wal.log import WriteAheadLog
-from relay.store.wal.sync_histogram import BOUNDS_S, SyncHistogram
 from relay.test.support.clusters.group_cluster import LOG_OPTIONS, GroupCluster, Member, others
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.faults.simulated_files import SimulatedFiles
@@ -26,6 +25,7 @@ from relay.test.support.fixtures.cluster_metrics import render_metrics, samples,
 from relay.test.support.fixtures.links import accept_any_hello, framed, hello_factory
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
+from relay.util.duration_histogram import BOUNDS_S, DurationHistogram
 
 
 class GroupTests(SynchronousTestCase):
@@ -268,7 +268,7 @@ class LogTests(SynchronousTestCase):
         self.assertEqual((scrape_member(member)["log_full"], scrape_member(member)["proposals_waiting"]), (0, 0))
 
     def test_sync_time_buckets_are_cumulative(self):
-        times = SyncHistogram()
+        times = DurationHistogram()
         for seconds in (0.0001, BOUNDS_S[0], 0.003, 100.0):
             times.add(seconds)
         buckets = dict(times.buckets())

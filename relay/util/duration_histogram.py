@@ -1,4 +1,4 @@
-"""A histogram of the write-ahead log's sync latency."""
+"""A histogram of short durations, such as those of the write-ahead log's syncs."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Final
 BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048)
 """The upper bounds of the buckets.
 
-The lowest suits a drive with a non-volatile cache, and the highest indicates a failing disk.
+For a sync, the lowest suits a drive with a non-volatile cache, and the highest indicates a failing disk.
 """
 
 
-class SyncHistogram:
-    """Counts syncs by duration. One thread writes it; any thread may read it, but may miss the latest sync."""
+class DurationHistogram:
+    """Counts events by duration. One thread at a time writes it; any may read it, but may miss the latest event."""
 
     __slots__ = ("counts", "sum_s")
 
@@ -23,7 +23,7 @@ class SyncHistogram:
         self.sum_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """Record the duration of one sync."""
+        """Record the duration of one event."""
         self.counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds
 
