@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
-from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from relay.core.fastpath.route_cache import count_paths
@@ -22,6 +22,7 @@ from relay.core.queues.metrics import EVENTS
 from relay.core.queues.overdue import overdue_ms
 from relay.http._content_coding import accepts_gzip
 from relay.http.message import Request, Response
+from relay.util.collection_pauses import collection_pauses
 from relay.util.process_limits import resident_bytes
 from relay.wire import kinds
 
@@ -311,6 +312,12 @@ class NodeCollector(Collector):
         for generation, stats in enumerate(gc.get_stats()):
             family.add_metric([str(generation)], stats["collections"])
         yield family
+        pauses = HistogramMetricFamily(
+            "relay_gc_pause_seconds", "Pauses for garbage collection, by kind: young, old or full.", labels=["kind"]
+        )
+        for kind, durations in collection_pauses.items():
+            pauses.add_metric([kind.value], durations.buckets(), durations.sum_s)
+        yield pauses
 
 
 def _labelled_counter(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:

@@ -15,14 +15,14 @@ CLOSES_PER_CHECK: Final = 200
 """The number of closed connections and sessions after which the young objects are counted."""
 
 
-def _count_young_objects() -> int:
-    """Return the size of the young generation, without letting another thread run while its objects are listed.
+def count_objects(generation: int | None = None) -> int:
+    """Return the size of a generation, or of all, without letting another thread run while the objects are listed.
 
     The list can include a tuple that another thread is still filling. If that thread resumed while the list held a
     second reference, its ``tuple(iterator)`` would raise ``SystemError``. Threads switch only between bytecodes, so
     ``map`` is used to create, measure and release the list within one call.
     """
-    return next(map(len, map(gc.get_objects, [0])))
+    return next(map(len, map(gc.get_objects, [generation])))
 
 
 class YoungObjects:
@@ -40,7 +40,7 @@ class YoungObjects:
     def check(self) -> None:
         """Collect the young objects if there are more than ``limit``."""
         self._closes = 0
-        if self.limit and _count_young_objects() > self.limit:
+        if self.limit and count_objects(generation=0) > self.limit:
             gc.collect(1)
 
     def count_close(self) -> None:

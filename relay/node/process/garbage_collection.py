@@ -1,25 +1,37 @@
 """Schedules Python's cycle collector, which pauses the node while it runs.
 
-A pause is proportional to the number of objects that are scanned, so young objects are collected in small batches and
-old ones almost never. Messages and closed sessions leave no reference cycles; reference counting frees them.
+relay's own work leaves no reference cycles, but an application's does: every httpx response is one, with its body.
+Python counts objects and not bytes, and it scans every session whenever it looks for old garbage. A pause is
+proportional to the number of objects that are scanned, so the node has three kinds of collection:
+
+young
+    Scans the objects of the last moments, after 5,000 new ones. They are also counted on a timer and after every 200
+    closed connections or sessions, because Python's own count stays near zero while objects are being freed.
+old
+    Scans all objects that are not frozen (see ``gc.freeze``), chiefly when the process has grown by some megabytes. If
+    many survive, they are frozen, like those of the start-up. Its pause therefore does not depend on the number of
+    sessions, and memory that is in use is not scanned again and again.
+full
+    Scans the frozen objects too. Reference counting still frees those, so this is needed only for cycles that were in
+    use when they were frozen. It runs when the process has grown by half in spite of the old collections.
 
 This module is imported before the rest of relay, and must stay cheap to import.
-
-Objects that are created during start-up are never scanned. Young ones are scanned after 5,000 new objects. They are
-also counted on a timer and after every 200 closed connections or sessions, because Python's own count stays near zero
-while objects are being freed. All others are scanned after 2,000 young collections, if the heap has also doubled since
-the last full collection.
 """
 
 from __future__ import annotations
 
 import gc
-import sys
+import time
 from typing import TYPE_CHECKING, Final
 
-from relay.util.young_objects import young_objects
+from relay.node.process.malloc_trim import load_trim_function
+from relay.util.collection_pauses import CollectionKind, collection_pauses
+from relay.util.process_limits import resident_bytes
+from relay.util.young_objects import count_objects, young_objects
 
 if TYPE_CHECKING:
+    from collections.abc import Sized
+
     from twisted.internet.interfaces import IReactorTime
 
 GC_THRESHOLDS: Final = (5_000, 1, 2_000)
@@ -29,12 +41,27 @@ They are, in order:
 
 1. The number of new objects after which the young generation is collected.
 2. The number of young collections after which the middle generation is collected.
-3. The number of middle collections after which a full collection may run.
+3. The number of middle collections after which a full collection may run, on a node without application code.
 """
 CHECK_S: Final = 0.1
-"""The interval between checks of the number of young objects."""
+"""The interval between checks of the number of young objects, and of the size of the process."""
 STARTUP_THRESHOLD: Final = 1_000_000
 """How many new objects trigger a collection during start-up. A default node creates only a fifth of this number."""
+GROWTH_BYTES: Final = 16 << 20
+"""The growth of the process that triggers an old collection, unless ``GROWTH_SHARE`` of its memory limit is less."""
+GROWTH_SHARE: Final = 1 / 32
+MIDDLE_COLLECTIONS_MAX: Final = 4
+"""The number of middle collections that trigger an old one.
+
+When new sessions replace frozen ones, the process does not grow, and they would pile up for one long collection.
+"""
+SWEEP_S: Final = 300.0
+"""The interval of a collection that needs no trigger. It frees what a burst of work has left on a node that is idle."""
+SURVIVORS_MAX: Final = 40_000
+"""If more objects than this survive an old collection, they are frozen."""
+SESSION_BYTES: Final = 48 << 10
+"""The growth that a new session explains. A crowd that connects must not cause a scan of all its sessions."""
+_OLDEST_GENERATION: Final = 2
 _NEVER: Final = 2**31 - 1
 
 
@@ -44,26 +71,130 @@ def postpone_collections() -> None:
 
 
 class CollectionScheduler:
-    """Keeps the collector's pauses short in a process that the node owns."""
+    """Frees cyclic garbage in short pauses, in a process that the node owns.
 
-    def __init__(self, clock: IReactorTime) -> None:
+    Args:
+        sessions: The process's sessions.
+        limit_bytes: The process's part of the memory that the node may use.
+        has_application: Whether the node runs application code. Without any, a full collection is only a safeguard.
+    """
+
+    def __init__(self, clock: IReactorTime, sessions: Sized, limit_bytes: int, has_application: bool) -> None:
         self._clock = clock
-        self._live_blocks = 0
-        """The number of allocated memory blocks after the last full collection."""
+        self._sessions = sessions
+        self._limit_bytes = limit_bytes
+        self._has_application = has_application
+        self._growth_bytes = min(GROWTH_BYTES, limit_bytes * GROWTH_SHARE)
+        self._trim_heap = load_trim_function()
+
+        self._bytes_after_collection = resident_bytes()
+        self._has_frozen_survivors = False
+        self._is_next_sweep_full = False
+        self._reset_full_baseline()
+
+        self._is_old_requested = False
+        self._running_kind = CollectionKind.YOUNG
+        self._started_at = time.perf_counter()
 
     def start(self) -> None:
-        """Exempt the objects created during start-up from collection, and start the periodic checks."""
+        """Freeze the objects created during start-up, and start the periodic checks."""
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS[:2], _NEVER)
+        gc.callbacks.insert(0, self._observe_collection)  # A profiler's callback then includes this one's time.
         young_objects.limit = GC_THRESHOLDS[0]
-        self._live_blocks = sys.getallocatedblocks()
         self._clock.callLater(CHECK_S, self._check)
+        self._clock.callLater(SWEEP_S, self._sweep)
+
+    # --- deciding when to collect -------------------------------------------------------------------------------------
 
     def _check(self) -> None:
         self._clock.callLater(CHECK_S, self._check)
         young_objects.check()
-        # A full collection scans every session. It is a safeguard against cycles in application code, so it is only
-        # worth its pause if the heap has grown.
-        if gc.get_count()[2] >= GC_THRESHOLDS[2] and sys.getallocatedblocks() >= 2 * self._live_blocks:
-            gc.collect()
-            self._live_blocks = sys.getallocatedblocks()
+        # The peak counts, because the memory of sessions that have closed is not returned at once.
+        self._peak_sessions = max(self._peak_sessions, len(self._sessions))
+
+        middle_collections = gc.get_count()[_OLDEST_GENERATION]
+        has_grown = resident_bytes() - self._bytes_after_collection >= self._growth_bytes
+        if has_grown or middle_collections >= MIDDLE_COLLECTIONS_MAX:
+            self._collect_old()
+        if self._is_full_collection_due():
+            self._collect_all()
+            # This may be the height of a burst, whose work in progress has now been frozen.
+            self._is_next_sweep_full = self._has_application
+
+    def _sweep(self) -> None:
+        self._clock.callLater(SWEEP_S, self._sweep)
+        if self._is_next_sweep_full:
+            self._is_next_sweep_full = False
+            self._collect_all()
+        else:
+            self._collect_old()
+
+    def _is_full_collection_due(self) -> bool:
+        """Return whether so much has survived the old collections that frozen garbage could be the reason."""
+        if not self._has_frozen_survivors:
+            return False
+        if not self._has_application and self._middle_collections < GC_THRESHOLDS[2]:
+            return False
+
+        baseline = self._bytes_after_full
+        new_sessions = self._peak_sessions - self._sessions_after_full
+        allowance = baseline // 2 + new_sessions * SESSION_BYTES
+        half_of_headroom = (self._limit_bytes - baseline) // 2
+        # The lower bound keeps a process that really needs all of its memory from collecting without end.
+        allowance = max(min(allowance, half_of_headroom), baseline // 16)
+        return self._bytes_after_collection - baseline >= allowance
+
+    def _reset_full_baseline(self) -> None:
+        self._bytes_after_full = self._bytes_after_collection
+        self._sessions_after_full = len(self._sessions)
+        self._peak_sessions = len(self._sessions)
+        self._middle_collections = 0
+
+    # --- collecting ---------------------------------------------------------------------------------------------------
+
+    def _collect_old(self) -> None:
+        self._middle_collections += gc.get_count()[_OLDEST_GENERATION]
+        self._is_old_requested = True
+        self._collect_and_measure()
+        self._is_old_requested = False
+
+    def _collect_all(self) -> None:
+        self._collect_and_measure()
+        self._reset_full_baseline()
+
+    def _collect_and_measure(self) -> None:
+        freed_objects = gc.collect()
+        if freed_objects:
+            # Otherwise the freed memory would count as in use, and each collection would start at a greater size.
+            self._trim_heap()
+        self._bytes_after_collection = resident_bytes()
+
+    def _observe_collection(self, phase: str, info: dict[str, int]) -> None:
+        """Prepare or finish a collection. Python calls this in any thread, but for one collection at a time.
+
+        Objects are unfrozen here, so that an application's own ``gc.collect()`` also finds all of its garbage.
+        """
+        if phase == "start":
+            self._started_at = time.perf_counter()
+            self._running_kind = self._kind_of(info["generation"])
+            if self._running_kind is CollectionKind.FULL:
+                gc.unfreeze()
+            return
+
+        if self._should_freeze_survivors():
+            gc.freeze()
+            self._has_frozen_survivors = True
+        collection_pauses[self._running_kind].add(time.perf_counter() - self._started_at)
+
+    def _kind_of(self, generation: int) -> CollectionKind:
+        if generation < _OLDEST_GENERATION:
+            return CollectionKind.YOUNG
+        if self._is_old_requested or not self._has_frozen_survivors:
+            return CollectionKind.OLD
+        return CollectionKind.FULL
+
+    def _should_freeze_survivors(self) -> bool:
+        if self._running_kind is CollectionKind.OLD:
+            return count_objects() > SURVIVORS_MAX
+        return self._running_kind is CollectionKind.FULL

@@ -43,7 +43,6 @@ from relay.node.process.directories import enter_working_directory
 from relay.node.process.early_signals import defer_signals
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
-from relay.node.process.garbage_collection import CollectionScheduler
 from relay.node.process.kept_sockets import KeptListener, close_kept
 from relay.node.process.logs import LogWriter, create_log_observer
 from relay.node.process.malloc_trim import tune_malloc
@@ -258,7 +257,7 @@ class Node(RelayService):
         if self._terminal is not None:
             self._terminal.release()
         self._notify_when_ready(self.parts)
-        CollectionScheduler(self.reactor).start()
+        self.parts[CoreService].schedule_garbage_collection()
 
     def _notify_when_ready(self, parts: NodeServices) -> None:
         if parts.is_draining or not parts.running:

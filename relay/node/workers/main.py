@@ -7,7 +7,7 @@ control channel. SIGTERM also starts a drain, because service managers send it t
 from __future__ import annotations
 
 from relay.node.deployment import choose_deployment
-from relay.node.process.garbage_collection import CollectionScheduler, postpone_collections
+from relay.node.process.garbage_collection import postpone_collections
 
 if __name__ == "__main__":
     postpone_collections()  # This must precede the other imports, which create most of the objects.
@@ -28,6 +28,7 @@ from relay.config.loader.protocol_plugins import register_protocols
 from relay.errors import ConfigError
 from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
+from relay.node.core import CoreService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
@@ -101,7 +102,7 @@ class WorkerProcess:
             signal.signal(number, self._signal_caught)
         self._ending.watch_signals()
         self.services[SharedStateService].ready.addCallback(self._serve)
-        CollectionScheduler(self._reactor).start()
+        self.services[CoreService].schedule_garbage_collection()
 
     def _signal_caught(self, *_: object) -> None:
         self._ending.count_signal()

@@ -51,7 +51,7 @@ SECTIONS: Final = {
         "relay_files",
         "relay_proxy",
     ),
-    "Process": ("process_", "python_", "relay_event_loop", "relay_workers"),
+    "Process": ("process_", "python_", "relay_event_loop", "relay_gc", "relay_workers"),
 }
 """The name prefixes of each section. The longest matching prefix wins."""
 

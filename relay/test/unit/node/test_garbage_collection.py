@@ -8,10 +8,20 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.node.process import garbage_collection
-from relay.node.process.garbage_collection import CHECK_S, GC_THRESHOLDS, CollectionScheduler
+from relay.node.process.garbage_collection import (
+    CHECK_S,
+    GC_THRESHOLDS,
+    GROWTH_BYTES,
+    MIDDLE_COLLECTIONS_MAX,
+    SURVIVORS_MAX,
+    SWEEP_S,
+    CollectionScheduler,
+)
+from relay.util.collection_pauses import CollectionKind, collection_pauses
 from relay.util.young_objects import young_objects
 
 YOUNG_MAX = GC_THRESHOLDS[0]
+MIB = 1 << 20
 
 
 class Cycle:
@@ -19,21 +29,55 @@ class Cycle:
         self.itself = self
 
 
-class CollectionSchedulerTests(SynchronousTestCase):
-    def setUp(self):
+def count_pauses(kind):
+    return sum(collection_pauses[kind].counts)
+
+
+class SchedulerCase(SynchronousTestCase):
+    """Runs the real collector in a process that seems to take 200 MiB at first."""
+
+    def start(self, limit_bytes=10_000 * MIB, has_application=True):
         self.addCleanup(gc.set_threshold, *gc.get_threshold())
         self.addCleanup(gc.unfreeze)
         self.patch(young_objects, "limit", 0)
-        self.blocks = 1000
-        self.patch(sys, "getallocatedblocks", lambda: self.blocks)
+        self.used_bytes = 200 * MIB
+        self.trimmable_bytes = 0
+        self.patch(garbage_collection, "resident_bytes", lambda: self.used_bytes + self.trimmable_bytes)
+        self.patch(garbage_collection, "load_trim_function", lambda: self.trim)
+        self.sessions = []
         self.clock = Clock()
-        CollectionScheduler(self.clock).start()
+        CollectionScheduler(self.clock, self.sessions, limit_bytes, has_application).start()
+        self.addCleanup(gc.callbacks.remove, gc.callbacks[0])
+
+    def trim(self):
+        self.trimmable_bytes = 0
+
+    def grow(self, size):
+        self.used_bytes += size
+        self.clock.advance(CHECK_S)
+
+    def run_middle_collections(self):
+        for _ in range(MIDDLE_COLLECTIONS_MAX):
+            gc.collect(1)
+        self.clock.advance(CHECK_S)
 
     def old_garbage(self):
-        """Return a weak reference to a cycle that only a full collection frees."""
+        """Return a weak reference to a cycle that no young collection frees."""
         cycle = Cycle()
         gc.collect(1)
         return weakref.ref(cycle)
+
+    def frozen_garbage(self):
+        """Return a weak reference to a cycle that only a full collection frees."""
+        cycle = Cycle()
+        cycle.rows = [[] for _ in range(SURVIVORS_MAX)]
+        self.run_middle_collections()
+        return weakref.ref(cycle)
+
+
+class YoungCollectionTests(SchedulerCase):
+    def setUp(self):
+        self.start()
 
     def test_young_objects_do_not_pile_up_under_churn(self):
         """Replacing old objects with new ones never reaches Python's threshold, but they are collected anyway."""
@@ -65,20 +109,119 @@ class CollectionSchedulerTests(SynchronousTestCase):
         sys.setprofile(None)
         self.assertEqual(counts, {sys.getrefcount(young)})
 
-    def test_full_collection_needs_growth(self):
-        """When a full collection is due, it runs only once the heap has doubled."""
-        self.patch(garbage_collection, "GC_THRESHOLDS", (YOUNG_MAX, 1, 0))
+
+class OldCollectionTests(SchedulerCase):
+    def test_growth_in_bytes_frees_old_garbage(self):
+        self.start()
+        garbage = self.old_garbage()
+        self.grow(GROWTH_BYTES - 1)
+        self.assertIsNotNone(garbage())
+        self.grow(1)
+        self.assertIsNone(garbage())
+
+    def test_less_growth_is_enough_in_a_small_container(self):
+        self.start(limit_bytes=256 * MIB)
+        garbage = self.old_garbage()
+        self.grow(8 * MIB)
+        self.assertIsNone(garbage())
+
+    def test_memory_that_is_in_use_causes_one_collection(self):
+        self.start()
+        before = count_pauses(CollectionKind.OLD)
+        self.grow(500 * MIB)
+        self.clock.pump([CHECK_S] * 100)
+        self.assertEqual(count_pauses(CollectionKind.OLD), before + 1)
+
+    def test_freed_memory_does_not_postpone_the_next_collection(self):
+        self.start()
         for _ in range(2):
             garbage = self.old_garbage()
-            self.clock.advance(CHECK_S)
-            self.assertIsNotNone(garbage())
-            self.blocks *= 2
+            self.trimmable_bytes = GROWTH_BYTES
             self.clock.advance(CHECK_S)
             self.assertIsNone(garbage())
 
-    def test_growth_alone_starts_no_full_collection(self):
-        """A burst of new sessions does not cause a scan of all of them."""
+    def test_idle_node_frees_its_garbage_in_the_end(self):
+        self.start()
         garbage = self.old_garbage()
-        self.blocks *= 100
-        self.clock.advance(CHECK_S)
+        self.clock.advance(SWEEP_S)
+        self.assertIsNone(garbage())
+
+    def test_work_in_progress_is_freed_by_the_next_collection(self):
+        self.start()
+        cycle = Cycle()
+        garbage = weakref.ref(cycle)
+        self.grow(GROWTH_BYTES)
+        del cycle
+        self.grow(GROWTH_BYTES)
+        self.assertIsNone(garbage())
+
+    def test_objects_to_scan_do_not_pile_up_while_the_size_is_level(self):
+        self.start()
+        kept = []
+        for _ in range(50):
+            kept.append([[] for _ in range(10_000)])
+            self.clock.advance(CHECK_S)
+        self.assertLess(len(gc.get_objects()), 150_000)
+
+
+class FullCollectionTests(SchedulerCase):
+    def test_growth_by_half_frees_frozen_garbage(self):
+        self.start()
+        garbage = self.frozen_garbage()
+        self.grow(80 * MIB)
         self.assertIsNotNone(garbage())
+        self.grow(20 * MIB)
+        self.assertIsNone(garbage())
+
+    def test_sessions_that_come_and_go_cause_none(self):
+        self.start()
+        garbage = self.frozen_garbage()
+        self.sessions.extend(range(15_000))
+        self.grow(500 * MIB)
+        self.sessions.clear()
+        self.run_middle_collections()
+        self.assertIsNotNone(garbage())
+
+    def test_it_runs_halfway_to_the_limit_at_the_latest(self):
+        self.start(limit_bytes=300 * MIB)
+        garbage = self.frozen_garbage()
+        self.sessions.extend(range(15_000))
+        self.grow(50 * MIB)
+        self.assertIsNone(garbage())
+
+    def test_node_at_its_limit_does_not_repeat_it(self):
+        self.start(limit_bytes=300 * MIB)
+        self.frozen_garbage()
+        before = count_pauses(CollectionKind.FULL)
+        self.grow(100 * MIB)
+        self.clock.pump([CHECK_S] * 3)
+        self.assertEqual(count_pauses(CollectionKind.FULL), before + 1)
+
+    def test_one_more_follows_a_burst(self):
+        self.start()
+        self.frozen_garbage()
+        self.grow(100 * MIB)
+        before = count_pauses(CollectionKind.FULL)
+        self.clock.pump([SWEEP_S] * 3)
+        self.assertEqual(count_pauses(CollectionKind.FULL), before + 1)
+
+    def test_node_without_an_application_also_waits_for_many_middle_collections(self):
+        self.start(has_application=False)
+        garbage = self.frozen_garbage()
+        self.grow(1000 * MIB)
+        self.assertIsNotNone(garbage())
+        for _ in range(GC_THRESHOLDS[2] // MIDDLE_COLLECTIONS_MAX):
+            self.run_middle_collections()
+        self.assertIsNone(garbage())
+
+    def test_application_can_collect_frozen_garbage_itself(self):
+        self.start()
+        garbage = self.frozen_garbage()
+        gc.collect()
+        self.assertIsNone(garbage())
+
+    def test_survivors_are_frozen_again(self):
+        self.start()
+        self.frozen_garbage()
+        gc.collect()
+        self.assertLess(len(gc.get_objects()), 1000)
