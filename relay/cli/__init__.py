@@ -8,6 +8,7 @@ Commands:
     server, reloader                    ``relay run``, and the supervisor of ``--reload``
     restart_run                         waits for a node that ``relay node restart`` has restarted
     restart_check                       the program with which a running node checks that it could restart
+    new, project_template/              ``relay new``
     init, raft_init, _config_generator  ``relay init`` and ``relay cluster init``
     config, config_check, config_docs   ``relay config``, and the configuration reference
     openapi                             ``relay openapi``

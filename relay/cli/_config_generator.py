@@ -1,4 +1,4 @@
-"""Generates the configurations of ``relay init``, ``relay cluster init`` and ``relay demo``.
+"""Generates the configurations of ``relay new``, ``relay init``, ``relay cluster init`` and ``relay demo``.
 
 A configuration is a sequence of the sections below. Users' scripts append sections to the generated files, and a
 section cannot appear twice, so an existing command must not start to write another one.
@@ -19,21 +19,35 @@ from relay.admin.auth import KEY_BYTES, PREFIX, hash_of
 LOOPBACK: Final = "127.0.0.1"
 SECRET_BYTES: Final = 32
 
+_HEADER: Final = """\
+# A relay node: relay run --config={name}
+# Validate this file with "relay config check {name}". See all settings with "relay config show {name}".
+"""
+
+_VERSION: Final = """\
+%YAML 1.2
+---
+defaults_version: {version}                 # the defaults for whatever this file leaves out; no upgrade changes them
+"""
+
 _NODE: Final = """\
 data: {data}                 # the data directory
 
 listeners:                          # local only; for remote clients use tcp:{stream_port} with tls
-  - name: web                       # the demo app, HTTP and WebSocket
+  - name: web                       # {pages}, HTTP and WebSocket
     address: tcp:{web_port}:interface=127.0.0.1
     protocols: [http, websocket, wamp, mqtt, centrifuge]    # wamp is for Autobahn
-    wamp: {{uris: verbatim}}          # WAMP's URIs are the names in permissions, such as user.ann@example%2Ecom.orders
+{web_settings}\
     # Pages from other origins, such as your front end's development server, must be listed:
     # websocket: {{origins: ["http://localhost:5173"]}}
   - name: stream                    # TCP clients
     address: tcp:{stream_port}:interface=127.0.0.1
     protocols: [relay, wamp, mqtt]  # with logins, MQTT clients send a token as the password
-    wamp: {{uris: verbatim}}
+{stream_settings}\
 """
+
+_VERBATIM_URIS: Final = "    wamp: {uris: verbatim}"
+_URIS_COMMENT: Final = "          # WAMP's URIs are the names in permissions, such as user.ann@example%2Ecom.orders"
 
 _ACCESS: Final = """\
 auth:                               # every client needs a token: relay token create ann
@@ -44,7 +58,7 @@ auth:                               # every client needs a token: relay token cr
       secret: {secret}
       permissions:                  # for tokens that specify none
         publish: [lobby, "room.**", "user.{{user}}.**"]
-        subscribe: [lobby, "room.**", "user.{{user}}.**"]
+        subscribe: [{read_only}lobby, "room.**", "user.{{user}}.**"]
         presence: [lobby, "room.**"]
         push: ["**"]
         enqueue: []                 # queues that users may add jobs to; the HTTP API's keys may use all
@@ -65,6 +79,15 @@ api:
 
 channels:
   - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
+"""
+
+BUDGET_SECTION: Final = """\
+user_budget:                        # so that one user cannot block the others; API keys and plugins have no budget
+  bytes_per_hour_max: 4MiB          # stored in histories, inboxes, queues and retained messages
+  names_per_hour_max: 100           # different channels, inboxes and queues that they are stored in
+  inbox_ttl_s: 7d                   # how long a user's push waits in an inbox before it is deleted
+  calls_max: 100                    # unanswered calls to your services
+  sessions_max: 50                  # to exempt a service from all this, give it the permission unmetered: ["**"]
 """
 
 _CLUSTER: Final = """\
@@ -143,14 +166,42 @@ class ApiKeys:
     operator: str = field(default_factory=_new_api_key)
 
 
-def node_sections(node: Node) -> str:
-    """Return the data directory and the listeners, which accept the same protocols in every deployment."""
-    return _NODE.format(data=node.data, web_port=node.web_port, stream_port=node.stream_port)
+def header(name: str, version: int = 0) -> str:
+    """Return the beginning of the file ``name``, which selects a version of the defaults."""
+    text = _HEADER.format(name=name)
+    if version:
+        text += _VERSION.format(version=version)
+    return text
 
 
-def access_sections(secret: str, keys: ApiKeys) -> str:
+def node_sections(node: Node, version: int = 0, files: str = "") -> str:
+    """Return the data directory and the listeners, which accept the same protocols in every deployment.
+
+    Args:
+        version: The file's version of the defaults, which need not be repeated.
+        files: A directory whose pages replace the demo app.
+    """
+    web_settings = "" if version else f"{_VERBATIM_URIS}{_URIS_COMMENT}\n"
+    if files:
+        web_settings += f"    http: {{files: {files}}}\n"
+    return _NODE.format(
+        data=node.data,
+        pages="your pages" if files else "the demo app",
+        web_port=node.web_port,
+        web_settings=web_settings,
+        stream_port=node.stream_port,
+        stream_settings="" if version else f"{_VERBATIM_URIS}\n",
+    )
+
+
+def access_sections(secret: str, keys: ApiKeys, read_only_channel: str = "") -> str:
     """Return the sections that require a login. ``secret`` is the YAML value of the secret that signs tokens."""
-    return _ACCESS.format(secret=secret, backend_hash=hash_of(keys.backend), operator_hash=hash_of(keys.operator))
+    return _ACCESS.format(
+        secret=secret,
+        read_only=f"{read_only_channel}, " if read_only_channel else "",
+        backend_hash=hash_of(keys.backend),
+        operator_hash=hash_of(keys.operator),
+    )
 
 
 def cluster_section(node: Node, peers: Sequence[Node], secret: str | None, name: str = "relay") -> str:

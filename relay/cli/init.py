@@ -20,6 +20,7 @@ from relay.cli._config_generator import ApiKeys, Node
 from relay.cli.terminal import echo
 from relay.config import Config
 from relay.config._redis_url import parse_redis_url
+from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports
 from relay.util import platforms
@@ -29,10 +30,6 @@ SECRETS_DIRECTORY: Final = "relay-secrets"
 GIT_TIMEOUT_S: Final = 10
 SAMPLE_SHA256: Final = "ee96ba2f76f87fc81c7b3168192ed870a64d0842b3c4e69258b013849407bdd2"
 """The digest of the ``relay.yaml`` in relay's repository, which is the only file that this command replaces."""
-HEADER: Final = """\
-# A relay node: relay run --config={name}
-# Validate this file with "relay config check {name}". See all settings with "relay config show {name}".
-"""
 LOCAL_NODES_MAX: Final = 9
 
 
@@ -46,7 +43,14 @@ LOCAL_NODES_MAX: Final = 9
     type=click.IntRange(1, LOCAL_NODES_MAX),
     help="Set up a cluster with this many nodes on this machine.",
 )
-def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: int | None) -> None:
+@click.option(
+    "--defaults",
+    "version",
+    type=click.IntRange(0, NEWEST_VERSION),
+    metavar="N",
+    help="Use this version of the defaults. From 1, which a new site should use, each user also gets a budget.",
+)
+def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: int | None, version: int | None) -> None:
     """Write a starter configuration to FILE (by default relay.yaml), and print the next steps.
 
     The file contains a new secret for signing tokens. It also sets up two API keys, one for a back end and one for an
@@ -75,16 +79,18 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
     written = file
     keeps_secrets_apart = replaces_sample or _would_git_track(path)
     if keeps_secrets_apart:
-        secret_file = _write_ignored_secret(path, secret)
-        secret = _reference_to(secret_file)
+        secret_file = write_ignored_secret(path, secret)
+        secret = reference_to(secret_file)
         written = f"{file}, and its signing secret to {secret_file}, which git ignores"
 
     keys = ApiKeys()
     sections = [
-        HEADER.format(name=path.name),
-        generator.node_sections(peers[0] if peers else Node()),
+        generator.header(path.name, version or 0),
+        generator.node_sections(peers[0] if peers else Node(), version or 0),
         generator.access_sections(secret, keys),
     ]
+    if version:
+        sections.append(generator.BUDGET_SECTION)
     if redis is not None:
         sections.append(_redis_sections(path, redis))
     if peers:
@@ -103,7 +109,15 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
         echo(
             f"\nCopy {file} and any {SECRETS_DIRECTORY} directory to every host, and keep them private.", multiline=True
         )
-    for reason in check_ports(Config()):  # The file has the default addresses.
+    if version is None:
+        hint = f"a new site is safer with `relay init --defaults {NEWEST_VERSION}`, or with `relay new DIRECTORY`"
+        echo(f"\nnote: this file has the defaults of earlier releases; {hint}", err=True, multiline=True)
+    warn_about_busy_ports()
+
+
+def warn_about_busy_ports() -> None:
+    """Print a note for each of the default ports, which generated files use, that is not available."""
+    for reason in check_ports(Config()):
         echo(f"\nnote: before you start the node: {reason}", err=True, multiline=True)
 
 
@@ -135,8 +149,8 @@ def _redis_sections(config_path: Path, settings: dict[str, str | int]) -> str:
     """Return the ``store`` and ``redis`` sections, and write the password to a file of its own."""
     password = None
     if "password" in settings:
-        password_file = _write_ignored_secret(config_path, str(settings["password"]), "redis")
-        password = _reference_to(password_file)
+        password_file = write_ignored_secret(config_path, str(settings["password"]), "redis")
+        password = reference_to(password_file)
     return generator.redis_sections(settings, password)
 
 
@@ -144,7 +158,7 @@ def _shared_cluster_section(config_path: Path, peers: list[Node], keeps_secret_a
     """Return the first node's ``cluster`` section with a new secret, and a comment on how all nodes use it."""
     secret = generator.new_secret()
     if keeps_secret_apart:
-        secret = _reference_to(_write_ignored_secret(config_path, secret, "cluster"))
+        secret = reference_to(write_ignored_secret(config_path, secret, "cluster"))
 
     comment = "# All nodes use this file. It describes node 1, and the commands of the others override what differs:\n"
     for node in peers:
@@ -165,9 +179,16 @@ def _print_next_steps(file: str, peers: list[Node], keys: ApiKeys) -> None:
         echo(f"  start the node   relay run --config={quoted}")
     echo(
         f"  create a token   relay token create ann --config={quoted}\n"
-        "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”\n"
-        "\n"
-        "Save these API keys now. The file holds only their hashes.\n"
+        "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”",
+        multiline=True,
+    )
+    print_api_keys(keys)
+
+
+def print_api_keys(keys: ApiKeys) -> None:
+    """Print the new API keys, which cannot be shown again."""
+    echo(
+        "\nSave these API keys now. The file holds only their hashes.\n"
         f"  back end         {keys.backend}\n"
         f"  operator         {keys.operator}\n"
         "Your back end sends messages with the first. The second opens http://127.0.0.1:8080/console.",
@@ -175,8 +196,8 @@ def _print_next_steps(file: str, peers: list[Node], keys: ApiKeys) -> None:
     )
 
 
-def _reference_to(secret_file: Path) -> str:
-    """Return the YAML value that reads a secret from a file of ``_write_ignored_secret``."""
+def reference_to(secret_file: Path) -> str:
+    """Return the YAML value that reads a secret from a file of ``write_ignored_secret``."""
     return f"{{file: {SECRETS_DIRECTORY}/{secret_file.name}}}"
 
 
@@ -200,7 +221,7 @@ def _would_git_track(path: Path) -> bool:
     return result.returncode != 0
 
 
-def _write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt") -> Path:
+def write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt") -> Path:
     """Write ``secret`` to a new file that git ignores, near the configuration, and return its path."""
     directory = config_path.parent / SECRETS_DIRECTORY
     directory.mkdir(mode=0o700, exist_ok=True)

@@ -45,6 +45,7 @@ OTHER: Final = "Other commands"
 SECTIONS: Final = {
     "Set up and run a node": {
         "demo": ("relay.cli._demo.command:demo", "Try a temporary three-node cluster with some traffic."),
+        "new": ("relay.cli.new:new", "Start a project with a plugin, a page and tests."),
         "init": ("relay.cli.init:init", "Write a starter configuration with a new secret."),
         "run": ("relay.cli.server:run", "Run a node in the foreground."),
         "config": ("relay.cli.config:config", "Check and print configurations."),

@@ -361,7 +361,8 @@ def _read_local(path: str | None, tab_errors: list[str] | None = None, sent: Sen
         tree, find_line = read_sent(sent, path, [] if tab_errors is None else tab_errors)
     elif path is not None:
         if path.endswith((".yaml", ".yml")) and "\0" not in path and not os.path.lexists(path):
-            raise ConfigError(f"{path}: No such file or directory; create it with: relay init {shlex.quote(path)}")
+            command = f"relay init --defaults {versioned_defaults.NEWEST_VERSION} {shlex.quote(path)}"
+            raise ConfigError(f"{path}: No such file or directory; create it with: {command}")
         tree, find_line = read_file(path, tab_errors)
 
     if isinstance(tree, dict):

@@ -30,7 +30,7 @@ def banner(config: Config, ticket: str = "", path: str = "") -> str:
         lines[ADDRESSES_MAX:] = [f"               and {hidden_count} more lines; the log lists every listener"]
 
     lines.append(f"  reachable    {_reachability(config)}")
-    lines.append(f"  config       {path or 'none; relay init writes a file'}")
+    lines.append(f"  config       {path or 'none; relay new DIRECTORY starts a project'}")
     lines.append(f"  data         {os.path.abspath(config.data)}")
     return "\n".join(["relay runs", *lines, *_example_commands(config, path)])
 
@@ -104,7 +104,7 @@ def _sign_in_hint(config: Config, path: str) -> str:
         return f"sign in with the API key of {' or '.join(names[:3])}"
     command = _relay_command()
     if not path:
-        return f"needs an API key: {command} init writes a configuration file with one; start again with that file"
+        return f"needs an API key: {command} init --defaults 1 writes a file with one; start again with that file"
 
     add_key = f"{command} key api operator --role admin --add-to {shlex.quote(os.path.abspath(path))}"
     if not IS_POSIX:

@@ -26,13 +26,14 @@ from relay.admin.site import STATIC, without_doc_comments
 from relay.backend import Backend
 from relay.errors import RelayError
 from relay.test.support import type_checkers
+from relay.test.support.doc_samples import with_ports
 from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
 from relay.test.support.paths import ROOT
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import find, require
 from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.demo import TIMEOUT_S, Demo
-from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.source_tree import imports, modules
 from relay.testing import RelayServer
 from relay.util import extras
@@ -214,8 +215,11 @@ def type_errors() -> dict[str, list[tuple[str, int, str]]]:
 
     samples = scratch_directory()
     shutil.copy(type_checkers.USAGE, samples / "usage.py")
+    shutil.copy(ROOT / "relay/cli/project_template/chat.py.txt", samples / "new_project.py")
     names = type_checkers.copy_samples(samples)
-    assert {"usage.py", "fleet.py", "app/worker.py"} < set(names) and any("guides_plugins" in name for name in names)
+    assert {"usage.py", "new_project.py", "fleet.py", "app/worker.py"} < set(names) and any(
+        "guides_plugins" in name for name in names
+    )
     with ThreadPoolExecutor() as pool:
         mypy = pool.submit(type_checkers.mypy_errors, samples, names, python)
         pyright = pool.submit(type_checkers.pyright_errors, samples, names, python)
@@ -250,31 +254,85 @@ class ZopePluginTests(SynchronousTestCase):
         self.assertEqual({line for _, line, _ in errors}, mistakes, errors)
 
 
+def install_in_environment(user=None):
+    """Create a virtual environment that belongs to ``user``, and return its ``relay`` command."""
+    directory = scratch_directory()
+    venv.create(directory, symlinks=True)
+    options = ["--no-deps", "--no-compile", str(build_wheel(**UNOPTIMIZED_BUILD))]
+    run("-m", "pip", "--python", str(directory / "bin" / "python"), "install", *options)
+
+    # The dependencies are copied, because the user may not be allowed to read the checkout.
+    links = scratch_directory()
+    link_dependencies(project(ROOT)["dependencies"], links)
+    shutil.copytree(links, next(directory.glob("lib/*/site-packages")), dirs_exist_ok=True)
+    if user is not None:
+        subprocess.run(["chown", "-hR", user.pw_name, str(directory)], check=True)
+    return directory / "bin" / "relay"
+
+
+class NewProjectTests(SynchronousTestCase):
+    """Runs the commands that ``relay new`` prints, from the installed wheel. Only the ports are changed."""
+
+    def setUp(self):
+        require("npm", "chromium")
+        self.node = NodeProcess()
+        self.addCleanup(self.node.close)
+        self.tab = Tab()
+        self.addCleanup(self.tab.close)
+        programs = install_in_environment().parent
+        # The dependencies were copied without their scripts.
+        (programs / "twistd").write_text(f"#!{programs}/python\nfrom twisted.scripts.twistd import run\nrun()\n")
+        (programs / "twistd").chmod(0o755)
+        self.environment = inherited() | {"PATH": f"{programs}:{os.environ['PATH']}", "PYTHONPATH": ""}
+
+    def shell(self, *commands):
+        options = {"cwd": self.node.folder, "env": self.environment, "capture_output": True, "text": True}
+        result = subprocess.run(["sh", "-ec", "\n".join(commands)], timeout=300, **options)
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        return result
+
+    def submit(self, form, text):
+        field = self.tab.one(f"#{form} input")
+        self.tab.wait(field.is_displayed, 60)
+        field.clear()
+        field.send_keys(f"{text}\n")
+
+    def assert_page_chats(self, text):
+        self.submit("say", text)
+        self.tab.wait(lambda: self.tab.texts("li")[-1:] == [f"ann: {text}"])
+
+    def test_printed_commands_lead_to_passing_tests_and_a_working_page(self):
+        printed = self.shell("relay new 'my shop'").stdout.partition("Next, run:")[2]
+        enter, install, test, create_token, start = re.findall(r"^  (.*)", printed, re.MULTILINE)
+        file = self.node.folder / "my shop" / "relay.yaml"
+        file.write_text(with_ports(file.read_text(), self.node))
+        self.shell(enter, install)
+        self.assertIn("Ran 3 tests", self.shell(enter, test).stderr)
+        token = self.shell(enter, create_token).stdout.strip()
+
+        self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)
+        self.tab.driver.get(self.node.page)
+        self.submit("login", token[:-4])
+        self.tab.wait(lambda: "signature" in self.tab.one("[role=status]").text)
+        self.submit("login", token)
+        self.assert_page_chats("<b>hello</b>")
+        self.assertEqual(self.node.stop(), 0)
+
+        start = "twistd --nodaemon relay --config=relay.yaml"
+        self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)
+        self.assert_page_chats("again, without a reload")
+
+
 class DemoTests(SynchronousTestCase):
     """``relay demo`` from the installed wheel, for a user without privileges."""
 
     def setUp(self):
         require("procfs", "chromium", "unprivileged-python")
         self.user = pwd.getpwnam("nobody") if os.geteuid() == 0 else None
-        self.demo = Demo([self.install()], self.user)
+        self.demo = Demo([install_in_environment(self.user)], self.user)
         self.addCleanup(self.demo.close)
         self.tab = Tab()
         self.addCleanup(self.tab.close)
-
-    def install(self):
-        """Create a virtual environment that belongs to the user, and return its ``relay`` command."""
-        directory = scratch_directory()
-        venv.create(directory, symlinks=True)
-        options = ["--no-deps", "--no-compile", str(build_wheel(**UNOPTIMIZED_BUILD))]
-        run("-m", "pip", "--python", str(directory / "bin" / "python"), "install", *options)
-
-        # The dependencies are copied, because the user may not be allowed to read the checkout.
-        links = scratch_directory()
-        link_dependencies(project(ROOT)["dependencies"], links)
-        shutil.copytree(links, next(directory.glob("lib/*/site-packages")), dirs_exist_ok=True)
-        if self.user is not None:
-            subprocess.run(["chown", "-hR", self.user.pw_name, str(directory)], check=True)
-        return directory / "bin" / "relay"
 
     def eventually(self, condition, what):
         """Wait for ``condition``. A request can fail at any time on a busy machine, where elections are frequent."""

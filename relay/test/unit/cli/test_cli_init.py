@@ -13,7 +13,9 @@ from relay.cli.config_check import examine
 from relay.cli.main import cli
 from relay.config import Config
 from relay.config.loader.load import load
+from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.core.auth.chain import allows_anonymous
+from relay.test.support.paths import DATA
 
 HOSTS = ("--host", "10.0.0.1", "--host", "relay2.internal", "--host", "fd00::3")
 
@@ -36,6 +38,60 @@ class InitCase(SynchronousTestCase):
     def assert_accepts_default_clients(self, file):
         accepted = [set(listener.protocols) for listener in load(str(file), {}).listeners]
         self.assertEqual(accepted, [set(listener.protocols) - {"grpc"} for listener in Config().listeners])
+
+
+class DefaultsTests(InitCase):
+    def test_file_without_the_option_is_that_of_the_last_release(self):
+        def without_secrets(path):
+            return re.sub(r"(secret|hash): .*", "", path.read_text("utf-8"))
+
+        result = self.init()
+        self.assertEqual(without_secrets(self.file), without_secrets(DATA / "manual7" / "relay.yaml"))
+        self.assertIn("--defaults 1", result.stderr)
+
+    def test_option_adds_the_version_and_a_budget(self):
+        result = self.init("--defaults", "1")
+        config = load(str(self.file), {})
+        self.assertEqual(config.defaults_version, 1)
+        self.assertIsNotNone(config.user_budget)
+        self.assertEqual(result.stderr, "")
+
+
+class NewProjectTests(InitCase):
+    def new(self, *options):
+        return CliRunner().invoke(cli, ["new", str(self.directory), *options])
+
+    def files(self):
+        return {path: path.read_text("utf-8") for path in self.directory.rglob("*") if path.is_file()}
+
+    def test_project_has_the_newest_defaults(self):
+        self.new()
+        self.assertEqual(load(str(self.file), {}).defaults_version, NEWEST_VERSION)
+
+    def test_older_defaults_can_be_chosen(self):
+        self.new("--defaults", "0")
+        self.assertEqual(load(str(self.file), {}).defaults_version, 0)
+
+    def test_each_file_fits_on_a_screen(self):
+        self.new()
+        self.assertLessEqual(max(text.count("\n") for text in self.files().values()), 60)
+
+    def test_secret_is_only_in_a_private_file(self):
+        self.new()
+        secret = str(load(str(self.file), {}).auth.jwt[0].secret)
+        [path] = [path for path, text in self.files().items() if secret in text]
+        self.assertEqual(path.parent.name, "relay-secrets")
+        self.assertEqual(path.stat().st_mode & 0o777, 0o600)
+
+    def test_nothing_is_written_if_a_file_is_in_the_way(self):
+        (self.directory / "test_chat.py").write_text("mine")
+        self.assertIn("test_chat.py already exists", str(self.new().exception))
+        self.assertEqual(list(self.files().values()), ["mine"])
+
+    def test_existing_gitignore_is_kept(self):
+        (self.directory / ".gitignore").write_text("mine")
+        self.assertIn("add relay-data/", self.new().stderr)
+        self.assertEqual((self.directory / ".gitignore").read_text(), "mine")
 
 
 class ProtocolTests(InitCase):

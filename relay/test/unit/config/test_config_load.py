@@ -51,7 +51,9 @@ class FileTests(ConfigCase):
     def test_unreadable_file_gives_clear_error(self):
         missing = str(Path(self.mktemp()) / "relay.yaml")
         error = self.assertRaises(ConfigError, config_load.load, missing, {})
-        self.assertEqual(str(error), f"{missing}: No such file or directory; create it with: relay init {missing}")
+        self.assertEqual(
+            str(error), f"{missing}: No such file or directory; create it with: relay init --defaults 1 {missing}"
+        )
 
         directory = Path(self.mktemp() + ".yaml")
         directory.mkdir()
