@@ -24,7 +24,7 @@ from relay.cli.main import cli
 from relay.config import Listener
 from relay.config.loader.load import load
 from relay.protocols.listener import shared_socket
-from relay.test.support.deployment import RELAY, run_relay, status_of
+from relay.test.support.deployment import COMPOSE, HELM, RELAY, run_relay, status_of
 from relay.test.support.paths import DEPLOY, DOCS, ROOT
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
@@ -35,8 +35,6 @@ from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.registry_servers import EtcdServer
 from relay.util.ports import free_port
 
-HELM = "kubernetes-helm=4.2.0"
-COMPOSE = "docker-compose=5.5.1"
 CHART = DEPLOY / "helm" / "relay"
 DOCKER = DEPLOY / "docker"
 CONFIG_PATH = "/etc/relay/relay.yaml"
@@ -342,6 +340,9 @@ class ChartTests(ChartCase):
 
     def test_image_that_may_be_older_gets_no_stop_deadline(self):
         self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "0.6.0"}), (None, None))
+
+    def test_image_of_the_release_that_introduced_the_stop_deadline_keeps_it(self):
+        self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "0.7.0"}), ("55", None))
 
     def test_configured_stop_deadline_is_kept(self):
         self.assertEqual(self.stop_deadline_s(config={"timing": {"stop_max_s": 20}}), (None, 20))

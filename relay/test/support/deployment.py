@@ -9,6 +9,8 @@ from pathlib import Path
 
 from relay.test.support.servers.node_process import inherited
 
+HELM = "kubernetes-helm=4.2.0"
+COMPOSE = "docker-compose=5.5.1"
 RELAY = str(Path(sys.executable).with_name("relay"))
 
 

@@ -66,8 +66,8 @@ spec:
         {{- end }}
         {{- /* This is not in the shared file, which the pods of an older version still read during an upgrade. */}}
         {{- /* Another tag may name an image of an older version, which would refuse to start with this setting. */}}
-        {{- $isCurrentImage := eq (include "relay.imageTag" .) .Chart.AppVersion }}
-        {{- if and $isCurrentImage (not (hasKey (.Values.config.timing | default dict) "stop_max_s")) }}
+        {{- $hasStopDeadline := has (include "relay.imageTag" .) (list "0.7.0" .Chart.AppVersion) }}
+        {{- if and $hasStopDeadline (not (hasKey (.Values.config.timing | default dict) "stop_max_s")) }}
         {{- $grace := int .Values.terminationGracePeriodSeconds }}
         - name: RELAY_TIMING__STOP_MAX_S
           value: {{ max 1 (sub $grace (ternary 5 1 (ge $grace 30))) | quote }}
