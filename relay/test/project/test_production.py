@@ -73,6 +73,8 @@ class ProductionTests(SynchronousTestCase):
         command = [sys.executable, str(PRODUCTION / "configure.py"), str(self.folder)]
         printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         self.backend, self.operator = re.findall(r"relay_[\w-]{43}", printed)
+        with (self.folder / "relay.yaml").open("a") as file:
+            file.write((DEPLOY / "defaults-1.yaml").read_text())
         self.admin = free_port()
 
     def start_node(self) -> NodeProcess:
@@ -220,6 +222,9 @@ class ProductionTests(SynchronousTestCase):
         about = [line for line in result.stderr.splitlines() if "relay.service" in line]
         self.assertEqual((result.returncode, about), (0, []))
 
+    def test_unit_signals_only_the_node(self) -> None:
+        self.assertIn("KillMode=mixed", (SYSTEMD / "relay.service").read_text().splitlines())
+
     def test_documented_socket_is_writable_under_unit(self) -> None:
         """The manual puts Unix sockets in the unit's runtime directory, because the rest of /run is read-only."""
         (directory,) = re.findall(r"^RuntimeDirectory=(.*)", (SYSTEMD / "relay.service").read_text(), re.MULTILINE)
@@ -263,7 +268,7 @@ class ChecklistTests(SynchronousTestCase):
         self.addCleanup(self.node.close)
         self.admin = free_port()
         file = self.node.folder / "relay.yaml"
-        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", self.relay("init", str(file)))
+        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", self.relay("init", "--defaults=1", str(file)))
 
         config = yaml.safe_load(file.read_text())
         web, stream = config["listeners"]

@@ -6,6 +6,7 @@ import asyncio
 import os
 import re
 import socket
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 
 import jwt
@@ -136,3 +137,39 @@ class ProxyTests(SynchronousTestCase):
         ports = {"chat.example.org {": site, "127.0.0.1:8080": f"127.0.0.1:{self.node.web}"}
         self.start_proxy("caddy", "Caddyfile", ports, "run --adapter caddyfile --config {file}", port)
         self.check(port)
+
+
+class RollingRestartTests(SynchronousTestCase):
+    def setUp(self):
+        auth = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]}
+        self.nodes = [NodeProcess({"auth": auth, "timing": {"unready_s": 0.5, "drain_s": 1}}) for _ in range(2)]
+        self.port = free_port()
+        replacements = {"listen 80;": f"listen 127.0.0.1:{self.port};"}
+        for number, node in enumerate(self.nodes, 1):
+            self.addCleanup(node.close)
+            node.start()
+            replacements[f":808{number}"] = f":{node.web}"
+        proxy = FrontProxy("nginx", "nginx-two-nodes.conf", replacements, "-c {file}")
+        self.addCleanup(proxy.close)
+        proxy.start(self.port)
+
+    def restart_in_turn(self):
+        for node in self.nodes:
+            node.stop()
+            node.start()
+
+    def open_websocket(self):
+        """Open a WebSocket and keep it open, as a page does. Return the status of the response."""
+        client = socket.create_connection(("127.0.0.1", self.port), 60)
+        self.addCleanup(client.close)
+        client.sendall(request_head(subprotocol=kinds.SUBPROTOCOL_JSON))
+        return client.recv(4096).split()[1]
+
+    def test_nginx_admits_clients_throughout(self):
+        statuses = []
+        with ThreadPoolExecutor() as pool:
+            restart = pool.submit(self.restart_in_turn)
+            while wait([restart], timeout=0.1).not_done:
+                statuses.append(self.open_websocket())
+            restart.result()
+        self.assertEqual(set(statuses), {b"101"})
