@@ -18,12 +18,12 @@ from relay.test.campaigns import redis_upgrade, upgrade
 from relay.test.support.doc_samples import with_ports
 from relay.test.support.installing import scratch_directory
 from relay.test.support.paths import DATA, ROOT
+from relay.test.support.releases import RELEASES, sources_of
 from relay.test.support.requirements import require
 from relay.test.support.scenarios.client_queue_scenarios import until_empty
 from relay.test.support.servers.cluster_processes import QUEUES, ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, twistd_command
 
-RELEASES = ("5983718", "f7e17f4", "74fe0f7d", "d7422b0b", "021dae59", "0ee5e3be", "bcab778b")
 """The commit of each release, oldest first. The Go client came with the third."""
 TIMEOUT_S = 900
 
@@ -78,13 +78,6 @@ def output_of(*command, cwd=ROOT):
     result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert result.returncode == 0, f"in {cwd}:\n{result.stdout}{result.stderr}"
     return result.stdout
-
-
-@functools.cache
-def sources_of(commit):
-    directory = scratch_directory() / commit
-    upgrade.extract(commit, directory)
-    return directory
 
 
 @functools.cache

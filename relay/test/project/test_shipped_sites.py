@@ -1,0 +1,273 @@
+"""Takes every configuration that relay generates or ships through a site's life.
+
+Other tests write configurations of their own, which know the right options. Users run these files instead.
+"""
+
+import asyncio
+import contextlib
+import json
+import re
+import signal
+
+from click.testing import CliRunner
+from msgspec.structs import replace
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.backend import Backend
+from relay.cli.main import cli
+from relay.client import connect
+from relay.errors import Unauthenticated
+from relay.test.support.paths import DEPLOY, EXAMPLES, PACKAGE, ROOT
+from relay.test.support.requirements import require
+from relay.test.support.shipped import recipes
+from relay.test.support.shipped.site import Node, Site, run
+
+OTHER_PROGRAMS_FILES = {
+    "deploy/helm/relay/Chart.yaml",
+    "deploy/monitoring/alerts.yaml",
+    "deploy/monitoring/grafana.json",
+    "deploy/monitoring/prometheus.yaml",
+    "deploy/helm/relay/values.schema.json",
+    "docs/examples/fleet/registry/pump-1.json",
+    "docs/examples/fleet/registry/pump-2.json",
+}
+NOT_CONFIGURATIONS = re.compile(r"/(templates|node_modules|relay-data|\.\w+)/|(package(-lock)?|tsconfig|pyproject)\.")
+covered_files = set()
+
+
+def covers(*names):
+    """Record which shipped files or generators a test runs."""
+    covered_files.update(names)
+    return lambda test: test
+
+
+def example(*names, recipe=recipes.files, **options):
+    """Return the test of an example, with one node for each file."""
+    paths = [f"docs/examples/{name}" for name in names]
+
+    @covers(*paths)
+    def test(self):
+        recipe(self.site, *paths, **options)
+        self.live()
+
+    return test
+
+
+class SiteCase(SynchronousTestCase):
+    def setUp(self):
+        require("checkout")
+        self.site = Site()
+        self.addCleanup(self.site.close)
+
+    def assert_defaults(self, is_new):
+        for node in self.site.nodes:
+            config = node.read_config()
+            self.assertEqual(config.defaults_version, 1 if is_new else 0)
+            self.assertEqual(config.user_budget is not None, is_new)
+
+    def live(self, is_new=False):
+        """Run the site. ``is_new`` says whether it must have version 1 and a budget, or must have neither."""
+        self.assert_defaults(is_new)
+        first = self.site.nodes[0]
+        report = json.loads(first.relay("config", "check", "--json", first.file.name))
+        if is_new:
+            notes = report.get("notes", ())
+            self.assertEqual([note for note in notes if "reachable from this machine only" not in note], [])
+
+        self.site.on_all_nodes(Node.keep_to_loopback)
+        self.site.on_all_nodes(Node.start)
+        self.log_in()
+        key = self.add_key_and_reload(first)
+        has_api = first.port_of("http") is not None
+        if has_api:
+            self.request(first, key, "enqueue", queue="chores", text="survive the restart")
+        self.back_up(first)
+
+        for node in self.site.nodes:
+            self.override_a_setting(node)
+        self.assertEqual(set(self.site.on_all_nodes(Node.stop)), {0})
+        self.site.on_all_nodes(Node.start)
+        self.log_in()
+        if has_api:
+            self.assertEqual(len(self.request(first, key, "queue.jobs", queue="chores")["jobs"]), 1)
+            settings = self.request(first, key, "node.config")["settings"]
+            self.assertIn(("auth.pending_max", "77"), [(each["path"], each["value"]) for each in settings])
+        for node in self.site.nodes:
+            self.assertNotIn("Traceback", node.log)
+
+    def command(self, node, *arguments):
+        """Run a command in this process, which is faster. It must not import the site's plugins."""
+        with contextlib.chdir(node.folder):
+            result = CliRunner(env=node.variables).invoke(cli, arguments, catch_exceptions=False, standalone_mode=False)
+        self.assertFalse(result.return_value, result.output)
+        return result.stdout
+
+    def request(self, node, key, operation, **arguments):
+        with Backend(f"http://127.0.0.1:{node.port_of('http')}", api_key=key, timeout_s=60) as backend:
+            return backend.request(operation, **arguments)
+
+    def log_in(self):
+        """The user ann gets in on every node. If she needs a credential, a wrong one is refused, as is a guest."""
+
+        async def user_of(node, **login):
+            async with await connect(node.url, **login) as client:
+                return client.welcome.user
+
+        first = self.site.nodes[0]
+        credential = {}
+        if self.site.password:
+            credential["password"] = self.site.password
+        elif first.read_config().auth.jwt:
+            credential["token"] = self.command(first, "token", "create", "ann", f"--config={first.file}").strip()
+
+        for node in self.site.nodes:
+            self.assertEqual(asyncio.run(user_of(node, user="ann", **credential)), "ann")
+        for kind, value in credential.items():
+            self.assertRaises(Unauthenticated, asyncio.run, user_of(first, user="ann", **{kind: value[:-4] + "AAAA"}))
+            self.assertRaises(Unauthenticated, asyncio.run, user_of(first, user="ann"))
+
+    def add_key_and_reload(self, node):
+        before = node.read_config()
+        key = self.command(node, "key", "api", "night", "--role=admin", f"--add-to={node.file}").split()[0]
+        after = node.read_config()
+        self.assertEqual(replace(after, api=replace(after.api, keys=after.api.keys[:-1])), before)
+
+        node.send(signal.SIGHUP)
+        node.wait_until(lambda: "applied the changed configuration: api.keys" in node.log)
+        self.assertNotIn("restart the node", node.log)
+        return key
+
+    def back_up(self, node):
+        config = node.read_config()
+        backup = node.folder / "backup"
+        if config.store.kind == "redis":
+            password = {"REDISCLI_AUTH": str(config.redis.password)} if config.redis.password else {}
+            program = self.site.redis.program.replace("redis-server", "redis-cli")
+            run([program, "-p", str(self.site.redis.port), "--rdb", backup], node.folder, password)
+        elif config.cluster is not None:
+            login = [f"--token={self.site.operator_key}"] if self.site.operator_key else []
+            node.relay("cluster", "backup", str(backup), f"--url=tcp://127.0.0.1:{node.port_of('relay')}", *login)
+        else:
+            self.command(node, "store", "backup", f"--config={node.file}", str(backup))
+        self.assertTrue(backup.stat().st_size)
+
+    def override_a_setting(self, node):
+        before = node.read_config()
+        node.variables["RELAY_AUTH__PENDING_MAX"] = "77"
+        self.assertEqual(node.read_config(), replace(before, auth=replace(before.auth, pending_max=77)))
+
+
+class GeneratedSiteTests(SiteCase):
+    @covers("relay/cli/new.py")
+    def test_new(self):
+        recipes.new_project(self.site)
+        self.live(is_new=True)
+
+    @covers("relay/cli/init.py", "relay/cli/_config_generator.py")
+    def test_init(self):
+        recipes.init(self.site)
+        self.live()
+
+    def test_init_on_redis(self):
+        recipes.init_on_redis(self.site)
+        self.live(is_new=True)
+
+    @covers("relay/cli/_demo/cluster.py")  # The demo's temporary file has the same sections.
+    def test_init_of_local_nodes(self):
+        recipes.init(self.site, "--nodes 3")
+        self.live()
+
+    def test_init_of_hosts(self):
+        recipes.init(self.site, "--defaults 1 --host relay1 --host relay2 --host relay3")
+        self.live(is_new=True)
+
+    @covers("relay/cli/raft_init.py")
+    def test_cluster_init(self):
+        recipes.cluster_init(self.site)
+        self.live()
+
+
+class DeploymentTests(SiteCase):
+    @covers("deploy/systemd/relay.service")
+    def test_systemd(self):
+        recipes.systemd(self.site)
+        self.live(is_new=True)
+
+    @covers("docs/examples/production/relay.yaml", "deploy/defaults-1.yaml")
+    def test_production_example(self):
+        recipes.production(self.site)
+        self.live(is_new=True)
+
+    @covers("deploy/docker/relay.yaml")
+    def test_upgraded_image(self):
+        recipes.image(self.site, is_new=False)
+        self.live()
+
+    @covers("deploy/docker/compose.yaml")
+    def test_compose(self):
+        recipes.compose(self.site, "deploy/docker/compose.yaml")
+        self.live(is_new=True)
+
+    @covers("deploy/docker/compose.redis.yaml")
+    def test_compose_on_redis(self):
+        recipes.compose(self.site, "deploy/docker/compose.redis.yaml")
+        self.live(is_new=True)
+
+    @covers("deploy/docker/compose.cluster.yaml")
+    def test_compose_cluster(self):
+        recipes.compose(self.site, "deploy/docker/compose.cluster.yaml")
+        self.live(is_new=True)
+
+    @covers("deploy/helm/relay/values.yaml")
+    def test_chart(self):
+        recipes.chart(self.site, replicas=3)
+        self.live(is_new=True)
+
+    def test_chart_on_redis(self):
+        recipes.chart(self.site, replicas=2, on_redis=True)
+        self.live(is_new=True)
+
+    def test_upgraded_chart(self):
+        recipes.chart(self.site, replicas=1, is_new=False)
+        self.live()
+
+    def test_upgraded_unit_chooses_no_defaults(self):
+        recipes.production(self.site, is_new=False)
+        self.assert_defaults(is_new=False)
+
+    def test_upgraded_compose_files_choose_no_defaults(self):
+        for file in DEPLOY.glob("docker/compose*.yaml"):
+            with Site() as self.site:
+                recipes.compose(self.site, file.relative_to(ROOT), is_new=False)
+                self.assert_defaults(is_new=False)
+
+
+class ExampleTests(SiteCase):
+    test_arena = example("arena/relay.yaml")
+    test_chat = example("chat/relay.yaml")
+    test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml")
+    test_django = example("django/relay.yaml")
+    test_export = example("export/relay.yaml")
+    test_fleet = example("fleet/relay.yaml", password="fleet-demo")
+    test_greenhouse = example("greenhouse/relay.yaml")
+    test_nat = example("nat.yaml")
+    test_public_node = example("relay.yaml", password="correct horse")
+    test_redis = example("redis/n1.yaml", "redis/n2.yaml", recipe=recipes.redis_example)
+    test_wamp = example("wamp/relay.yaml")
+
+    @covers("relay.yaml")
+    def test_file_of_the_clone(self):
+        recipes.files(self.site, "relay.yaml")
+        self.live()
+
+
+class CoverageTests(SynchronousTestCase):
+    def test_every_shipped_file_and_generator_has_a_test(self):
+        require("checkout")
+        suffixes = (".yaml", ".yml", ".toml", ".json", ".xml", ".service")
+        candidates = [*ROOT.glob("relay.*"), *DEPLOY.rglob("*"), *EXAMPLES.rglob("*")]
+        paths = [path for path in candidates if path.suffix in suffixes]
+        paths += [path for path in PACKAGE.glob("cli/**/*.py") if "node_sections(" in path.read_text("utf-8")]
+        names = {path.relative_to(ROOT).as_posix() for path in paths}
+        shipped = {name for name in names if not NOT_CONFIGURATIONS.search(name)}
+        self.assertEqual(shipped - OTHER_PROGRAMS_FILES, covered_files)
