@@ -15,7 +15,7 @@ Commands:
     key, key_insertion, tokens          ``relay key`` and ``relay token``
     client, client_run                  the messaging commands, such as ``relay publish``
     client_status, attention            ``relay status``
-    queue, queue_run                    ``relay queue``
+    queue, queue_run, queue_purge       ``relay queue``
     files, files_run                    ``relay send`` and ``relay receive``
     tunnels, tunnels_run, nat           ``relay expose``, ``relay forward`` and ``relay nat``
     admin, admin_run                    the commands that are generated from the admin API's operations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Callable
 from typing import Any
 
 import click
@@ -11,12 +12,15 @@ import click
 from relay.cli.terminal import confirm, is_terminal
 
 
-def require_confirmation(command: click.Command, warning: str = "") -> None:
+def require_confirmation(
+    command: click.Command, warning: str = "", is_dry_run: Callable[[dict[str, Any]], bool] | None = None
+) -> None:
     """Make ``command`` ask first, and give it the option ``--yes``. Without a terminal, it runs at once.
 
     Args:
         warning: What the command is about to do, as a format string that can name the command's parameters. The
             default is the first paragraph of its help.
+        is_dry_run: Returns whether the command changes nothing with the given options, and so need not ask.
     """
     run = command.callback
     assert run is not None
@@ -24,7 +28,8 @@ def require_confirmation(command: click.Command, warning: str = "") -> None:
 
     @functools.wraps(run)
     def confirm_and_run(yes: bool, **options: Any) -> None:
-        if not yes and sys.stdin is not None and sys.stdin.isatty() and is_terminal(err=True):
+        must_ask = not yes and (is_dry_run is None or not is_dry_run(options))
+        if must_ask and sys.stdin is not None and sys.stdin.isatty() and is_terminal(err=True):
             path = click.get_current_context().command_path
             action = warning.format_map(options) or summary
             if not confirm(f"{path}: {action} This cannot be undone. Continue?"):

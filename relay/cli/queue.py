@@ -97,6 +97,26 @@ def consume(**options: Any) -> None:
     _run("consume", options)
 
 
+@queue.command()
+@click.argument("queue", required=False)
+@click.option("--pattern", default="", help="All queues that match, such as 'mail.*' or '$inbox.**', instead of QUEUE.")
+@click.option("--search", default="", help="With --pattern: only names that contain this; case does not matter.")
+@click.option("--execute", is_flag=True, help="With --pattern: purge the queues, instead of only listing them.")
+@connection
+def purge(**options: Any) -> None:
+    """Remove all jobs, including unacknowledged ones. Dead letters are kept.
+
+    With --pattern, this is a dry run unless you add --execute. A pattern needs an operator's rights.
+    """
+    if (options["queue"] is not None) == bool(options["pattern"]):
+        raise click.UsageError("give either QUEUE or --pattern")
+    if options["pattern"]:
+        _run("purge_matching", options)
+    if options["search"] or options["execute"]:
+        raise click.UsageError("--search and --execute need --pattern")
+    _run("purge", {**options, "op": "purge"})
+
+
 def _add_simple_command(op: str, help_text: str, *decorators: Any, name: str = "") -> None:
     """Add a command for the queue operation ``op``, named after it unless ``name`` is given."""
 
@@ -120,10 +140,9 @@ _add_simple_command(
 )
 _add_simple_command("pause", "Stop delivering from QUEUE.")
 _add_simple_command("resume", "Resume delivering from QUEUE.")
-_add_simple_command("purge", "Remove all jobs, including unacknowledged ones. Dead letters are kept.")
 _add_simple_command("requeue", "Move dead letters back into QUEUE.", _offset_options)
 _add_simple_command("remove", "Remove dead letters.", _offset_options)
-require_confirmation(queue.commands["purge"])
+require_confirmation(purge, is_dry_run=lambda options: options["queue"] is None and not options["execute"])
 require_confirmation(queue.commands["remove"])
 queue.add_command(group("queue", help_text="").commands["list"])
 queue.add_command(alias(enqueue, "put"))

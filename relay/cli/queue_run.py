@@ -22,6 +22,7 @@ from relay.cli.client_run import (
 )
 from relay.cli.exit_codes import FAILED
 from relay.cli.output import CannotWrite, Output, show_result
+from relay.cli.queue_purge import purge_matching
 from relay.cli.terminal import echo
 from relay.client.aio import Client
 from relay.client.events import Event
@@ -238,5 +239,6 @@ _OPERATIONS: Final = ("info", "peek", "dead", "pause", "resume", "purge", "reque
 COMMANDS: Final[dict[str, Callable[[Client, Options], Awaitable[int]]]] = {
     "put": _enqueue,
     "consume": _consume,
+    "purge_matching": purge_matching,
     **dict.fromkeys(_OPERATIONS, _run_operation),
 }

@@ -53,6 +53,11 @@ class QueueTests(TestCase):
         self.assertEqual(await command.ended, status, command.err.decode())
         return (command.err if status else command.out).decode()
 
+    def test_purge_needs_either_a_queue_or_a_pattern(self) -> None:
+        for words in ([], ["jobs", "--pattern", "*"], ["jobs", "--search", "a"]):
+            result = CliRunner().invoke(cli, ["queue", "purge", "--url", self.node.url("tcp"), *words])
+            self.assertEqual(result.exit_code, 2, words)
+
     async def test_messages_are_put_shown_paused_and_taken(self) -> None:
         self.assertEqual(await self.output("put", "jobs", "one", "--name", "job", user="ann"), "stored in jobs as 1\n")
         out = await self.output("put", "jobs", "--lines", "--priority", "0", "--json", stdin=b"two\n3")
