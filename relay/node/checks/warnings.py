@@ -32,6 +32,7 @@ from relay.node.checks.missing_access import refused_login_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.published_directories import published_directory_warnings
 from relay.node.checks.secrets import secret_warnings
+from relay.node.checks.user_budget import budget_warnings
 from relay.node.checks.wide_access import unrestricted_credential_warnings
 from relay.node.endpoints import parse_endpoint
 
@@ -97,6 +98,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in unrestricted_credential_warnings(config):
         yield text, True
     for text in refused_login_warnings(config):
+        yield text, True
+    for text in budget_warnings(config):
         yield text, True
     for text in published_directory_warnings(config):
         yield text, True
