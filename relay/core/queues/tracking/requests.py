@@ -10,7 +10,8 @@ When half of that is in use, they no longer wait for a change, and followers pol
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
@@ -33,7 +34,9 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 SESSION_SHARE: Final = 0.1
-"""The part of a node's limit on these requests that one session may use."""
+"""The part of a node's limit on these requests that one session may use, or all that share a budget."""
+USER_SHARE: Final = 0.9
+"""The part that the sessions of a user without a budget may use. It is large, because that may be a back end."""
 
 _ALL_QUEUES: Final = Permissions(EVERYTHING)
 
@@ -60,7 +63,8 @@ class HandleRequests:
         self._hub = hub
         self._dispatch = dispatch
         self._pending_count = 0
-        self._pending_by_session: Counter[Session] = Counter()
+        self._pending_by_client: Counter[Hashable] = Counter()
+        self._pending_by_user: Counter[Hashable] = Counter()
 
     def handle(self, session: Session, message: Message) -> None:
         """Start the request in ``message``, and reply when the leader has. Raises ``RelayError``."""
@@ -68,7 +72,7 @@ class HandleRequests:
         handle = JobHandle.parse(request.handle)
         require_shared_queues(self._hub.stores)
         load = self._load_of(session)
-        if load >= 1:
+        if load >= 1 or self._pending_by_user[_user_of(session)] >= USER_SHARE * self._limit:
             raise errors.Full("too many requests about tracked jobs are pending (queue_limits.pending_max); try again")
 
         # An earlier version has neither of these commands, so it cannot run one without checking the handle.
@@ -83,17 +87,24 @@ class HandleRequests:
         frame = write(kinds.QUEUE_KIND, command, SEQ, handle.queue)
         Deferred.fromCoroutine(self._forward(session, message, frame))
 
+    @property
+    def _limit(self) -> float:
+        return self._hub.config.queue_limits.pending_max / 2
+
     def _load_of(self, session: Session) -> float:
         """Return the used fraction of the node's limit or of the session's, whichever is larger."""
-        limit = self._hub.config.queue_limits.pending_max / 2
-        return max(self._pending_count, self._pending_by_session[session] / SESSION_SHARE) / limit
+        own_count = self._pending_by_client[session.budget_owner or session]
+        return max(self._pending_count, own_count / SESSION_SHARE) / self._limit
 
     async def _forward(self, session: Session, message: Message, frame: Message) -> None:
         realm = session.realm.name
         self._pending_count += 1
-        self._pending_by_session[session] += 1
         try:
-            reply = await self._ask_leader(realm, frame)
+            with (
+                _counted(self._pending_by_client, session.budget_owner or session),
+                _counted(self._pending_by_user, _user_of(session)),
+            ):
+                reply = await self._ask_leader(realm, frame)
         except errors.RelayError as error:
             self._hub.send_error(session, message, error)
         else:
@@ -101,9 +112,6 @@ class HandleRequests:
                 session.send(Message(kinds.REPLY, body=reply.body, codec=reply.codec, seq=message.seq))
         finally:
             self._pending_count -= 1
-            self._pending_by_session[session] -= 1
-            if not self._pending_by_session[session]:
-                del self._pending_by_session[session]
 
     async def _ask_leader(self, realm: str, frame: Message) -> Message:
         helper = InternalSession(self._hub, helper_identity(realm, _ALL_QUEUES))
@@ -119,3 +127,20 @@ class HandleRequests:
             raise errors.Unavailable(
                 f"the node that leads queue {frame.name} runs a version of relay before 0.7; finish the upgrade first"
             ) from None
+
+
+def _user_of(session: Session) -> Hashable:
+    """Return the key that the sessions of one user share. A session without a user stands for itself."""
+    user = session.identity.owner
+    return (session.realm.name, user) if user else session
+
+
+@contextmanager
+def _counted(counts: Counter[Hashable], key: Hashable) -> Iterator[None]:
+    counts[key] += 1
+    try:
+        yield
+    finally:
+        counts[key] -= 1
+        if not counts[key]:
+            del counts[key]

@@ -15,6 +15,7 @@ from relay.core.queues.window import CANCELLED_MARK
 from relay.node.deployment import choose_deployment
 from relay.redis.state.keyspace import partition_of
 from relay.redis.state.queues import PARTITIONS
+from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.job_case import DAY_S, EPOCH_S, RULE, JobCase
 from relay.test.support.fixtures.queue import QueueCore
 from relay.util.redaction import redact
@@ -414,6 +415,25 @@ class SlowStoreTests(TrackedCase):
         self.assertEqual(self.answers(), ["full"])
         self.follower = self.core.connect("bob")
         self.assertEqual(self.state(job), "waiting")
+
+    def count_pending_of_twelve_sessions(self, job):
+        refused = 0
+        for _ in range(12):
+            self.follower = self.core.connect("eve")
+            for _ in range(4):
+                self.ask(job)
+            refused += self.answers().count("full")
+        return 48 - refused
+
+    def test_one_user_cannot_take_all_requests(self):
+        job = self.track()
+        self.assertEqual(self.count_pending_of_twelve_sessions(job), 36)
+        self.follower = self.core.connect("bob")
+        self.assertEqual(self.state(job), "waiting")
+
+    def test_user_with_a_budget_has_the_share_of_one_session(self):
+        self.core.hub.reconfigure(with_budget(self.core.config))
+        self.assertEqual(self.count_pending_of_twelve_sessions(self.track()), 4)
 
     def test_empty_report_of_a_store_does_not_complete_a_result(self):
         job = self.start_job()
