@@ -21,12 +21,14 @@ class Capacity(NamedTuple):
     Attributes:
         subject: Completes the phrase "90% of the ...".
         remedy: What an operator can do, including the name of the setting.
+        realm: The realm that the limit applies to, if it is not one that all share. Only operators see its name.
     """
 
     subject: str
     used: int
     limit: int
     remedy: str
+    realm: str = ""
 
     @property
     def is_nearly_full(self) -> bool:
@@ -42,5 +44,10 @@ class Capacity(NamedTuple):
 def capacity_problems(capacities: Iterable[Capacity]) -> Iterator[Problem]:
     """Yield a problem for each of ``capacities`` that is nearly used up. The node stays ready."""
     for capacity in capacities:
-        if capacity.is_nearly_full:
+        if not capacity.is_nearly_full:
+            continue
+        if capacity.realm:
+            message = capacity.describe(f"the realm is {capacity.realm!r}")
+            yield Problem("capacity", message, public_message=capacity.describe())
+        else:
             yield Problem("capacity", capacity.describe())

@@ -32,6 +32,7 @@ class CapacityService(NodeService):
     def problems(self) -> Iterator[Problem]:
         """Yield a problem for each capacity that is nearly used up."""
         yield from capacity_problems(self._core_capacities())
+        yield from self._core.router.procedures.provider_limit.problems()
         keys = self._node.key_store()
         if keys is not None:
             yield from key_problems(keys)
@@ -54,7 +55,7 @@ class CapacityService(NodeService):
             "limit on queues",
             len(router.queues.registry.queues),
             config.queue_limits.queues_max,
-            "raise queue_limits.queues_max, or let clients use fewer queues",
+            "raise queue_limits.queues_max, set user_budget, or empty some with `relay queue purge --pattern`",
         )
         yield Capacity(
             "limit on last values",

@@ -5,6 +5,8 @@ A message is charged for its frame plus ``OVERHEAD_BYTES``, so that empty messag
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterator
 from typing import Final
 
 from relay.interfaces.capacity import Capacity
@@ -16,6 +18,7 @@ This is the overhead in memory. The overhead on disk is smaller.
 """
 READ_BYTES_MAX: Final = 8_388_608
 """The approximate maximum size of the frames that one read returns. To get more, the caller must read again."""
+REPORTED_REALMS_MAX: Final = 5
 QUEUE_CLEANUP_FRACTION: Final = 0.9
 """Empty queues are deleted once the number of queues reaches this fraction of ``store.queues_max``.
 
@@ -27,6 +30,16 @@ def history_channels_capacity(count: int, channels_max: int) -> Capacity:
     """Describe a store's use of ``store.channels_max``."""
     remedy = "raise store.channels_max, or give fewer channels a history"
     return Capacity("limit on channels with a history", count, channels_max, remedy)
+
+
+def realm_capacities(bytes_by_realm: dict[str, int], realm_bytes_max: int) -> Iterator[Capacity]:
+    """Describe the fullest realms' use of ``store.realm_bytes_max``, if that is set."""
+    if not realm_bytes_max:
+        return
+    remedy = "raise store.realm_bytes_max, purge queues or histories, or limit each user with user_budget"
+    sizes = Counter(bytes_by_realm.copy())  # Copying is atomic, and a store's writer thread may be changing the table.
+    for realm, size in sizes.most_common(REPORTED_REALMS_MAX):
+        yield Capacity("space for one realm", size, realm_bytes_max, remedy, realm)
 
 
 class StorageQuota:

@@ -6,6 +6,7 @@ sticky_routes     routes calls by label or bound key
 rival_providers   removes duplicate providers after a network partition
 takeover          replaces the providers on other nodes, for ``force_reregister``
 pending_calls     tracks calls until they are answered
+provider_limit    reports a provider that has too many unanswered calls
 remote_calls      calls between nodes
 system_access     access control for the server's ``$`` procedures
 local_access      opens some of those to local clients

@@ -35,6 +35,7 @@ from relay.core.rpc.pending_calls import (
     RoutedCall,
     check_supported,
 )
+from relay.core.rpc.provider_limit import ProviderLimit
 from relay.core.rpc.remote_calls import RemoteCallRouter
 from relay.core.rpc.sticky_routes import StickyRoutes
 from relay.core.rpc.system_access import check_provider
@@ -95,6 +96,7 @@ class ProcedureRouter:
     def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
         self.remote = RemoteCallRouter(hub, self)
         self.sticky_routes = StickyRoutes(hub)
+        self.provider_limit = ProviderLimit(hub.clock)
         self._hub = hub
         self.random = random
         self.pending_registrations: Counter[Session] = Counter()
@@ -298,11 +300,7 @@ class ProcedureRouter:
     ) -> RoutedCall:
         """Send a call to ``provider`` and start tracking it. Raises ``RelayError``."""
         if len(provider.incoming_calls) >= self._hub.config.limits.pending_pulls_max:
-            raise errors.LimitExceeded(
-                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit"
-                f" (limits.pending_pulls_max)",
-                temporary=True,
-            )
+            raise self.provider_limit.refuse_call(provider)
 
         fields = None if message.fields is None else self._hub.forwarded_fields(message.fields, by=session)
         flags = message.flags & REQUEST_FLAGS

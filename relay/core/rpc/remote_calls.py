@@ -377,11 +377,7 @@ class RemoteCallRouter:
             provider = next((session for session in sessions if session.peer is not None), sessions[0])
             self._procedures.check_not_withdrawn(provider)
         if len(provider.incoming_calls) >= hub.config.limits.pending_pulls_max:
-            raise errors.LimitExceeded(
-                f"the provider has {len(provider.incoming_calls)} unanswered calls, its limit"
-                f" (limits.pending_pulls_max)",
-                temporary=True,
-            )
+            raise self._procedures.provider_limit.refuse_call(provider)
 
         fields = message.fields
         names_provider = fields is not None and kinds.PROVIDER in fields

@@ -24,7 +24,7 @@ from relay.store.age_clock import AgeClock
 from relay.store.memory.eviction import EvictingQuota
 from relay.store.memory.history import MemoryHistory
 from relay.store.memory.queues import MemoryQueues
-from relay.store.quota import history_channels_capacity
+from relay.store.quota import history_channels_capacity, realm_capacities
 
 
 @implementer(IPresence)
@@ -74,6 +74,7 @@ class MemoryStore:
     def capacities(self) -> Iterator[Capacity]:
         """Yield the limits that all realms share. Publications are not counted, because they make room when needed."""
         yield history_channels_capacity(self.history.channel_count, self._options.channels_max)
+        yield from realm_capacities(self.quota.realms, self.quota.realm_bytes_max)
         yield Capacity(
             "in-memory store",
             self.queues.bytes,

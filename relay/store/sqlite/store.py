@@ -36,7 +36,7 @@ from relay.interfaces.records import (
 )
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
-from relay.store.quota import history_channels_capacity
+from relay.store.quota import history_channels_capacity, realm_capacities
 from relay.store.sqlite.checkpoint import has_wal_reset_bug, wal_size
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
@@ -226,6 +226,7 @@ class SqliteStore:
         if writer is not None:
             yield writer.free_space.capacity()
             yield history_channels_capacity(writer.row_cache.channel_count, self.options.channels_max)
+            yield from realm_capacities(writer.quota.realms, self.options.realm_bytes_max)
 
     def tick(self) -> None:
         """Schedule trimming and write last-seen times. Called every ``store.trim_interval_s``."""

@@ -29,7 +29,7 @@ import errno
 import os
 import sqlite3
 import threading
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Final
 
@@ -39,7 +39,9 @@ from twisted.logger import Logger
 
 from relay.config.store import Store
 from relay.errors import ConfigError, Unavailable
+from relay.interfaces.capacity import Capacity
 from relay.store.age_clock import AgeClock
+from relay.store.quota import realm_capacities
 from relay.store.sqlite.errors import StoreFailed, is_corrupt, is_interrupted
 from relay.store.sqlite.file import StoreFile, create_metadata_indexes, describe_damage, end_process
 from relay.store.sqlite.last_values import ReplicaLastValues
@@ -273,6 +275,12 @@ class SqliteReplica(SqliteStore):
         if limits.realm_bytes_max and used + size > limits.realm_bytes_max:
             return f"the realm's limit is reached: {used} of {limits.realm_bytes_max} bytes (store.realm_bytes_max)"
         return ""
+
+    def capacities(self) -> Iterator[Capacity]:
+        """Yield the store's limits, including the one for realms, which ``refusal`` applies in place of the writer."""
+        yield from super().capacities()
+        if self._writer is not None:
+            yield from realm_capacities(self._writer.quota.realms, self._limits.realm_bytes_max)
 
     def queue_bytes(self, realm: str, queue: str) -> int:
         """Return the size of a recently used queue, or 0 if its row is not cached."""

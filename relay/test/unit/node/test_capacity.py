@@ -1,6 +1,11 @@
 """A node reports the limits that all realms share when they are nearly reached. See also ``test_neighbours``."""
 
-from relay.errors import Full
+from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.logger import formatEvent
+
+from relay.core.overload import REPORT_S
+from relay.errors import Full, LimitExceeded
+from relay.node import health
 from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
 from relay.test.support.fixtures.in_process import InProcessCase
@@ -38,6 +43,61 @@ class CapacityTests(InProcessCase):
         self.wait(self.connect().enqueue("jobs", b"x" * 95_000))
         (problem,) = self.problems()
         self.assertIn("store.memory_bytes_max", problem)
+
+
+class NamedCauseTests(InProcessCase):
+    """These problems name a realm or a user, but not in ``/readyz``."""
+
+    def assert_problem(self, setting, name):
+        service = self.service.parts[HealthService]
+        (problem,) = service.summary().problems
+        self.assertIn(name, problem.message)
+        self.assertTrue(service.ready())
+        _, body = self.service.parts[ListenersService]._readiness_response(())
+        self.assertIn(setting, str(body))
+        self.assertNotIn(name, str(body))
+
+    def assert_problem_ends(self):
+        self.clock.pump([1] * (int(REPORT_S) + 2))
+        self.assertEqual(self.service.parts[HealthService].current_problems(), [])
+
+    def exceed_budget(self, **settings):
+        self.start(user_budget={"bytes_per_hour_max": 1}, **settings)
+        self.assertRaises(LimitExceeded, self.wait, self.connect_outside().publish("lobby", "hello"))
+
+    def test_full_realm(self):
+        self.start(store={"kind": "memory", "realm_bytes_max": 100_000})
+        self.wait(self.connect(realm="acme").enqueue("jobs", b"x" * 95_000))
+        self.assert_problem("store.realm_bytes_max", "acme")
+
+    def test_full_provider(self):
+        self.start(limits={"pending_pulls_max": 1})
+        answer = Deferred()
+        self.wait(self.connect(user="shop").register("slow", lambda call: answer))
+        first = ensureDeferred(self.connect().call("slow"))
+        self.assertRaises(LimitExceeded, self.wait, self.connect().call("slow"))
+        self.assert_problem("limits.pending_pulls_max", "shop")
+        answer.callback(None)
+        self.wait(first)
+        self.assert_problem_ends()
+
+    def test_exceeded_budget(self):
+        self.exceed_budget()
+        self.assert_problem("user_budget", "192.0.2.1")
+        self.assert_problem_ends()
+
+    def test_exceeded_budget_hides_no_other_problem_from_the_log(self):
+        self.exceed_budget(limits={"channels_max": 1})
+        self.pass_time(2)
+        lines = []
+        self.patch(health.log, "observer", lambda event: lines.append(formatEvent(event)))
+        self.wait(self.connect().subscribe("room"))
+        self.pass_time(2)
+        self.assertIn("limits.channels_max", str(lines))
+
+    def test_plugin_client_has_no_budget(self):
+        self.exceed_budget()
+        self.assertEqual(self.wait(self.connect(user="ann").publish("lobby", "hello")).offset, 1)
 
 
 class DocumentTests(InProcessCase):
