@@ -95,7 +95,13 @@ class PushRule(Section, frozen=True, kw_only=True):
 class QueueLimits(Section, frozen=True, kw_only=True):
     """Queue limits. They apply to the whole node unless the description says otherwise."""
 
-    queues_max: Annotated[Positive, Meta(description="queues with a message or a consumer, on the node")] = 250_000
+    queues_max: Annotated[
+        Positive,
+        Meta(
+            description="inboxes with a message or a consumer, and likewise job queues, on the node; together they may "
+            "exceed it by a tenth, or by 1,000 if that is more"
+        ),
+    ] = 250_000
     consumers_max: Annotated[Positive, Meta(description="queues that one session may consume")] = 1000
     credits_max: Annotated[
         Positive, Meta(description="largest prefetch: messages that one consumer may hold unacknowledged")

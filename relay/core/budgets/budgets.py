@@ -148,10 +148,18 @@ class UserBudgets:
 
     def charge_push(self, session: Session, message: Message) -> None:
         """Charge a metered session's push that goes into a queue or an inbox. Raises ``LimitExceeded``."""
-        target = _target_of_push(message)
-        if _is_metered(session.identity, *target):
-            size = len(encode_frame(message)) + len(session.sender.binary)
-            self._charge_storage(session, target, size, is_will=False)
+        settings = self._hub.config.user_budget
+        kind, name = _target_of_push(message)
+        if settings is None or not _is_metered(session.identity, kind, name):
+            return
+        delay_s = message.get(kinds.DELIVER_AT, 0) / 1000 - self._hub.unix_time()
+        if kind == "user" and delay_s >= settings.inbox_ttl_s:
+            raise errors.LimitExceeded(
+                f"a user's push is deleted after {settings.inbox_ttl_s:.0f} s (user_budget.inbox_ttl_s); "
+                "choose an earlier deliver_at"
+            )
+        size = len(encode_frame(message)) + len(session.sender.binary)
+        self._charge_storage(session, (kind, name), size, is_will=False)
 
     def describe_sender(self, session: Session, message: Message) -> MeteredSender | None:
         """Return what a queue's leader must know about a metered session's push, or None if the push is exempt."""

@@ -30,7 +30,7 @@ from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
 from relay.core.internode.peers import Hosts
 from relay.core.queues.cluster.requests import OWN_KEY
 from relay.core.queues.inbox_events import is_user_reachable, report_if_offline
-from relay.core.queues.registry import INBOX
+from relay.core.queues.registry import INBOX, is_inbox
 from relay.core.queues.tracking.labels import require_shared_queues
 from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
@@ -235,8 +235,10 @@ class EnqueueHandler:
     def _put_metered(self, put: QueuePut, sender: MeteredSender, done: Callable[[QueuePut], None]) -> None:
         """Store the message of a sender that has a budget, leaving room for the others."""
         registry = self._registry
-        if put.queue.startswith(f"{INBOX}."):  # A job must not be lost, so only pushes to users expire.
-            _limit_lifetime(put, sender.inbox_ttl_s)
+        if is_inbox(put.queue):  # A job must not be lost, so only pushes to users expire.
+            # Unlike a ``ttl_ms``, this includes the delay, during which the message takes room too.
+            latest_ms = put.at_ms + int(sender.inbox_ttl_s * 1000)
+            put.expires_ms = min(put.expires_ms or latest_ms, latest_ms)
         if registry.find(put.realm, put.queue) is None:
             registry.check_room_for_metered_sender()
         registry.put(registry.get(put.realm, put.queue), put, done, sender)
@@ -287,13 +289,3 @@ class EnqueueHandler:
                 # A repetition with another handle is a conflict, because that handle would call the job gone.
                 put.digest ^= crc32(metadata[TRACKING_LABEL].encode())
         return put
-
-
-def _limit_lifetime(put: QueuePut, inbox_ttl_s: float) -> None:
-    """Make a message expire in time. Unlike a ``ttl_ms``, this includes its delay, during which it takes room too."""
-    latest_ms = put.at_ms + int(inbox_ttl_s * 1000)
-    if put.due_ms >= latest_ms:
-        raise errors.LimitExceeded(
-            f"a user's push is deleted after {inbox_ttl_s:.0f} s (user_budget.inbox_ttl_s); use an earlier deliver_at"
-        )
-    put.expires_ms = min(put.expires_ms or latest_ms, latest_ms)

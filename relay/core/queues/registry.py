@@ -70,6 +70,9 @@ SETTLE_RETRY_S: Final = 1.0
 ACK_DELAY_S: Final = 0.005
 MEMORY_POLL_S: Final = 0.1
 """Poll interval for queues that are waiting for memory."""
+EXTRA_QUEUES_PERCENT: Final = 10
+EXTRA_QUEUES_MIN: Final = 1000
+"""Inboxes and job queues together may exceed ``queues_max`` by that percentage, or by this number if it is larger."""
 METERED_QUEUES_PERCENT: Final = 80
 """Senders that have a budget create no queue beyond this part of ``queues_max``."""
 
@@ -90,6 +93,7 @@ class QueueRegistry:
         self.metrics = hub.metrics
         self.counts = QueueCounts(hub)
         self.queues: dict[tuple[str, str], Queue] = {}
+        self._inbox_count = 0
         self.dead_letters = DeadLetters(hub, publish)
         self.loader = QueueLoader(self)
         self.settlement_handler = SettlementHandler(self)
@@ -145,9 +149,8 @@ class QueueRegistry:
             queue.bytes = state.bytes
             queue.paused = state.paused
             queue.survey_cursor = 0 if state.waiting else None
-            self.queues[state.realm, state.queue] = queue
+            self._add(queue)
             queues.append(queue)
-            self._expiry.start()
         return queues
 
     def now_ms(self) -> int:
@@ -178,14 +181,30 @@ class QueueRegistry:
         queue = self.queues.get((realm, name))
         if queue is None:
             _ = self.store
-            if len(self.queues) >= self._hub.config.queue_limits.queues_max:
-                raise errors.LimitExceeded(
-                    f"the node's limit of {len(self.queues)} queues is reached (queue_limits.queues_max)",
-                    temporary=True,
-                )
-            queue = self.queues[realm, name] = Queue(self, realm, name, self.rule(name))
-            self._expiry.start()
+            self._check_room_for(name)
+            queue = Queue(self, realm, name, self.rule(name))
+            self._add(queue)
         return queue
+
+    def _check_room_for(self, name: str) -> None:
+        """Raise ``LimitExceeded`` if there are too many queues to create the one with this stored name.
+
+        Any user who may push can create inboxes, so these must never take all the room of the job queues.
+        """
+        queues_max = self._hub.config.queue_limits.queues_max
+        extra = max(queues_max * EXTRA_QUEUES_PERCENT // 100, EXTRA_QUEUES_MIN)
+        count_of_kind = self._inbox_count if is_inbox(name) else len(self.queues) - self._inbox_count
+        if count_of_kind >= queues_max or len(self.queues) >= queues_max + extra:
+            raise errors.LimitExceeded(
+                f"the node's limit of {queues_max} queues is reached (queue_limits.queues_max)", temporary=True
+            )
+
+    def _add(self, queue: Queue) -> None:
+        key = (queue.realm, queue.name)
+        if is_inbox(queue.name) and key not in self.queues:
+            self._inbox_count += 1
+        self.queues[key] = queue
+        self._expiry.start()
 
     def check_room_for_metered_sender(self) -> None:
         """Raise ``LimitExceeded`` if a sender that has a budget may not create another queue."""
@@ -197,9 +216,11 @@ class QueueRegistry:
             )
 
     def forget(self, queue: Queue) -> None:
-        """Unregister a queue that has neither messages nor consumers."""
+        """Unregister a queue that has neither messages nor consumers, or that another node now leads."""
         if self.queues.get((queue.realm, queue.name)) is queue:
             del self.queues[queue.realm, queue.name]
+            if is_inbox(queue.name):
+                self._inbox_count -= 1
             if not self.queues:
                 self._expiry.stop()
 
@@ -392,10 +413,15 @@ class QueueRegistry:
         self.settle(settlement)
 
 
+def is_inbox(name: str) -> bool:
+    """Return whether a stored name is that of a user's inbox."""
+    return name.startswith(f"{INBOX}.")
+
+
 def rule_of(rules: Sequence[QueueRule], name: str) -> QueueRule:
     """Return the first rule that matches a queue's stored name, or the default rule."""
     if name.startswith("$"):
-        rule_name = INBOX if name.startswith(f"{INBOX}.") else name
+        rule_name = INBOX if is_inbox(name) else name
         rules = [rule for rule in rules if rule.pattern.startswith("$")]
     else:
         rule_name = name

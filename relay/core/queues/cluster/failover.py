@@ -65,7 +65,7 @@ class QueueFailover:
         """Stop leading the queues for which ``theirs(realm, name)`` is true, and notify their consumers."""
         registered = self._queues.registry.queues
         for queue in [queue for key, queue in registered.items() if theirs(*key)]:
-            del registered[queue.realm, queue.name]
+            self._queues.registry.forget(queue)
             _give_up(queue)
             for consumer in self._queues.hosted.forget(queue):
                 consumer.session.send(Message(kinds.UNCONSUME, consumer.name))

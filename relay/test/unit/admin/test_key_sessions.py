@@ -12,7 +12,9 @@ from relay.app import Application
 from relay.config import Config, Handlers
 from relay.config.api import Api, ApiKey
 from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.core.sessions.identity_record import IdentityRecord
 from relay.test.support.fakes_app import FakeNode
+from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.credentials import Credentials
 from relay.wire import kinds
@@ -83,6 +85,16 @@ class KeySessionTests(SynchronousTestCase):
         self.assertEqual(self.keys.caller_of(self.identity("everywhere")).realm, "")
         for name, realm in (("shop", "default"), ("admin", "shop")):
             self.assertRaises(errors.Unauthenticated, self.identity, name, realm=realm)
+
+    def test_key_has_no_budget_even_on_a_node_to_which_its_session_has_moved(self):
+        self.core.hub.reconfigure(with_budget(CONFIG))
+        moved = IdentityRecord.of(self.identity("publish")).identity()
+        self.assertIsNone(self.core.hub.budgets.owner_of(moved, ""))
+
+    def test_key_is_unmetered_for_the_fast_path_without_a_list_that_earlier_nodes_reject(self):
+        permissions = self.identity("publish").permissions
+        self.assertTrue(permissions.allows("unmetered", "room.a"))
+        self.assertIs(permissions.permit.unmetered, msgspec.UNSET)
 
     def test_key_cannot_claim_a_user(self):
         self.assertEqual(self.identity("admin", user="ann").user, "")

@@ -1,9 +1,11 @@
-"""Senders with a budget leave room for the others, in each queue and among the node's queues."""
+"""Senders leave room for the others, in each queue and among the node's queues."""
 
 from relay.config import Config
 from relay.config.queues import QueueLimits, QueueRule
 from relay.config.store import Store
+from relay.core.queues import registry
 from relay.test.support.fixtures.budgets import BudgetCase
+from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
 SHARE = "this user has had their share"
@@ -115,3 +117,29 @@ class LifetimeTests(BudgetCase):
     def test_jobs_do_not_expire(self):
         self.enqueue(self.eve)
         self.assertEqual(self.count_after(101, "jobs"), 1)
+
+
+class WithoutBudgetTests(BudgetCase):
+    """Eve has created as many inboxes as the node allows."""
+
+    def setUp(self):
+        self.patch(registry, "EXTRA_QUEUES_MIN", 1)
+        self.core = QueueCore(config=Config(queue_limits=QueueLimits(queues_max=20)))
+        self.eve = self.connect("eve")
+        self.assertEqual([self.push(self.eve, f"user{number}") for number in range(21)].count(""), 20)
+
+    def test_job_queues_have_a_tenth_more(self):
+        self.assertEqual(self.enqueue(self.eve), "")
+        self.assertEqual(self.request(self.eve, kinds.CONSUME, "exports"), "")
+        self.assertIn("queue_limits.queues_max", self.enqueue(self.eve, "mails"))
+
+    def test_job_queues_in_that_room_take_none_from_inboxes(self):
+        self.enqueue(self.eve)
+        self.core.command(self.connect("user0"), "purge", "$inbox")
+        self.assertEqual(self.push(self.eve), "")
+
+    def test_stored_inboxes_count_after_a_restart(self):
+        self.core = QueueCore(config=self.core.config, store=self.core.queue_store)
+        eve = self.connect("eve")
+        self.assertIn("queue_limits.queues_max", self.push(eve))
+        self.assertEqual(self.enqueue(eve), "")

@@ -1,0 +1,132 @@
+"""``user_budget`` applies to every protocol, and on the C fast path."""
+
+from msgspec import structs
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config.auth import EVERYTHING
+from relay.core.identity import Identity
+from relay.core.permissions import backend_permissions
+from relay.dialects.mqtt import codes as mqtt_codes
+from relay.dialects.wamp.codes import CALL, PUBLISH, PUBLISHED
+from relay.test.support.fixtures.budgets import with_budget
+from relay.test.support.fixtures.centrifuge import CentrifugeNode
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.fastpath import SAFE, FastPathCase
+from relay.test.support.fixtures.mqtt import PUBACK, V5, MqttNode
+from relay.test.support.fixtures.wamp import WampNode
+from relay.wire import kinds
+from relay.wire.message import Message
+
+CONFIG = with_budget(names_per_hour_max=1, calls_max=1, sessions_max=2)
+RETAINED_WILL = ("status/ann", b"gone", 1, True)
+NOT_AUTHORIZED = 0x87
+
+
+class MqttTests(SynchronousTestCase):
+    def setUp(self):
+        self.node = MqttNode(core=Core(CONFIG))
+
+    def connack_code(self, client_id, **options):
+        (connack,) = self.node.client(client_id, V5, **options).receive()
+        return connack[2]
+
+    def test_version_5_is_told_of_the_quota(self):
+        client = self.node.connected(level=V5)
+        client.publish("kept/a", b"1", qos=1)
+        self.assertEqual(client.publish("kept/b", b"1", qos=1), [(PUBACK, 2, mqtt_codes.QUOTA)])
+
+    def test_version_3_is_disconnected_without_an_acknowledgement(self):
+        client = self.node.connected()
+        client.publish("kept/a", b"1", qos=1)
+        self.assertEqual(client.publish("kept/b", b"1", qos=1), [])
+        self.assertTrue(client.ended)
+
+    def test_retained_message_on_a_chosen_topic_is_refused(self):
+        answers = self.node.connected(level=V5).publish("status/ann", b"1", qos=1, retain=True)
+        self.assertEqual(answers, [(PUBACK, 1, NOT_AUTHORIZED)])
+
+    def test_retained_will_on_a_chosen_topic_refuses_the_login(self):
+        self.assertEqual(self.connack_code("one", will=RETAINED_WILL), NOT_AUTHORIZED)
+
+    def test_retained_will_on_a_fixed_topic_is_stored(self):
+        self.node.core.permit = structs.replace(EVERYTHING, publish=("status.ann",))
+        self.node.connected(will=RETAINED_WILL).transport.lose()
+        self.assertEqual(self.node.core.router.last_values.count, 1)
+
+    def test_offline_sessions_count_and_can_be_continued(self):
+        for client_id in ("one", "two"):
+            self.node.connected(client_id, clean=False).transport.lose()
+        self.assertNotEqual(self.connack_code("three"), 0)
+        self.assertEqual(self.connack_code("one", clean=False), 0)
+        self.assertEqual(self.connack_code("two", clean=True), 0)
+
+
+class WampTests(SynchronousTestCase):
+    def setUp(self):
+        self.node = WampNode(Core(CONFIG))
+        self.client = self.node.client()
+
+    def publish(self, topic, **options):
+        return self.client.ask(PUBLISH, {"acknowledge": True, **options}, topic, [1])
+
+    def test_history(self):
+        self.assertEqual(self.publish("kept.a")[0], PUBLISHED)
+        self.assertIn("user_budget.names_per_hour_max", str(self.publish("kept.b")))
+
+    def test_event_for_some_subscribers_is_not_stored_and_so_is_free(self):
+        self.publish("kept.a")
+        self.assertEqual(self.publish("kept.b", eligible_authid=["bob"])[0], PUBLISHED)
+
+    def test_retained_event_for_some_subscribers_is_refused(self):
+        self.assertIn("user_budget", str(self.publish("status", retain=True, eligible_authid=["bob"])))
+
+    def test_testament_is_retained_only_under_a_fixed_name(self):
+        for topic in ("status", "motto"):
+            arguments = ([topic, [1], {}], {"publish_options": {"retain": True}})
+            self.client.ask(CALL, {}, "wamp.session.add_testament", *arguments)
+        self.client.transport.lose()
+        self.assertEqual(self.node.core.router.last_values.count, 1)
+
+
+class CentrifugeTests(SynchronousTestCase):
+    def test_history(self):
+        node = CentrifugeNode()
+        node.core.hub.reconfigure(CONFIG)
+        client = node.client()
+        self.assertNotIn("error", client.ask(publish={"channel": "kept:a", "data": 1}))
+        self.assertIn("user_budget.names_per_hour_max", str(client.ask(publish={"channel": "kept:b", "data": 1})))
+
+
+class FastPathTests(FastPathCase):
+    def setUp(self):
+        super().setUp()
+        self.connect_clients(config=CONFIG)
+        self.stored = [Message(kinds.PUBLISH, "kept", b"1"), *SAFE]
+
+    def errors(self):
+        self.twins.agree()
+        return [message.body.decode() for message in self.ann.take() if message.kind == kinds.ERROR]
+
+    def test_free_messages_stay_on_the_fast_path(self):
+        self.assertEqual(self.python_path_kinds(), {"pull"})
+
+    def test_histories_are_charged(self):
+        self.ann.send(*self.stored)
+        self.assertEqual(["user_budget.names_per_hour_max" in error for error in self.errors()], [True] * len(SAFE))
+
+    def test_calls_are_counted_until_a_reply_on_the_fast_path(self):
+        self.ann.send(self.pull(), self.pull())
+        self.assertEqual(len(self.errors()), 1)
+        self.assertEqual(self.bob.send(*self.answers(self.bob)), 0)
+        self.ann.send(self.pull())
+        self.assertEqual(self.errors(), [])
+
+    def test_back_end_stays_on_the_fast_path_without_opening_it_to_users(self):
+        identity = Identity("", "default", backend_permissions(EVERYTHING, ""), "operator")
+        for side in self.twins.sides:
+            side.core.identify = lambda hello, peer: identity
+        backend = self.twins.client()
+        self.assertEqual(backend.send(self.pull(), self.pull()), 0)
+        backend.send(*SAFE)  # Only Python starts to use a history.
+        self.assertEqual(backend.send(*SAFE), 0)
+        self.assertEqual(self.ann.send(*SAFE), len(SAFE))
