@@ -18,6 +18,9 @@ from relay.util.scheduler import Job, Scheduler
 TICK_S: Final = 0.05
 """The wheel's resolution. It is precise enough for call deadlines, and 20 wake-ups a second cost almost nothing."""
 
+SPARE_BUCKETS: Final = 1024
+"""Empty buckets are deleted once the wheel has this many more than twice the number that were last in use."""
+
 log = Logger(namespace="relay.core.wheel")
 
 
@@ -65,7 +68,7 @@ class TimerWheel:
         scheduler: Runs the due callbacks, and the other bulk work of the wheel's users.
     """
 
-    __slots__ = ("_buckets", "_current_slot", "_tick_timer", "clock", "scheduler", "tick_s")
+    __slots__ = ("_buckets", "_current_slot", "_sweep_above", "_tick_timer", "clock", "scheduler", "tick_s")
 
     def __init__(self, clock: IReactorTime, tick_s: float = TICK_S) -> None:
         self.clock = clock
@@ -73,6 +76,7 @@ class TimerWheel:
         self.tick_s = tick_s
         self._buckets: dict[int, dict[TimerEntry, None]] = {}
         self._current_slot = 0
+        self._sweep_above = SPARE_BUCKETS
         self._tick_timer: IDelayedCall | None = None
 
     def start(self) -> None:
@@ -118,7 +122,18 @@ class TimerWheel:
         for bucket in self._buckets.values():
             yield from bucket
 
+    def _delete_empty_buckets(self) -> None:
+        """Delete the buckets whose deadlines have all been cancelled. Their time may be months away.
+
+        Doing this in bulk keeps cancellation at one dict operation, which the C fast path performs itself.
+        """
+        self._buckets = {slot: bucket for slot, bucket in self._buckets.items() if bucket}
+        self._sweep_above = 2 * len(self._buckets) + SPARE_BUCKETS
+
     def _tick(self) -> None:
+        if len(self._buckets) > self._sweep_above:
+            self._delete_empty_buckets()
+
         now_slot = int(self.clock.seconds() / self.tick_s)
         due_slots: Iterable[int]
         if now_slot - self._current_slot <= len(self._buckets):

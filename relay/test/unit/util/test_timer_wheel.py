@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.busy_clock import BusyClock
 from relay.util.scheduler import SLICE_S
-from relay.util.timer_wheel import TICK_S, TimerWheel
+from relay.util.timer_wheel import SPARE_BUCKETS, TICK_S, TimerWheel
 
 
 class DeadlineTests(SynchronousTestCase):
@@ -46,6 +46,16 @@ class DeadlineTests(SynchronousTestCase):
                 self.assertGreaterEqual(fired[number], delay - 1e-9)
                 self.assertLessEqual(fired[number], delay + 2 * TICK_S + 1e-9)
         self.assertEqual(len(wheel), 0)
+
+    def test_cancelled_deadlines_do_not_pile_up(self):
+        fired = []
+        self.wheel.call_later(86400, partial(fired.append, "kept"))
+        for _ in range(3 * SPARE_BUCKETS):
+            self.wheel.call_later(86400, partial(fired.append, "cancelled")).cancel()
+            self.clock.advance(1)
+        self.assertLessEqual(len(self.wheel._buckets), SPARE_BUCKETS + 2)
+        self.clock.advance(86400)
+        self.assertEqual(fired, ["kept"])
 
     def test_one_that_fails_does_not_stop_the_others(self):
         fired = []
