@@ -136,6 +136,13 @@ class RemotePresence:
             return True
 
         cached = self._cache.setdefault(channel_key, {}).setdefault(node, RemoteMembers())
+        is_passed_on = self._apply_to_members(cached, node, realm, message, member, moved)
+        self._discard_if_empty(channel_key, node)
+        return is_passed_on
+
+    def _apply_to_members(
+        self, cached: RemoteMembers, node: NodeMask, realm: str, message: Message, member: Member, moved: bool
+    ) -> bool:
         is_listed = member.key in cached.members
         if message.kind == kinds.UPDATED:
             if is_listed:
@@ -178,7 +185,9 @@ class RemotePresence:
         if held is None or key not in held.members:
             return None
         self._member_count -= 1
-        return held.members.pop(key)
+        member = held.members.pop(key)
+        self._discard_if_empty((realm, name), HELD)
+        return member
 
     def record_departure(self, realm: str, name: str, member: Member) -> None:
         """Record that a member has really left, so that a late report of its earlier move does not start a hold."""
@@ -217,19 +226,25 @@ class RemotePresence:
 
     # --- member lists ---------------------------------------------------------------------------------------------
 
-    def replace_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> None:
-        """Replace the cached members of a channel on ``node`` with the list that it returned."""
-        if self.is_watched(realm, name):
-            members_by_node = self._cache.setdefault((realm, name), {})
-            previous = members_by_node.pop(node, None)
-            if previous is not None:
-                self._member_count -= len(previous.members)
+    def replace_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> RemoteMembers | None:
+        """Replace the cached members of a channel on ``node`` with the list that it returned.
 
-            cached = members_by_node[node] = RemoteMembers()
-            cached.unlisted = reported.count - len(reported.members)
-            for member in reported.members:
-                self._confirm_held_member(realm, name, member)
-                self._store_member(cached, member)
+        Returns:
+            The cache's entry, which later events and lists update, or None if the channel is not watched.
+        """
+        if not self.is_watched(realm, name):
+            return None
+        members_by_node = self._cache.setdefault((realm, name), {})
+        cached = members_by_node[node] = members_by_node.pop(node, None) or RemoteMembers()
+        self._member_count -= len(cached.members)
+
+        cached.members = {}
+        cached.unlisted = reported.count - len(reported.members)
+        for member in reported.members:
+            self._confirm_held_member(realm, name, member)
+            self._store_member(cached, member)
+        self._discard_if_empty((realm, name), node)
+        return cached
 
     def add_matches(self, realm: str, node: NodeMask, channels: dict[str, Members] | None) -> None:
         """Cache the members on ``node`` of the channels that match a newly watched pattern, without any event."""
@@ -238,9 +253,15 @@ class RemotePresence:
             if (realm, name) not in self._watched_names:
                 self.replace_members(node, realm, name, reported)
 
-    def current_members(self, node: NodeMask, realm: str, name: str, reported: Members) -> Members:
-        """Return the list ``reported`` from ``node``, updated with the events received since."""
-        cached = self._cache.get((realm, name), {}).get(node)
+    def current_members(
+        self, node: NodeMask, realm: str, name: str, reported: Members, entry: RemoteMembers | None = None
+    ) -> Members:
+        """Return the list ``reported`` from ``node``, updated with the events received since.
+
+        Args:
+            entry: What ``replace_members`` returned for that list. It leaves the cache with its last member.
+        """
+        cached = self._cache.get((realm, name), {}).get(node, entry)
         return reported if cached is None else cached.member_list
 
     def cached_members(self, realm: str, name: str, answered: NodeMask) -> dict[int, Members]:
@@ -255,6 +276,15 @@ class RemotePresence:
     def members(self, realm: str, name: str) -> list[Members]:
         """Return a channel's cached members on all other nodes."""
         return list(self.cached_members(realm, name, 0).values())
+
+    def _discard_if_empty(self, channel_key: ChannelKey, node: NodeMask) -> None:
+        """Delete an entry without members. Over time, a watched pattern can match any number of channels."""
+        members_by_node = self._cache.get(channel_key, {})
+        cached = members_by_node.get(node)
+        if cached is not None and not cached.members and not cached.unlisted:
+            del members_by_node[node]
+            if not members_by_node:
+                del self._cache[channel_key]
 
     def _store_member(self, cached: RemoteMembers, member: Member) -> None:
         if member.key in cached.members:

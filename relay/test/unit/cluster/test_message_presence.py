@@ -127,6 +127,31 @@ class MemberTests(PresenceTestCase):
         users = sorted(member["user"] for member in msgspec.json.decode(self.ann.reply_to(seq).body)["presence"])
         self.assertIn(users, (["ann", "eve", "tom"], ["ann", "bob", "eve", "tom"]))
 
+    def test_last_member_of_a_node_leaves_during_the_answer(self):
+        bob, eve = self.all.connect(2, "bob"), self.all.connect(3, "eve")
+        for guest in (bob, eve):
+            self.ask(guest, kinds.SUBSCRIBE, "room")
+        self.ask(self.all.connect(1, "watcher"), kinds.SUBSCRIBE, "*", WATCHED)
+
+        self.all.transports[3].held.add(1)
+        seq = self.ann.send(kinds.PRESENCE, "room")
+        self.all.settle(0.3)
+        self.ask(bob, kinds.UNSUBSCRIBE, "room")
+
+        self.all.transports[3].held.clear()
+        self.all.transports[3].carry(1)
+        self.all.settle()
+        self.assertEqual([member.user for member in read(self.ann.reply_to(seq), Members).members], ["eve"])
+
+    def test_channels_of_a_watched_pattern_are_forgotten_with_their_last_member(self):
+        self.ask(self.ann, kinds.SUBSCRIBE, "room.*", WATCHED)
+        bob = self.all.connect(2, "bob")
+        cache = self.ann.core.hub.remote_nodes._presence._cache
+        self.ask(bob, kinds.SUBSCRIBE, "room.1")
+        self.assertIn(("default", "room.1"), cache)
+        self.ask(bob, kinds.UNSUBSCRIBE, "room.1")
+        self.assertEqual(cache, {})
+
     def test_occupied_and_vacated_are_reported_once(self):
         watcher = self.all.connect(3, "w")
         self.ask(watcher, kinds.SUBSCRIBE, "room.*", WATCHED)
