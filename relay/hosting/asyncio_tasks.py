@@ -76,9 +76,12 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
     def throw(self, error: Any, *details: Any) -> Any:
         """Raise ``error`` in the coroutine, and run it until it next suspends."""
         waiter = self._waiter
-        if waiter is not None and waiter.done() and not waiter.cancelled():
-            return self._deliver_result_before(error)
-        return self._raise_inside(error, *details)
+        try:
+            if waiter is not None and waiter.done() and not waiter.cancelled():
+                return self._deliver_result_before(error)
+            return self._raise_inside(error, *details)
+        finally:
+            del error, details, waiter  # The error's traceback refers to this frame.
 
     def close(self) -> None:
         """Close the coroutine."""
@@ -101,7 +104,10 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
 
     def _raise_inside(self, error: Any, *details: Any) -> Any:
         self._waiter = None
-        return self._adapt(self._coroutine.throw(error, *details))
+        try:
+            return self._adapt(self._coroutine.throw(error, *details))
+        finally:
+            del error, details  # The error's traceback refers to this frame.
 
     def _adapt(self, awaited: object) -> Any:
         """Return what the task must wait for, now that the coroutine has yielded ``awaited``."""

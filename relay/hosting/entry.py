@@ -55,9 +55,10 @@ class Entry:
         failure_text: Begins the log entry for an unexpected exception. If it is "", the caller does the logging.
         throttle: Limits those log entries.
         context: The variables with which each call starts. The default is the host's base context.
+        is_short_lived: Whether it may be dropped while the node runs, as any entry with a ``context`` may.
 
     Attributes:
-        base_context: The variables with which each call starts. Unless ``context`` was given, a copy of it is all that
+        base_context: The variables with which each call starts. Unless it is short-lived, a copy of it is all that
             a call needs, outside a trace and without Sentry.
     """
 
@@ -76,6 +77,7 @@ class Entry:
         log: Logger = _log,
         throttle: LogThrottle | None = None,
         context: Context | None = None,
+        is_short_lived: bool = False,
     ) -> None:
         self.host = host
         self.owner = owner
@@ -90,7 +92,7 @@ class Entry:
         self._throttle = throttle
         # Marking the base context saves a step in each call, but is a reference cycle. An entry with a context of its
         # own may be short-lived, and must not keep its creator's variables alive until the next full collection.
-        self._is_base_marked = context is None
+        self._is_base_marked = context is None and not is_short_lived
         self.base_context = host.follow_base_context(self) if context is None else context
         self.base_context.run(CURRENT_WORK.set, self if self._is_base_marked else None)
         self.base_context.run(CURRENT_TRACE.set, "")
@@ -159,9 +161,10 @@ class Entry:
         try:
             result = self.invoke(_call_and_wait, function, args, context=context, secrets=secrets)
         except BaseException:  # noqa: BLE001 - it has been reported, and goes to the caller
-            result = Failure()
-        if result is not invocation:
-            invocation.callback(result)
+            invocation.errback()
+        else:
+            if result is not invocation:
+                invocation.callback(result)
         return invocation
 
     async def run_inline(self, function: Callable[..., Awaitable[Any]], *args: Any, context: Context) -> None:

@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 
 from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, create_task, running_task
 from relay.hosting.contexts import CURRENT_WORK
-from relay.util.coroutines import CANCELLATIONS
+from relay.util.coroutines import CANCELLATIONS, drop_driving_frames
 
 if TYPE_CHECKING:
     from relay.hosting.entry import Entry
@@ -197,8 +197,10 @@ class Invocation(Deferred[Any]):
         self.context = self.context.copy()
         self.context.run(CURRENT_WORK.set, self.entry)
 
-        if isinstance(outcome, Failure) and not self._is_caused_by_cancellation(outcome):
-            self.entry.report_if_unexpected(outcome, self.context, self.secrets)
+        if isinstance(outcome, Failure):
+            drop_driving_frames(outcome)
+            if not self._is_caused_by_cancellation(outcome):
+                self.entry.report_if_unexpected(outcome, self.context, self.secrets)
         if not self.called:  # Otherwise it has been abandoned.
             self.callback(outcome)
         self._unregister_if_ended()
@@ -256,7 +258,10 @@ class _TaskCoroutine(DeferredAwareCoroutine[Any]):
         return self._adapt(awaited)
 
     def _raise_inside(self, error: Any, *details: Any) -> Any:
-        return self.send(None, self._invocation._take_interruption() or error)
+        try:
+            return self.send(None, self._invocation._take_interruption() or error)
+        finally:
+            del error  # Its traceback refers to this frame.
 
 
 def current_invocation() -> Invocation | None:

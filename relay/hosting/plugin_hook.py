@@ -18,7 +18,7 @@ from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation
 from relay.hosting.start_gate import StartGate
 from relay.hosting.time_limit import limit_hook_time
-from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.coroutines import APPLICATION_EXCEPTIONS, start_coroutine
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import matches
@@ -86,7 +86,7 @@ class PluginHook:
 
         if self.start_gate is not None and not self.start_gate.is_open:
             self._leave_context(shared, context)
-            return Deferred.fromCoroutine(self._call_once_started(self.start_gate, shared, context, args))
+            return start_coroutine(self._call_once_started(self.start_gate, shared, context, args))
         return self._invoke(shared, context, args)
 
     def _leave_context(self, shared: MessageContext | None, context: Context) -> None:
@@ -133,7 +133,7 @@ class PluginHook:
         if not isinstance(result, Invocation):
             return fail(self._refuse_result(result, context))
         self._leave_context(shared, context)
-        return Deferred.fromCoroutine(self._await_result(result, shared, started_at, args))
+        return start_coroutine(self._await_result(result, shared, started_at, args))
 
     async def _await_result(
         self, invocation: Invocation, shared: MessageContext | None, started_at: float, args: tuple[Any, ...]
@@ -150,6 +150,7 @@ class PluginHook:
                 raise Unavailable("the node is stopping", outcome="not_done") from None
             raise self._error_for_client(error, invocation.context) from error
         finally:
+            del timeout  # If it has been raised, its traceback refers to this frame.
             if timed_call is not None:
                 self._timer.end(timed_call)
 

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred
 
 from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, DeferredWaiter, running_task
+from relay.util.coroutines import wait_for_deferred
 
 T = TypeVar("T")
 
@@ -51,7 +52,7 @@ def wait_in_any_task(deferred: Deferred[T]) -> Generator[Any, None, T]:
     task = running_task()
     if task is not None and not isinstance(task.get_coro(), DeferredAwareCoroutine):
         deferred = _FutureLikeDeferred(deferred)
-    return deferred.__iter__()
+    return wait_for_deferred(deferred)
 
 
 class _FutureLikeDeferred(_FollowingDeferred[T]):

@@ -19,6 +19,7 @@ from typing import Any, Final, ParamSpec, TypeVar, cast
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorThreads
 from twisted.internet.threads import deferToThreadPool
+from twisted.python.failure import Failure
 from twisted.python.threadpool import ThreadPool
 
 from relay.hosting.asyncio_tasks import event_loop_of, running_task
@@ -50,15 +51,29 @@ def run_in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     """
     context = copy_context()
 
+    # The pool would keep a failure in a frame to which its traceback leads, so it is handed over through this list.
+    failures: list[Failure] = []
+
     def run_unless_cancelled() -> T | None:
-        return None if is_unwanted.is_set() else context.run(call_with_own_decimal_context, function, *args, **kwargs)
+        if is_unwanted.is_set():
+            return None
+        try:
+            return context.run(call_with_own_decimal_context, function, *args, **kwargs)
+        except BaseException:  # noqa: BLE001 - it goes to the caller
+            failures.append(Failure())
+            return None
 
     def mark_unwanted(outcome: Any) -> Any:
         is_unwanted.set()
         return outcome
 
     is_unwanted = threading.Event()
-    return PortableDeferred(_submit(run_unless_cancelled).addBoth(mark_unwanted))
+    # This one fails at once when it is cancelled, and then ignores the outcome.
+    result: Deferred[T] = Deferred()
+    running: Deferred[Any] = _submit(run_unless_cancelled)
+    running.addCallback(lambda value: failures.pop() if failures else value)
+    running.chainDeferred(result)
+    return PortableDeferred(result.addBoth(mark_unwanted))
 
 
 def _submit(function: Callable[[], T]) -> Deferred[T]:
@@ -68,10 +83,7 @@ def _submit(function: Callable[[], T]) -> Deferred[T]:
     task = running_task()
     if task is not None and task.get_loop() is not event_loop_of(present_reactor):
         future = task.get_loop().run_in_executor(None, function)
-        # Like the pool's Deferred, this one fails at once when it is cancelled, and then ignores the outcome.
-        result: Deferred[T] = Deferred()
-        Deferred.fromFuture(future).chainDeferred(result)
-        return result
+        return Deferred.fromFuture(future)
 
     reactor = cast(IReactor, present_reactor or _global_reactor())
     return deferToThreadPool(reactor, reactor.getThreadPool(), function)

@@ -29,6 +29,7 @@ The host:
     process_limits                     its present memory, and its limit on open files
     proportional_size, young_objects   the size of shared buffers, and quick garbage collections
     collection_pauses                  how long the garbage collections took
+    cycles                             avoids reference cycles
     atomic_write, own_files            replace a file, and recognize the node's private ones
     extras, version                    optional libraries, and the installed version
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
+from types import TracebackType
 from types import coroutine as generator_coroutine
 from typing import Any, Final, TypeVar
 
@@ -24,6 +25,7 @@ caught, because it must propagate when a coroutine is closed.
 
 
 CANCELLATIONS: Final = (CancelledError, asyncio.CancelledError)
+_DRIVING_MODULES: Final = frozenset(("twisted.internet.defer", "twisted.python.failure", "relay.hosting.invocation"))
 
 
 def run_eagerly(coroutine: Coroutine[Any, Any, T]) -> T | Deferred[T]:
@@ -37,7 +39,7 @@ def run_eagerly(coroutine: Coroutine[Any, Any, T]) -> T | Deferred[T]:
     except StopIteration as stop:
         result: T = stop.value
         return result
-    return Deferred.fromCoroutine(_continue(coroutine, awaited))
+    return start_coroutine(_continue(coroutine, awaited))
 
 
 def shield(coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure], object]) -> Deferred[T]:
@@ -53,8 +55,51 @@ def shield(coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure
         elif isinstance(outcome, Failure):
             on_late_failure(outcome)
 
-    Deferred.fromCoroutine(coroutine).addBoth(report)
+    start_coroutine(coroutine).addBoth(report)
     return result
+
+
+def wait_for_deferred(deferred: Deferred[T]) -> Generator[Any, None, T]:
+    """Do what ``Deferred.__await__`` does, but without a reference cycle if the Deferred holds a failure."""
+    while not deferred.called or deferred.paused:
+        yield deferred
+    result: T | Failure = deferred.result
+    if not isinstance(result, Failure):
+        return result
+
+    try:
+        return (yield from deferred)  # This marks the failure as handled, and raises it.
+    except BaseException as error:
+        # The frames in the traceback, both Twisted's and this one, must not lead back to the error.
+        error.with_traceback(result.tb)
+        del deferred, result
+        raise
+
+
+def start_coroutine(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
+    """Do what ``Deferred.fromCoroutine`` does, but without a reference cycle if the coroutine fails."""
+    return Deferred.fromCoroutine(coroutine).addErrback(drop_driving_frames)
+
+
+def drop_driving_frames(failure: Failure) -> Failure:
+    """Remove the frames that only drove a coroutine from a failure's traceback, and return the failure.
+
+    Those frames refer to the failure, so the coroutine's variables would otherwise wait for a full collection.
+    """
+    if failure.tb is None or failure.value is None:
+        return failure
+    failure.tb = traceback = _skip_driving_frames(failure.tb)
+    failure.value.with_traceback(traceback)
+    while traceback is not None:
+        traceback.tb_next = _skip_driving_frames(traceback.tb_next)
+        traceback = traceback.tb_next
+    return failure
+
+
+def _skip_driving_frames(traceback: TracebackType | None) -> TracebackType | None:
+    while traceback is not None and traceback.tb_frame.f_globals.get("__name__") in _DRIVING_MODULES:
+        traceback = traceback.tb_next
+    return traceback
 
 
 @generator_coroutine
