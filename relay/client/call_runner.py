@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterable, Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from relay.client.events import Answer, Call, encode
@@ -32,8 +33,15 @@ class CallRunner:
     def invoke(self, effect: effects.Invoke) -> None:
         """Run the handler for an incoming call."""
         call = effect.call
+        has_ended_early = call.done  # Its cancellation has arrived together with it.
         task = cast("Registration", call.provider)._launcher.start(call.message, self._run_handler, call)
-        if task is not FINISHED and not call.done:
+        if task is FINISHED:
+            return
+        if has_ended_early:
+            # An asyncio task must begin before it is cancelled, or else the handler could not clean up.
+            runtime = self._driver.runtime
+            runtime.call_at(runtime.now(), partial(_cancel, task))
+        elif not call.done:
             self._handler_tasks[call] = task
 
     def _run_handler(self, call: effects.Call) -> Coroutine[Any, Any, None] | None:
@@ -71,6 +79,8 @@ class CallRunner:
     async def _stream_replies(self, call: effects.Call, values: AsyncIterable[Any]) -> None:
         try:
             async for value in values:
+                if call.done:
+                    return
                 self._reply(call, value, more=True)
                 if not self._core.outbound.roomy:
                     await self._driver.wait(self._core.room)
@@ -108,3 +118,7 @@ class CallRunner:
         task = self._handler_tasks.pop(effect.call, None)
         if task is not None:
             task.cancel()
+
+
+def _cancel(task: Task) -> None:
+    task.cancel()

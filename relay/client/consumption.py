@@ -9,7 +9,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
-from weakref import ref
+from weakref import proxy, ref
 
 from relay.client.events import Event
 from relay.client.job_attempt import JobAttempt, JobPolicy
@@ -174,6 +174,7 @@ class Delivery(Event):
 
     async def __aenter__(self) -> Self:
         self.stage = PROCESSING
+        self._consumption.holdings._track_again(self)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -208,13 +209,15 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         MessageIterator.__init__(self, driver)
         Confirmable.__init__(self, driver)
         self.queue = queue
-        self.entry: ConsumerState = ConsumerState(queue, self, {})
-        self.holdings = LeaseTracker(driver, self)
+        self.entry: ConsumerState = ConsumerState(queue, None, {})
+        # The parts need this object only while they have a delivery, which keeps it alive.
+        owner = proxy(self)
+        self.holdings = LeaseTracker(driver, owner)
         self._worker: QueueWorker | None = None
         if handler is not None and policy is not None and policy.needs_supervision:
-            self._worker = SupervisedWorker(driver, self, handler, explicit, policy)
+            self._worker = SupervisedWorker(driver, owner, handler, explicit, policy)
         elif handler is not None:
-            self._worker = QueueWorker(driver, self, handler, explicit)
+            self._worker = QueueWorker(driver, owner, handler, explicit)
         self._on_end = on_end
         self._iterator_ref: ref[_LoopIterator] | None = None
 
@@ -247,6 +250,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             return
         self._ended = True
         self._error = error
+        self.entry.listener = proxy(self._original)  # The entry is still needed for settling.
         self._wake()
 
         if self._on_end is not None:

@@ -13,9 +13,11 @@ produced by one batch of effects are sent in a single write.
 from __future__ import annotations
 
 import inspect
+import sys
 import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from relay._aliases import renamed_parameters
@@ -29,6 +31,7 @@ from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.websocket import framing_for
 from relay.client.unhandled_events import UnhandledEvents
 from relay.errors import DeadlineExceeded, InternalError, RelayError, Unauthenticated
+from relay.util.cycles import weak_callback
 from relay.wire.handshake import Position
 from relay.wire.message import Message
 
@@ -61,6 +64,7 @@ class Driver:
         self._closed_event = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
         self._cleanups: deque[Callable[[], object]] = deque()
+        self._cleanups_by_target: dict[weakref.ref[object], Callable[[], None]] = {}
         self._endless_calls: weakref.WeakSet[Replies] = weakref.WeakSet()
         self._check_caller = runtime._check_caller if isinstance(runtime, _ThreadAware) else lambda: None
         """Raises an error in the wrong thread or event loop. Public methods call it before they change anything."""
@@ -125,11 +129,12 @@ class Driver:
         """
         self._check_caller()
         waiter = self.runtime.waiter()
-        self.run(lambda now: call(waiter, now))
+        self.run(partial(call, waiter))
         try:
             return await waiter
         except BaseException:
-            self.run(lambda now: self.core.requests.abandon(waiter, now))
+            self.run(partial(self.core.requests.abandon, waiter))
+            del waiter  # It holds the error, whose traceback refers to this frame.
             raise
 
     def _expect_traffic(self) -> None:
@@ -159,8 +164,14 @@ class Driver:
 
     def _when_dropped(self, target: object, cleanup: Callable[[], None]) -> None:
         """Call ``cleanup`` in the event loop once ``target`` has been garbage collected."""
-        finalizer = weakref.finalize(target, self._schedule_cleanup, cleanup)
-        finalizer.atexit = False
+        # The registry of ``weakref.finalize`` would keep the whole client alive if anything in it led to ``target``.
+        if self.closed is None:
+            self._cleanups_by_target[weakref.ref(target, self._target_dropped)] = cleanup
+
+    def _target_dropped(self, target: weakref.ref[object]) -> None:
+        cleanup = self._cleanups_by_target.pop(target, None)
+        if cleanup is not None and not sys.is_finalizing():
+            self._schedule_cleanup(cleanup)
 
     def _schedule_cleanup(self, cleanup: Callable[[], object]) -> None:
         # A finalizer can run in any thread, and in the middle of a call into the core.
@@ -249,11 +260,11 @@ class Driver:
         try:
             token = await self._fetch_token(source)
         except RelayError as raised:
-            error = raised
+            error = _without_driver_frames(raised)
         else:
-            self.run(lambda now: self.core.token(token, now))
+            self.run(partial(self.core.token, token))
             return
-        self.run(lambda now: self.core.token_failed(error, now))
+        self.run(partial(self.core.token_failed, error))
 
     async def _fetch_token(self, source: TokenSource) -> str:
         """Call a token callback. If it takes too long, cancel it and raise ``DeadlineExceeded``."""
@@ -265,7 +276,7 @@ class Driver:
             try:
                 waiter.succeed(await fetch_token(source))
             except RelayError as error:
-                waiter.fail(error)
+                waiter.fail(_without_driver_frames(error))
 
         def expire(now: float) -> None:
             self._effect_queue.append(effects.Reject(waiter, DeadlineExceeded(text, outcome="not_done")))
@@ -275,6 +286,9 @@ class Driver:
         try:
             token: str = await waiter
             return token
+        except RelayError as error:
+            _without_driver_frames(error)
+            raise
         finally:
             deadline.cancel()
             task.cancel()
@@ -296,12 +310,23 @@ class Driver:
 
     def _handle_closed(self, effect: effects.Closed) -> None:
         self.closed = effect
+        # A closed client is freed as soon as the application drops it.
+        self._effect_handlers = {kind: weak_callback(handler) for kind, handler in self._effect_handlers.items()}
+        self._cleanups_by_target.clear()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         self.ready.happen(effect.error or self.core.requests.closed)
         if not self._adapters:
             self._closed_event.happen()
+
+
+def _without_driver_frames(error: RelayError) -> RelayError:
+    """Remove this module's frames from the top of a traceback. They lead to the waiter and client that store it."""
+    traceback = error.__traceback__
+    while traceback is not None and traceback.tb_frame.f_globals is globals():
+        traceback = traceback.tb_next
+    return error.with_traceback(traceback)
 
 
 async def fetch_token(source: TokenSource) -> str:

@@ -134,6 +134,9 @@ class JobAttempt:
         self._has_ended = True
         self._limit_timer.cancel()
         self._report_timer.cancel()
+        # All of these lead back to this attempt, and would keep the job's body until a full collection.
+        self.task = self._limit_timer = self._report_timer = FINISHED
+        del self._delivery
         if self._was_noticed and self._interruption:
             return self._interruption
         # A thread that never learned of a cancellation has done all of its work.

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from relay.client.runtime import Waiter
 from relay.errors import RelayError
+from relay.util.cycles import copy_error
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
@@ -70,7 +71,7 @@ class MessageIterator(Generic[Item]):
         while not self._items:
             if self._ended:
                 if self._error is not None:
-                    raise self._error
+                    raise copy_error(self._error)
                 raise StopAsyncIteration
             if self._waiting is not None:
                 raise RuntimeError(f"{self!r} is already being iterated over")

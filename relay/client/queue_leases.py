@@ -103,6 +103,8 @@ class LeaseTracker:
     def drop(self, delivery: Delivery, done: bool, ack_body: bytes = b"") -> None:
         """Stop tracking a delivery. ``done`` means that it was acknowledged, with ``ack_body``."""
         self._log_if_overdue(delivery, self._driver.runtime.now())
+        if self._consumption._current is delivery:
+            self._consumption._current = None
         if self._deliveries.get(delivery.offset) is delivery:
             del self._deliveries[delivery.offset]
         if done:
@@ -168,6 +170,20 @@ class LeaseTracker:
         job = f"job {delivery.offset} of queue {delivery.queue}"
         self._driver.callbacks._warn(f"{job} has outlived its lease, and may run twice: {cause}")
 
+    def _review_deliveries(self, now: float) -> None:
+        """Log the overdue jobs, and forget the expired ones that the application has left unsettled."""
+        for delivery in list(self._deliveries.values()):
+            self._log_if_overdue(delivery, now)
+            is_left = delivery.stage == UNATTENDED or (delivery.stage == YIELDED and self._consumption._ended)
+            if is_left and now >= delivery.until + self._lease_s:
+                self.drop(delivery, done=False)
+
+    def _track_again(self, delivery: Delivery) -> None:
+        """Track a delivery that the application takes up, in case it has been forgotten."""
+        if not delivery.settled and delivery.offset not in self._deliveries:
+            self._deliveries[delivery.offset] = delivery
+            self._schedule_renewal(self._driver.runtime.now())
+
     def _renew_all(self, now: float) -> None:
         """Renew the leases that have less than about two thirds of their time left.
 
@@ -176,8 +192,9 @@ class LeaseTracker:
         """
         self._is_renewal_scheduled = False
         core = self._driver.core
-        for delivery in self._deliveries.values():
-            self._log_if_overdue(delivery, now)
+        self._review_deliveries(now)
+        if not self._deliveries:
+            return
 
         renewable_stages = {YIELDED, PROCESSING}
         if self._consumption.goes_on():
@@ -199,8 +216,7 @@ class LeaseTracker:
             for delivery in due:
                 delivery.until = now + self._lease_s
 
-        if self._deliveries:
-            self._schedule_renewal(now)
+        self._schedule_renewal(now)
 
 
 # Former names, kept for compatibility.

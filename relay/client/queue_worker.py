@@ -39,7 +39,7 @@ class QueueWorker:
         self._handler = handler
         self._has_explicit_acks = explicit
         self._launcher = driver.callbacks._create_launcher("consumer", consumption.queue)
-        self._description = f"the handler of {consumption!r}"
+        self._description = f"the handler of {consumption}"
         self._is_catching_up = False
         self.behind: deque[Delivery] = deque()
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from relay.client.protocol.reconnect import Address
 from relay.errors import ConfigError
+from relay.util.cycles import copy_error
 
 if TYPE_CHECKING:
     from relay.client.transports.adapter import TransportAdapter
@@ -134,10 +135,7 @@ class OneShotEvent:
             waiters = self._waiters
             self._waiters = []
             for waiter in waiters:
-                if error is None:
-                    waiter.succeed(None)
-                else:
-                    waiter.fail(error)
+                waiter.succeed(None)
 
     async def wait(self) -> None:
         """Wait for the event, and raise its error if it has one."""
@@ -150,7 +148,7 @@ class OneShotEvent:
                 if waiter in self._waiters:
                     self._waiters.remove(waiter)
         if self._error is not None:
-            raise self._error
+            raise copy_error(self._error)
 
 
 # Former names, kept for compatibility.

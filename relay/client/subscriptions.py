@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Self
+from weakref import ref
 
 from relay.client.events import Call, Event
 from relay.client.message_iterator import MessageIterator
@@ -47,10 +49,11 @@ class MessageStream(MessageIterator[Event]):
 
         If so, the event that was returned last counts as unhandled until the loop requests the next one.
         """
+        self._has_own_reader = inspect.iscoroutinefunction(callback)
         if callback is None:
             return
         self._launcher = driver.callbacks._create_launcher("callback", repr(self))
-        if inspect.iscoroutinefunction(callback):
+        if self._has_own_reader:
             # Run coroutine callbacks one at a time, in order. Synchronous ones are called immediately.
             self._callback = None
             driver.callbacks.spawn(self._consume(callback), f"the callback of {self!r}")
@@ -96,6 +99,11 @@ class MessageStream(MessageIterator[Event]):
         if not self._ended:
             self.end(None)
             self.cancel()
+
+    def _end_own_reader(self) -> None:
+        """Let the task of a coroutine callback end, once it has handled the messages that have arrived."""
+        if self._has_own_reader and not self._ended:
+            self._driver._schedule_cleanup(partial(MessageStream.end, self, None))
 
     def _begin_callback(self, callback: Callback, event: Event) -> Coroutine[Any, Any, None] | None:
         awaitable = self._driver.callbacks.begin(callback, event)
@@ -182,8 +190,13 @@ class Subscription(MessageStream, Confirmable):
 
     def token_expired(self, error: RelayError) -> None:
         """Handle the server's report that the subscription's token has expired."""
-        assert self._renewer is not None
-        self._renewer.expired(error)
+        if self._renewer is not None:
+            self._renewer.expired(error)
+
+    def _stop_renewing(self) -> None:
+        if self._renewer is not None:
+            self._renewer.stop()
+            self._renewer = None
 
     def _give_up(self, error: RelayError) -> None:
         self.fail(error)
@@ -301,18 +314,17 @@ class Subscription(MessageStream, Confirmable):
 
     def end(self, error: RelayError | None) -> None:
         """End the subscription and call ``on_end``."""
-        already_ended = self._ended
-        if self._renewer is not None:
-            self._renewer.stop()
+        on_end = self._on_end
+        self._on_end = None
+        self._stop_renewing()
         MessageStream.end(self, error)
-        if not already_ended and self._on_end is not None:
-            self._driver.callbacks.call(self._on_end, error)
+        self._driver.callbacks.call(on_end, error)
 
     def cancel(self) -> None:
         """Unsubscribe without waiting for the server's response."""
         self._driver._check_caller()
-        if self._renewer is not None:
-            self._renewer.stop()
+        self._stop_renewing()
+        self._end_own_reader()
         self._driver.run(lambda now: self._driver.core.subscriptions.leave(self.name, self._original, None, now))
 
     async def unsubscribe(self) -> None:
@@ -383,13 +395,17 @@ class Pushes(MessageStream):
 
     def __init__(self, driver: Driver, pattern: str, callback: Callback | None) -> None:
         self.pattern = pattern
-        self._route = LocalRoute(pattern, self)
-        driver.core.calls.listen(self._route)
+        route = LocalRoute(pattern, self)
+        self._route_ref = ref(route)  # The core holds the route for as long as it is in use.
+        driver.core.calls.listen(route)
         super().__init__(driver, callback)
 
     def cancel(self) -> None:
         """Remove the route, so that no more pushes arrive."""
-        self._driver.core.calls.ignore(self._route)
+        route = self._route_ref()
+        if route is not None:
+            self._driver.core.calls.ignore(route)
+        self._end_own_reader()
 
     def stop(self) -> None:
         """Stop receiving pushes. Iterators end after yielding their buffered messages."""

@@ -42,6 +42,7 @@ from relay.config._server_address import ServerAddress, TlsParameters
 from relay.errors import ConfigError, Unavailable
 from relay.util import platforms
 from relay.util.client_tls import TlsContext
+from relay.util.coroutines import drop_driving_frames, wait_for_deferred
 from relay.util.dialer import dialer_for
 from relay.util.monotonic_clock import make_steady
 from relay.util.name_resolution import resolver_for
@@ -82,7 +83,7 @@ class _DeferredWaiter:
             self._deferred.errback(error)
 
     def __await__(self) -> Generator[Any, Any, Any]:
-        return self._deferred.__await__()
+        return wait_for_deferred(self._deferred)
 
 
 @implementer(IPushProducer)
@@ -233,6 +234,7 @@ class TwistedRuntime:
         return deferred
 
     def _log_failure(self, failure: Failure) -> None:
+        drop_driving_frames(failure)
         if not failure.check(CancelledError):
             log.failure("a background task", failure)
 

@@ -9,6 +9,7 @@ from relay.client.coordination.calls import StoreCalls
 from relay.client.events import Event
 from relay.client.subscriptions import Replies
 from relay.errors import DeadlineExceeded, RelayError, Unavailable
+from relay.util.cycles import copy_error
 
 Item = TypeVar("Item")
 
@@ -116,7 +117,7 @@ class Watch(ABC, Generic[Item]):
             self.stop()  # The application has closed the client.
             return
         if not self._calls.can_retry(error):
-            raise error
+            raise copy_error(error)
 
         now = self._calls.runtime.now()
         if self._failing_since is None:

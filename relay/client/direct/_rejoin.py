@@ -13,6 +13,7 @@ from relay import errors
 from relay.client.direct.timers import Timers
 from relay.client.driver import Driver
 from relay.client.events import compose
+from relay.util.cycles import weak_callback
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.signaling import _REJOIN, CallInvite
@@ -54,6 +55,7 @@ class _Rejoiner:
         self._on_refused = on_refused
         self._timers = Timers(driver.runtime)
         self._delay_s = 0.0
+        self._is_closed = False
         self._is_running = False
         self._is_request_pending = False
 
@@ -70,6 +72,18 @@ class _Rejoiner:
         self._timers.stop()
         self._timers = Timers(self._driver.runtime)
 
+    def close(self) -> None:
+        """Stop for good, because the conversation has ended."""
+        self.stop()
+        self._is_closed = True
+        self._release_conversation()
+
+    def _release_conversation(self) -> None:
+        # A pending request may still restore the call on the node, which the conversation must then end again.
+        if self._is_closed and not self._is_request_pending:
+            self._on_rejoined = weak_callback(self._on_rejoined)
+            self._on_refused = weak_callback(self._on_refused)
+
     def accept(self, peer: CallInvite) -> None:
         """Accept the other client's request. Raises ``Conflict`` if that client now has another user."""
         if peer.user != self._invite.user:
@@ -84,11 +98,13 @@ class _Rejoiner:
             self.accept(handshake.read(reply, CallInvite))
         except errors.RelayError as error:
             self._on_refused(error)
+        self._release_conversation()
 
     def fail(self, error: errors.RelayError) -> None:
         """Handle the failure of a request, as its waiter."""
         self._is_request_pending = False
         if not self._is_running:
+            self._release_conversation()
             return
 
         # An external authorizer may allow calls in one direction only, so a callee that is denied waits for the caller.

@@ -247,14 +247,20 @@ class ConversationListener:
         if channel.confirmed < channel.sent:
             waiter = self._create_waiter()
             self._ack_waiters.append((channel.sent, waiter))
-            await waiter
+            try:
+                await waiter
+            finally:
+                del waiter  # It may hold an error, whose traceback refers to this frame.
 
     async def room(self) -> None:
         """Wait until the send window has space."""
         if not self._get_paths().counted.roomy:
             waiter = self._create_waiter()
             self._blocked_senders.append(waiter)
-            await waiter
+            try:
+                await waiter
+            finally:
+                del waiter  # It may hold an error, whose traceback refers to this frame.
 
     async def ask(self, message: Message, timeout_s: float | None) -> Message:
         """Send a call and return its reply."""
@@ -267,16 +273,17 @@ class ConversationListener:
         message.seq = self._seq
         self.send(message)
 
-        waiter = self._pending_calls[message.seq] = runtime.waiter()
+        pending = self._pending_calls
+        pending[message.seq] = runtime.waiter()  # As a local variable, it would be in a cycle with its error.
         deadline = runtime.now() + (options.request_timeout_s if timeout_s is None else timeout_s)
         timeout = runtime.call_at(
-            deadline, lambda: waiter.fail(DeadlineExceeded(f"no answer to {message.name} in time"))
+            deadline, lambda: pending[message.seq].fail(DeadlineExceeded(f"no answer to {message.name} in time"))
         )
         try:
-            reply: Message = await waiter
+            reply: Message = await pending[message.seq]
         finally:
             timeout.cancel()
-            del self._pending_calls[message.seq]
+            del pending[message.seq]
         return reply
 
     def hold(self, reason: str) -> None:
@@ -339,6 +346,10 @@ class ConversationListener:
     def ended(self, error: RelayError | None) -> None:
         """Fail all pending operations and cancel running handlers."""
         self.error = error
+        paths = self._get_paths()
+        self._get_paths = lambda: paths  # The original refers to the conversation, as the callbacks often do.
+        self.pushes.clear()
+        self.watchers = []
         self.hold("over")
         self.progressed()
 
@@ -353,6 +364,7 @@ class ConversationListener:
         for task in list(self._handler_tasks.values()):
             if task is not None:
                 task.cancel()
+        self.handlers.clear()
         self.gone.happen()
 
     # --- internals --------------------------------------------------------------------------------------------------

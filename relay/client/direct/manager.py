@@ -120,6 +120,7 @@ class ConversationManager:
 
     def end(self, error: RelayError | None) -> None:
         """End all conversations because the client has closed."""
+        self._invite_route = None
         for direct, _ in list(self._conversations.values()):
             direct.paths.end(error)
 

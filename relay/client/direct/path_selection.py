@@ -28,6 +28,7 @@ from relay.client.direct.timers import Timers
 from relay.client.driver import Driver
 from relay.client.events import compose
 from relay.errors import ConnectionClosed, NoReceiver, RelayError, RemoteProtocolError
+from relay.util.cycles import weak_callback
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.signaling import _REPORT_PATH
@@ -66,6 +67,22 @@ class PathListener(Protocol):
         """Called when the conversation ends. ``error`` is None if either side closed it."""
 
 
+class _EndedListener:
+    """Ignores the events that follow the end of a conversation."""
+
+    def frame(self, frame: bytes) -> None:
+        pass
+
+    def progressed(self) -> None:
+        pass
+
+    def moved(self) -> None:
+        pass
+
+    def ended(self, error: RelayError | None) -> None:
+        pass
+
+
 class PathSelector:
     """Sends a conversation's frames on the best available path.
 
@@ -90,7 +107,7 @@ class PathSelector:
     ) -> None:
         self._options = options = driver.core.options.direct
         self.counted = SequencedChannel(self._write, to.frame, relayed_path.WINDOW_BYTES, options.held_bytes_max)
-        self.node = relayed_path.RelayedPath(driver, call, form, self._handle_relay_error)
+        self.node = relayed_path.RelayedPath(driver, call, form, weak_callback(self._handle_relay_error))
         self.direct = False
         self.over = False
         self.attempts: deque[AttemptResult] = deque(maxlen=ATTEMPTS_KEPT)
@@ -173,8 +190,15 @@ class PathSelector:
         if self._path is not None:
             self._path.close()
         self._timers.stop()
-        self._stop_rejoining()
+        if self._rejoiner is not None:
+            self._rejoiner.close()
         self._listener.ended(error)
+
+        # These lead back here, and would keep the conversation's buffers until a full collection.
+        self._listener = _EndedListener()
+        self._path = None
+        self.counted._write = weak_callback(self._write)
+        self.counted._deliver = self._listener.frame
 
     # --- PathOwner --------------------------------------------------------------------------------------------------
 

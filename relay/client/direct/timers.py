@@ -21,13 +21,17 @@ class Timers:
 
     def keep(self, name: str, task: Task) -> None:
         """Add a running task under ``name``."""
-        to_cancel = task if self._stopped else self._tasks.get(name)
+        if self._stopped:
+            task.cancel()
+            return
+        previous = self._tasks.get(name)
         self._tasks[name] = task
-        if to_cancel is not None:
-            to_cancel.cancel()
+        if previous is not None:
+            previous.cancel()
 
     def stop(self) -> None:
         """Cancel all timers and tasks, including any that are added later."""
         self._stopped = True
         for task in list(self._tasks.values()):
             task.cancel()
+        self._tasks.clear()  # A timer that has fired still refers to its function, and so to the owner.

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
+from weakref import ProxyType, proxy
 
 from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions, Identity
@@ -531,6 +532,8 @@ class ClientConnection:
         self._deadline = _INF
         self._outbound.detach()
         self._delegate.ended(error)
+        if not isinstance(self._delegate, ProxyType):
+            self._delegate = proxy(self._delegate)  # It owns this connection.
         self._effects.append(Closed(error))
 
     def _send_heartbeat(self, kind: int, seq: int = 0) -> None:

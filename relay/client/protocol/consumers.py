@@ -21,6 +21,7 @@ from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Deliver, Effect, Ended, Reject, Resolve
 from relay.client.protocol.requests import Request, Requests
 from relay.errors import ConfigError, ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
+from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message
 
@@ -71,7 +72,7 @@ class Consumers:
     def join(self, queue: str, listener: Any, fields: Fields, now: float) -> ConsumerState:
         """Start consuming. Raises ``ConfigError`` if ``queue`` already has a consumer here, or ``ConnectionClosed``."""
         if self._requests.closed is not None:
-            raise self._requests.closed
+            raise copy_error(self._requests.closed)
         previous = self._entries.get(queue)
         if previous is not None and previous._is_paused:
             self._remove(previous)

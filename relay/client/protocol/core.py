@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
+from weakref import proxy
 
 import msgspec
 
@@ -56,13 +57,14 @@ class ClientCore:
         self.options = options
         self._effects: list[Effect] = []
         self.deadlines = Deadlines()
-        self.outbound = SendQueue(options, self._effects, lambda *refused: self.requests.refuse(*refused))
+        core = proxy(self)  # The components must not keep a closed client alive.
+        self.outbound = SendQueue(options, self._effects, lambda *refused: core.requests.refuse(*refused))
         self.link = ClientConnection(
             ReconnectPolicy(addresses, options, draw), identity, options, self.outbound, self._effects, self
         )
         self.requests = Requests(self.outbound, self.deadlines, options, self._effects)
         self.subscriptions = subscriptions(
-            self.requests, self.deadlines, options, self._effects, lambda: self.positions
+            self.requests, self.deadlines, options, self._effects, lambda: core.positions
         )
         self.registrations = registrations(self.requests, self.deadlines, options, self._effects)
         self.calls = IncomingCalls(self.requests, self.registrations, self.deadlines, options, self._effects)
@@ -70,7 +72,6 @@ class ClientCore:
         self.positions = Positions(self.requests, self.subscriptions, self.deadlines, options, self._effects)
 
         self.closing = False
-        self._close_deadline: Deadline | None = None
         self._refresh_due = False
         self._refresh_retry: Deadline | None = None
         self._restorer = SessionRestorer(self.requests, self._effects)
@@ -193,7 +194,7 @@ class ClientCore:
         self.requests.end()
         self.registrations.release_all(now)
         self.consumers.release_all(now)
-        self._close_deadline = self.deadlines.add(now + self.options.close_timeout_s, self._close_now)
+        self.deadlines.add(now + self.options.close_timeout_s, self._close_now)
 
     def _close_now(self, now: float) -> None:
         self.link.finish()
@@ -247,13 +248,13 @@ class ClientCore:
 
     def ended(self, error: RelayError | None) -> None:
         """End all pending operations because the client has closed."""
-        if self._close_deadline is not None:
-            self._close_deadline.cancel()
         self.calls.close(error)
         self.requests.close(error)
         self.subscriptions.close(error)
         self.registrations.close(error)
         self.consumers.close(error)
+        self.deadlines._cancel_all()
+        self._frame_handlers.clear()
 
     # --- frames ---------------------------------------------------------------------------------------------------
 

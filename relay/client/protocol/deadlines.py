@@ -54,6 +54,12 @@ class Deadlines:
             self._heap = [deadline for deadline in self._heap if deadline.expire is not None]
             heapq.heapify(self._heap)
 
+    def _cancel_all(self) -> None:
+        heap = self._heap
+        self._heap = []
+        for deadline in heap:
+            deadline.cancel()
+
     def next(self) -> float:
         """Return the earliest deadline, or infinity if there is none."""
         while self._heap and self._heap[0].expire is None:

@@ -21,6 +21,7 @@ from relay.client.protocol.effects import Call, Deliver, Effect, Ended, Invoke, 
 from relay.client.protocol.requests import Requests, error_message
 from relay.client.protocol.subscriptions import InterestRegistry, rank
 from relay.errors import Cancelled, DeadlineExceeded, LimitExceeded, NoProvider, RelayError, RemoteProtocolError
+from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message
 from relay.wire.names import PatternTable
@@ -32,7 +33,7 @@ class LocalRoute:
     ``target`` is the object that receives them. This module only passes it on.
     """
 
-    __slots__ = ("pattern", "target")
+    __slots__ = ("__weakref__", "pattern", "target")
 
     def __init__(self, pattern: str, target: Any) -> None:
         self.pattern = pattern
@@ -66,7 +67,7 @@ class IncomingCalls:
     def listen(self, route: LocalRoute) -> None:
         """Add a route for pushes. Raises ``ConnectionClosed`` if the client is closed."""
         if self._requests.closed is not None:
-            raise self._requests.closed
+            raise copy_error(self._requests.closed)
         self._pushes.add(route.pattern, route)
         self._push_routes[route] = None
 
@@ -81,6 +82,8 @@ class IncomingCalls:
         for route in self._push_routes:
             self._effects.append(Ended(route.target, error))
         self._push_routes = {}
+        self._pushes = PatternTable()
+        self.pulls = PatternTable()
 
     def provider(self, name: str) -> Any:
         """Return the provider for calls to ``name``, or None."""

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections import deque
 from typing import Final
+from weakref import proxy
 
 import msgspec
 
@@ -70,11 +71,12 @@ class Positions:
         self._options = options
         self._effects = effects
         self._cursors: dict[str, BackfillCursor] = {}
+        owner = proxy(self)  # This avoids a reference cycle.
         self._backfill = HistoryBackfill(
             requests,
             deadlines,
-            self._handle_page,
-            lambda cursor, now: self._skip_gap(cursor, cursor.epoch, cursor.offset, now),
+            lambda *page: owner._handle_page(*page),
+            lambda cursor, now: owner._skip_gap(cursor, cursor.epoch, cursor.offset, now),
         )
         self._own_session_ids: deque[str] = deque(maxlen=SESSIONS_MAX)
         self._is_check_scheduled = False

@@ -35,6 +35,7 @@ from relay.errors import (
     Unauthenticated,
     from_wire,
 )
+from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire._handler_errors import encode_error, error_fields
 from relay.wire.binary import HEADER_BYTES, encode_frame
@@ -143,7 +144,7 @@ class Requests:
         """
         if not forced:
             if self.closed is not None:
-                raise self.closed
+                raise copy_error(self.closed)
             if len(self._pending) >= self._options.pending_max:
                 raise Full(f"{len(self._pending)} requests are already waiting for responses (pending_max)")
         expires_at = now + (self._options.request_timeout_s if timeout_s is None else timeout_s)
@@ -173,7 +174,7 @@ class Requests:
         ends.
         """
         if self.closed is not None and not bound:
-            raise self.closed
+            raise copy_error(self.closed)
         outgoing = self._build_frame(message, bound)
         if message.fields is not None:
             outgoing.until = worth_until(message, now)

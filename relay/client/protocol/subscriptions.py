@@ -25,6 +25,7 @@ from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
 from relay.client.protocol.requests import Request, Requests
 from relay.errors import ConnectionClosed, DeadlineExceeded, Denied, Expired, NotFound, RelayError, Unavailable
+from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, PatternTable
@@ -206,7 +207,7 @@ class InterestRegistry(Generic[Options]):
         If ``renews`` is true, the listener can replace its token, and gets ``TokenExpired`` when the token expires.
         """
         if self._requests.closed is not None:
-            raise self._requests.closed
+            raise copy_error(self._requests.closed)
 
         entry = self._entries.get(name)
         if entry is None:
@@ -290,6 +291,7 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Ended(interest.listener, error))
         self._entries = {}
+        self._seat_checks = []
         self._patterns = PatternTable()
 
     # --- internals --------------------------------------------------------------------------------------------------
