@@ -72,8 +72,10 @@ async def first_accepted(attempts: list[Deferred[CallInvite]], combine_errors: C
     refusals: list[BaseException | None] = []
 
     def refused(failure: Failure) -> None:
+        if accepted.called:
+            return
         refusals.append(failure.value)
-        if len(refusals) == len(attempts) and not accepted.called:
+        if len(refusals) == len(attempts):
             accepted.errback(combine_errors(refusals))
 
     for attempt in attempts:
@@ -83,6 +85,7 @@ async def first_accepted(attempts: list[Deferred[CallInvite]], combine_errors: C
     finally:
         for attempt in attempts:
             attempt.cancel()
+        refusals.clear()  # One of them may be the error whose traceback refers to this frame.
 
 
 def combined_error(refusals: list[BaseException | None]) -> errors.RelayError:

@@ -43,6 +43,7 @@ from relay.core.hub import error_message
 from relay.core.rpc.pending_calls import error_of
 from relay.interfaces import ISignaling
 from relay.nat.invitations import CallTarget, combined_error, combined_rejoin_error, eligible_sessions, first_accepted
+from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeMask
 from relay.wire import handshake, internode, kinds
 from relay.wire.internode import Target
@@ -161,7 +162,7 @@ class SignalingService:
         try:
             node_masks = await self._find_callee_nodes(realm, target)
             attempts = self._invite_remotely(node_masks, realm, RING, target)
-            local_attempt = Deferred.fromCoroutine(self._invite(realm, target))
+            local_attempt = start_coroutine(self._invite(realm, target))
             accepted = await first_accepted([local_attempt, *attempts], combined_error)
             self._require_local(caller)
             self._establish(leg, accepted.session, accepted.user, can_rejoin=_can_rejoin(details.ways, accepted.ways))
@@ -196,7 +197,7 @@ class SignalingService:
         try:
             node_masks = await self._find_callee_nodes(realm, target)
             attempts = self._invite_remotely(node_masks, realm, _REJOIN, target)
-            local_attempt = Deferred.fromCoroutine(self._invite_to_rejoin(realm, target))
+            local_attempt = start_coroutine(self._invite_to_rejoin(realm, target))
             accepted = await first_accepted([local_attempt, *attempts], combined_rejoin_error)
         finally:
             self._pending_rejoins[sender] -= 1
@@ -315,7 +316,7 @@ class SignalingService:
             reply(Message(kinds.REPLY))
             return lambda: None
 
-        invitation = Deferred.fromCoroutine(inviting)
+        invitation = start_coroutine(inviting)
         invitation.addCallbacks(
             lambda invite: reply(handshake.write(kinds.REPLY, invite)),
             lambda failure: reply(error_message(combine_errors([failure.value]), 0)),
@@ -341,7 +342,7 @@ class SignalingService:
         sessions = eligible_sessions(self._hub, realm, target)[:INVITED_SESSIONS_MAX]
         legs = [self._add_leg(call, session) for session in sessions]
         try:
-            return await first_accepted([Deferred.fromCoroutine(invite_leg(leg)) for leg in legs], combined_error)
+            return await first_accepted([start_coroutine(invite_leg(leg)) for leg in legs], combined_error)
         finally:
             for leg in legs:
                 if not leg.peer_session_id:
@@ -359,7 +360,7 @@ class SignalingService:
             return _describe_session(session, call, ())
 
         sessions = eligible_sessions(self._hub, realm, target)
-        attempts = [Deferred.fromCoroutine(invite_session(session)) for session in sessions]
+        attempts = [start_coroutine(invite_session(session)) for session in sessions]
         return await first_accepted(attempts, combined_rejoin_error)
 
     def _deliver(self, session: str, message: Message) -> None:

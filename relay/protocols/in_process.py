@@ -104,7 +104,8 @@ class PipeEnd:
     def resumeProducing(self) -> None:
         """Resume reading."""
         self._is_reading = True
-        self.other._schedule_delivery()
+        if not self._is_lost:
+            self.other._schedule_delivery()
 
     def _schedule_delivery(self) -> None:
         if not self._is_scheduled and not self._is_lost:
@@ -113,7 +114,9 @@ class PipeEnd:
 
     def _deliver(self) -> None:
         self._is_scheduled = False
-        if self._chunks and self.other._is_reading and not self._is_lost:
+        if self._is_lost:
+            return
+        if self._chunks and self.other._is_reading:
             data = b"".join(self._chunks)
             self._chunks = []
             self.unsent = 0
@@ -127,6 +130,7 @@ class PipeEnd:
             reason = Failure(ConnectionLost() if self._is_aborted else ConnectionDone())
             self._lose(reason)
             self.other._lose(reason)
+            del self.other.other, self.other  # These are a reference cycle, as each end and its protocol are.
         elif self._is_producer_paused and self.unsent <= self._buffer_bytes:
             self._is_producer_paused = False
             if self._producer is not None:
@@ -139,6 +143,7 @@ class PipeEnd:
             self.unsent = 0
             self._producer = None
             self.protocol.connectionLost(reason)
+            self.protocol = None
 
 
 class _InProcessProtocol(StreamProtocol):

@@ -47,6 +47,7 @@ from relay.cluster.kv.watch_history import UNLIMITED_BYTES
 from relay.interfaces import IRaftGroup, IStateMachine
 from relay.util.backoff import Backoff
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.cycles import copy_error
 
 classImplements(KeyValueMachine, IStateMachine)  # declared here because ``kv`` must not import the interfaces
 
@@ -474,7 +475,7 @@ class Watch:
             if events:
                 continue
             if self._error is not None:
-                raise self._error
+                raise copy_error(self._error)
             self._waiting = Deferred()
             await self._waiting
 
@@ -485,6 +486,7 @@ class Watch:
         self._is_open = False
         self._keys.watch_count -= 1
         self._stop_listening()
+        del self._stop_listening  # It refers to this watch.
         self._keys.majority_check.remove(self._majority_lost)
 
     def _majority_lost(self, error: errors.Unavailable) -> None:

@@ -6,7 +6,7 @@ reference in place of any value, and never shows text. Whatever a reference yiel
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Any, Final
 
@@ -31,22 +31,23 @@ def map_values(entries: Entries, convert: Callable[[Any, Path], object]) -> Entr
     """
     numbers = count()
 
-    def visit(value: Any, path: Path) -> object:
-        if len(path) > DEPTH_MAX or next(numbers) > VALUES_MAX:
-            raise ConfigError(f"{dotted(path[:3])}: at most {DEPTH_MAX} levels and {VALUES_MAX} values are allowed")
-        if _is_reference(value):
-            return convert(SecretRef(**value), path)
-        if isinstance(value, dict):
-            return {key: visit(item, (*path, str(key))) for key, item in value.items()}
-        if isinstance(value, list | tuple | set | frozenset):
-            return [visit(item, (*path, index)) for index, item in enumerate(value)]
-        return convert(value, path)
-
     # A plugin's whole entry is never a reference, so it may have a setting that is called ``file`` or ``env``.
     return {
-        plugin: {name: visit(value, (SECTION, plugin, name)) for name, value in entry.items()}
+        plugin: {name: _map_value(convert, numbers, value, (SECTION, plugin, name)) for name, value in entry.items()}
         for plugin, entry in entries.items()
     }
+
+
+def _map_value(convert: Callable[[Any, Path], object], numbers: Iterator[int], value: Any, path: Path) -> object:
+    if len(path) > DEPTH_MAX or next(numbers) > VALUES_MAX:
+        raise ConfigError(f"{dotted(path[:3])}: at most {DEPTH_MAX} levels and {VALUES_MAX} values are allowed")
+    if _is_reference(value):
+        return convert(SecretRef(**value), path)
+    if isinstance(value, dict):
+        return {key: _map_value(convert, numbers, item, (*path, str(key))) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [_map_value(convert, numbers, item, (*path, index)) for index, item in enumerate(value)]
+    return convert(value, path)
 
 
 def map_references(entries: Entries, convert: Callable[[SecretRef, Path], object]) -> Entries:

@@ -361,7 +361,7 @@ class AuthenticatorChain:
             try:
                 result = self._chain[index].authenticate(attempt.hello, peer)
             except (Declined, KeysUnavailable) as error:
-                attempt.record_decline(error)
+                attempt.record_decline(error.with_traceback(None))  # The traceback refers to ``attempt``.
                 continue
             except RelayError:
                 raise

@@ -15,6 +15,7 @@ from relay.hosting.entry import Entry, is_answer
 from relay.hosting.error_log import ErrorKind
 from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation
+from relay.hosting.portable_deferred import PortableDeferred
 from relay.hosting.time_limit import limit_hook_time
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.log_throttle import LogThrottle
@@ -39,6 +40,7 @@ class PluginAuthenticator:
             failure_text=f"the authenticator {self.name} failed",
             log=log,
             throttle=throttle,
+            is_short_lived=True,
         )
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | Awaitable[Identity | None] | None:
@@ -57,7 +59,8 @@ class PluginAuthenticator:
             except Unavailable as error:
                 raise AuthUnavailable(str(error)) from error
         invocation = self._entry.start(self._plugin.authenticate, hello, peer, secrets=(hello.token, hello.password))
-        identity: Identity | None = await self._limit_time(invocation)
+        # A failure that stayed in ``invocation`` would be in a cycle with this frame.
+        identity: Identity | None = await PortableDeferred(self._limit_time(invocation))
         return identity
 
     def _limit_time(self, invocation: Invocation) -> Invocation:

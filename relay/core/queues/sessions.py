@@ -367,7 +367,7 @@ class QueueSessions:
                     )
             except errors.NotFound as error:
                 reply.missing.append(number)
-                reply.settled(error)
+                reply.settled(error.with_traceback(None))  # The traceback refers to ``reply``.
 
 
 class _SettlementReply:

@@ -24,6 +24,8 @@ from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.transport import LOCAL, RoomTransport
+from relay.hosting.portable_deferred import PortableDeferred
+from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import internode, kinds, rooms
 from relay.wire.internode import ROOM, Target
@@ -340,8 +342,8 @@ class RoomProcedures:
 
         self._joining[session] += 1
         matching = self._request_seat(session.realm.name, pattern, match)
-        Deferred.fromCoroutine(matching).addBoth(finished)
-        return await seat
+        start_coroutine(matching).addBoth(finished)
+        return await PortableDeferred(seat)  # A failure that stayed in ``seat`` would be in a cycle with this frame.
 
     @app.route("list")
     @app.pull

@@ -344,7 +344,11 @@ class RoomHost:
         runner.creator = creator
         runner.room.properties = dict(criteria.properties)
         runner.code = self._environment.random_id(9) if criteria.private else ""
-        runner.call("created")
+        try:
+            runner.call("created")
+        except errors.RelayError:
+            runner.release_room()
+            raise
         self._run(runner)
 
         if not match.session:

@@ -18,6 +18,7 @@ from relay.admin.schema.channels import FOLLOW_CHANNEL, EventShown, FollowChanne
 from relay.core.authorization import require
 from relay.core.sessions.internal_session import helper_identity
 from relay.errors import Denied, LimitExceeded, RelayError, Unavailable
+from relay.util.cycles import copy_error
 from relay.wire import kinds
 from relay.wire.names import GROUP_PREFIX
 
@@ -109,7 +110,7 @@ class _Backlog:
         """Return the next event and the number dropped before it. Raises the error that ended the subscription."""
         while not self._messages:
             if self._error is not None:
-                raise self._error
+                raise copy_error(self._error)
             self._waiter = Deferred()
             await self._waiter
         skipped = self._skipped

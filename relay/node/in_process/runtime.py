@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Coroutine, Generator
 from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -75,7 +76,7 @@ class InProcessRuntime(TwistedRuntime):
         loop = current_loop()
         self.callback_host = None
         if owner is not None and host.errors is not None:
-            self.callback_host = NodeCallbackHost(host, host.errors, owner, loop, self._track)
+            self.callback_host = NodeCallbackHost(host, host.errors, owner, loop, partial(_track, self._tasks))
         text = "a background task failed"
         self._background = Entry(
             host,
@@ -105,7 +106,7 @@ class InProcessRuntime(TwistedRuntime):
 
     def spawn(self, coroutine: Coroutine[Any, Any, None]) -> Task:
         task = self._background.start(lambda: coroutine)
-        self._track(task)
+        _track(self._tasks, task)
         return task
 
     def report(self, what: str, error: BaseException) -> None:
@@ -119,7 +120,8 @@ class InProcessRuntime(TwistedRuntime):
             task.cancel()
         await self._host.wait_for_cancelled(tasks)
 
-    def _track(self, task: Invocation) -> None:
-        self._tasks.add(task)
-        task.addErrback(discard_reported)
-        task.addCallback(lambda _: self._tasks.discard(task))
+
+def _track(tasks: set[Invocation], task: Invocation) -> None:
+    tasks.add(task)
+    task.addErrback(discard_reported)
+    task.addCallback(lambda _: tasks.discard(task))

@@ -97,7 +97,7 @@ class InProcessService(NodeService):
         core = self._node[CoreService]
         by_object = {id(plugin): plugin.name for plugin in core.plugins} | core.application.plugin_by_handler
         by_module = {type(plugin).__module__: plugin.name for plugin in core.plugins}
-        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+        frames = [frame for frame, _ in traceback.walk_stack(sys._getframe(1))]
         methods = (frame for frame in frames if "self" in (*frame.f_code.co_varnames, *frame.f_code.co_freevars))
         owners = chain(
             (by_object.get(id(frame.f_locals.get("self"))) for frame in methods),

@@ -22,6 +22,7 @@ from relay.errors import RelayError
 from relay.node.core import CoreService
 from relay.rooms import Room
 from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
+from relay.util.coroutines import drop_driving_frames
 from relay.wire import kinds
 
 PLAIN, TWISTED, ASYNCIO = "plain", "twisted", "asyncio"
@@ -103,7 +104,10 @@ class Script:
         finally:
             self.finished.append(name)
         if inspect.isawaitable(result):
-            await result
+            try:
+                await result
+            finally:
+                del result  # It may hold an error, whose traceback refers to this frame.
 
     def function(self, name):
         """Return the entry point ``name`` as a function of this script's style, which takes any arguments."""
@@ -356,7 +360,7 @@ class EntryPointCase(InProcessCase):
         performed = self.script.finished.count(name)
         self.script.pending[name] = behaviour
         trigger = getattr(self, f"_trigger_{name.replace(' ', '_')}", None) or self._trigger_of_group(name)
-        maybeDeferred(trigger).addErrback(lambda failure: failure.trap(RelayError))
+        maybeDeferred(trigger).addErrback(drop_driving_frames).addErrback(lambda failure: failure.trap(RelayError))
         try:
             self.wait_until(lambda: self.script.finished.count(name) > performed)
         except self.failureException:
@@ -401,8 +405,8 @@ class EntryPointCase(InProcessCase):
 
     def _trigger_fast_call(self):
         # The C fast path needs real sockets, so this does what it would do.
-        finish = self.core.application.providers()["fast_call"].direct(1000)(b"", kinds.RAW)
-        finish(self.session_of(self.outside), Responder())
+        handler = self.core.application.providers()["fast_call"].direct(1000)
+        handler(b"", kinds.RAW)(self.session_of(self.outside), Responder())
 
     def _trigger_push(self):
         return self.outside.push("push", **TRACED)
@@ -413,8 +417,9 @@ class EntryPointCase(InProcessCase):
     def _trigger_stream(self):
         return self.outside.call("stream", **TRACED)
 
-    def _trigger_before_subscribe(self):
-        return self.outside.subscribe(f"news.{next(self._numbers)}", nothing).confirmed()
+    async def _trigger_before_subscribe(self):
+        subscription = await self.outside.subscribe(f"news.{next(self._numbers)}", nothing)
+        await subscription.unsubscribe()
 
     def _trigger_changed(self):
         self.reload(plugin_settings={"shop": {"version": next(self._numbers)}})
