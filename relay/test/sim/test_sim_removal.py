@@ -4,6 +4,7 @@ from random import Random
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.membership.removed_nodes import REMOVED_FEATURE
 from relay.cluster.service import KV_GROUP
 from relay.config.cluster import Cluster
 from relay.node.cluster.health import ClusterHealth
@@ -72,6 +73,15 @@ class RemovalWhileDownTests(SynchronousTestCase):
         self.others[0].kill()
         self.bring_back()
         self.assertFalse(self.reports_removal())
+
+    def test_outdated_word_is_forgotten_once_there_is_a_leader(self):
+        for host in self.others:
+            host.service.features.append(REMOVED_FEATURE)
+        self.bring_back()
+        for host in self.others:
+            host.kill()
+        self.network.run(SETTLE_S)
+        self.assertEqual((self.absent.leader, self.reports_removal()), (0, False))
 
     def test_node_that_was_added_back_does_not_say_so_in_a_later_outage(self):
         self.change_membership("remove")

@@ -91,6 +91,10 @@ class SessionlessBesidePluginTests(WebCase):
 
 
 class ListenerTests(SynchronousTestCase):
+    def test_unrestricted_guest_gets_no_identity_beside_an_authenticator(self):
+        auth = Auth(procedures=Procedures(authenticator="app.decide", allow_unrestricted=False))
+        self.assertRaises(Unauthenticated, log_in, auth, (listener("web", access="public"),), "web")
+
     def test_guest_cannot_continue_on_a_listener_that_refuses_unrestricted_guests(self):
         auth = Auth(procedures=Procedures(authenticator="app.decide", allow_unrestricted=False))
         listeners = (listener("game", access="public", permissions=ROUTES), listener("web", access="public"))
