@@ -25,7 +25,7 @@ from relay.client.queue_leases import ExpiredLeases
 from relay.errors import BadBody, ConfigError, LimitExceeded, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.bodies import encode_body
-from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, JobInterrupted
+from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, JobInterrupted, check_progress_depth
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -117,6 +117,7 @@ class JobAttempt:
         """Replace the progress that the next report sends. Raises ``BadBody`` or ``LimitExceeded``."""
         progress = self._encode("progress", value, PROGRESS_BYTES_MAX)
         if self._is_tracked:
+            check_progress_depth(progress)
             self._progress = progress
 
     # --- for the consumer ---------------------------------------------------------------------------------------------

@@ -127,17 +127,17 @@ def body_of(value: Any) -> tuple[bytes, int]:
     return encode_body(value, kinds.JSON), kinds.JSON
 
 
-def check_nesting(value: T) -> T:
-    """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``DEPTH_MAX``."""
+def check_nesting(value: T, depth_max: int = DEPTH_MAX) -> T:
+    """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``depth_max``."""
     level: list[object] = [value]
-    for _ in range(DEPTH_MAX + 1):
+    for _ in range(depth_max + 1):
         containers = [item for item in level if isinstance(item, dict | list)]
         if not containers:
             return value
         level = []
         for container in containers:
             level += container.values() if isinstance(container, dict) else container
-    raise msgspec.DecodeError(f"at most {DEPTH_MAX} levels of JSON are allowed")
+    raise msgspec.DecodeError(f"at most {depth_max} levels of JSON are allowed")
 
 
 # The name in earlier releases.

@@ -14,7 +14,8 @@ from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
-from relay.errors import BadBody
+from relay.errors import BadBody, LimitExceeded
+from relay.wire.bodies import check_nesting
 from relay.wire.names import check_name
 
 HANDLE_REQUESTS: Final = "$job"
@@ -23,6 +24,8 @@ TRACKING_LABEL: Final = "job-handle-sha256"
 """The metadata key under which a tracked job carries the digest of its handle's key."""
 RESULT_BYTES_MAX: Final = 65_536
 PROGRESS_BYTES_MAX: Final = 4096
+PROGRESS_DEPTH_MAX: Final = 900
+"""Listing a job decodes its progress inside a reply, within Python's recursion limit of 1,000."""
 SECRET_CHARS_MIN: Final = 16
 WAIT_S_MAX: Final = 3.0
 """The longest time for which a request for a status waits for a change. It is below every default timeout."""
@@ -121,6 +124,16 @@ def create_key(queue: str, idempotency_key: str | None, secret: str, random_byte
             "so that a repeated request gets the same handle"
         )
     return f"relay_{key_digest(seed)[:_KEY_CHARS].upper()}"
+
+
+def check_progress_depth(progress: bytes) -> None:
+    """Raise ``LimitExceeded`` if the JSON text ``progress`` is nested too deeply for a node to list its job."""
+    if progress.count(b"[") + progress.count(b"{") <= PROGRESS_DEPTH_MAX:
+        return
+    try:
+        check_nesting(msgspec.json.decode(progress), PROGRESS_DEPTH_MAX)
+    except (msgspec.DecodeError, RecursionError):
+        raise LimitExceeded(f"the progress is nested more than {PROGRESS_DEPTH_MAX} levels deep; flatten it") from None
 
 
 def key_digest(key: str) -> str:

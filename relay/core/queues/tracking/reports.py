@@ -10,7 +10,7 @@ from relay.core.queues.tracking.ends import JobEnd
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.window import SETTLING
 from relay.interfaces.records import ACKED, DEAD, QueueSettlement
-from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX
+from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, check_progress_depth
 
 if TYPE_CHECKING:
     from relay.core.queues.settlement import Done
@@ -24,6 +24,7 @@ def report_progress(entry: WindowEntry, progress: bytes) -> None:
         return
     if len(progress) > PROGRESS_BYTES_MAX:
         raise errors.LimitExceeded(f"the progress has {len(progress)} bytes; at most {PROGRESS_BYTES_MAX} are allowed")
+    check_progress_depth(progress)
     if len(progress) > len(entry.progress) and queue.registry.is_memory_full(queue):
         return  # The worker sends it again with its next renewal.
 

@@ -23,6 +23,7 @@ from relay.wire import kinds
 from relay.wire.handshake import read
 from relay.wire.job_tracking import (
     PROGRESS_BYTES_MAX,
+    PROGRESS_DEPTH_MAX,
     RESULT_BYTES_MAX,
     TRACKING_LABEL,
     WAIT_S_MAX,
@@ -292,6 +293,22 @@ class ProgressTests(TrackedCase):
     def test_oversized_progress_is_refused(self):
         reply = self.report(kinds.RENEW, self.start_job(), progress="x" * PROGRESS_BYTES_MAX)
         self.assertEqual(reply.get(kinds.ERROR_CODE), errors.LimitExceeded.code)
+
+    def report_nested_progress(self, job, depth):
+        return self.report(kinds.RENEW, job, progress=msgspec.Raw(b"[" * depth + b"]" * depth))
+
+    def test_deepest_progress_can_be_listed(self):
+        job = self.start_job()
+        self.report_nested_progress(job, PROGRESS_DEPTH_MAX)
+        self.assertIsInstance(self.execute("queue.job", offset=job.offset).job.progress, list)
+
+    def test_deeper_progress_is_refused(self):
+        reply = self.report_nested_progress(self.start_job(), PROGRESS_DEPTH_MAX + 1)
+        self.assertEqual(reply.get(kinds.ERROR_CODE), errors.LimitExceeded.code)
+
+    def test_wide_progress_is_not_taken_for_deep(self):
+        reply = self.report(kinds.RENEW, self.start_job(), progress=[[]] * (PROGRESS_DEPTH_MAX + 1))
+        self.assertEqual(reply.kind, kinds.REPLY)
 
     def test_progress_counts_towards_the_memory_limit_until_the_job_ends(self):
         job = self.start_job()
