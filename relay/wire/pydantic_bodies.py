@@ -14,36 +14,48 @@ whether a strict model accepts it.
 
 from __future__ import annotations
 
+import logging
 import sys
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from relay.wire.msgspec_forms import decode_base64, find_shape, quote_decimals
 from relay.wire.pydantic_refusals import describe_refusal
+from relay.wire.pydantic_versions import is_usable, warn_if_untested
 from relay.wire.type_hints import is_custom_class, parts_of
 
+if TYPE_CHECKING:
+    from relay.wire.pydantic_large_bodies import LargeBodyValidator
+
+log = logging.getLogger("relay.values")
+
 CACHED_TYPES_MAX: Final = 1024
+SMALL_BYTES_MAX: Final = 4096
+"""Up to this size, all the errors in a body are collected, which takes milliseconds at worst."""
 
 _LIBRARIES: Final = ("pydantic", "pydantic_core", "annotated_types")
 
 
 def is_model_class(cls: object) -> bool:
     """Return whether ``cls`` is a subclass of pydantic's ``BaseModel``."""
-    return _is_loaded() and isinstance(cls, type) and sys.modules["pydantic"].BaseModel in cls.__mro__
+    return is_usable() and isinstance(cls, type) and sys.modules["pydantic"].BaseModel in cls.__mro__
 
 
 def is_field_info(value: object) -> bool:
     """Return whether ``value`` is the result of ``pydantic.Field()``."""
     module = sys.modules.get("pydantic.fields")
-    return module is not None and _is_loaded() and isinstance(value, module.FieldInfo)
+    if module is None:
+        return False
+    warn_if_untested(type(value))
+    return is_usable() and isinstance(value, module.FieldInfo)
 
 
 def belongs_to_pydantic(part: Any) -> bool:
     """Return whether a class, or the metadata of an ``Annotated``, has a meaning that only pydantic knows."""
-    if not _is_loaded():
+    if not is_usable():
         return False
     cls = part if isinstance(part, type) else type(part)
     return (
@@ -67,6 +79,8 @@ def find_validator(annotation: Any) -> Validator | None:
 @lru_cache(CACHED_TYPES_MAX)
 def _create_validator(annotation: Any) -> Validator | None:
     parts = parts_of(annotation)
+    for part in parts:
+        warn_if_untested(part if isinstance(part, type) else type(part))
     if not any(map(belongs_to_pydantic, parts)) or any(map(_belongs_to_msgspec, parts)):
         return None
     from pydantic import PydanticUserError
@@ -88,10 +102,13 @@ class Validator:
     """
 
     def __init__(self, annotation: Any, parts: list[Any]) -> None:
-        from pydantic import TypeAdapter
+        from pydantic import TypeAdapter, ValidationError
 
         self.adapter: TypeAdapter[Any] = TypeAdapter(annotation)
         self.has_models = any(map(is_model_class, parts))
+        self._annotation = annotation
+        self._validation_error = ValidationError  # Importing it for each body would take as long as validating one.
+        self._large_validators: dict[bool, LargeBodyValidator | None] = {}
         self._options: dict[str, Any] = {}
         self._base64_shape: msgspec.inspect.Type | None = None
         self._decimal_shape: msgspec.inspect.Type | None = None
@@ -112,7 +129,7 @@ class Validator:
             body = quote_decimals(body, self._decimal_shape)
         if self._base64_shape is not None:
             return self.convert(msgspec.json.decode(body), name)
-        return self._validate(body, name, is_json=True)
+        return self._validate(body, len(body), name, is_json=True)
 
     def decode_msgpack(self, body: bytes, name: str = "") -> Any:
         """Validate a MessagePack body."""
@@ -123,16 +140,34 @@ class Validator:
         if self._base64_shape is not None:
             value = decode_base64(value, self._base64_shape)
         text = _exact_json(value)
-        return self._validate(value if text is None else text, name, is_json=text is not None)
+        if text is None:
+            return self._validate(value, _packed_size(value), name, is_json=False)
+        del value  # If the caller holds no reference either, this frees it before pydantic parses the text.
+        return self._validate(text, len(text), name, is_json=True)
 
-    def _validate(self, data: Any, name: str, is_json: bool) -> Any:
-        from pydantic import ValidationError
-
-        validate = self.adapter.validate_json if is_json else self.adapter.validate_python
+    def _validate(self, data: Any, size: int, name: str, is_json: bool) -> Any:
+        large_validator = self._find_large_validator(is_json) if size > SMALL_BYTES_MAX else None
         try:
+            if large_validator is not None:
+                return large_validator.validate(data, name)
+            validate = self.adapter.validate_json if is_json else self.adapter.validate_python
             return validate(data, **self._options)
-        except ValidationError as error:
+        except self._validation_error as error:
             raise describe_refusal(error, self.adapter.core_schema, data, is_json, name) from None
+
+    def _find_large_validator(self, is_json: bool) -> LargeBodyValidator | None:
+        """Return the validator for large bodies, which is created on first use, or None if that is not possible."""
+        if is_json not in self._large_validators:
+            try:
+                from relay.wire.pydantic_large_bodies import LargeBodyValidator
+
+                schema = dict(self.adapter.core_schema)  # This completes a model whose build was deferred.
+                self._large_validators[is_json] = LargeBodyValidator(schema, is_json, self._options)
+            except Exception:
+                # An untested pydantic may have other schemas. The ordinary validator still makes every check.
+                log.warning("refusing a large %s is costly; give its lists fail_fast", self._annotation, exc_info=True)
+                self._large_validators[is_json] = None
+        return self._large_validators[is_json]
 
     def serialize(self, value: Any, keeps_bytes: bool = False) -> Any:
         """Return ``value`` as JSON types. Raises ``ValueError`` if that is not possible.
@@ -171,10 +206,6 @@ def from_builtins(validator: Validator, value: object) -> object:
         raise ValueError(str(refusal)) from None
 
 
-def _is_loaded() -> bool:
-    return str(getattr(sys.modules.get("pydantic"), "VERSION", "")).startswith("2.")
-
-
 def _belongs_to_msgspec(part: Any) -> bool:
     return isinstance(part, msgspec.Meta) or (isinstance(part, type) and issubclass(part, msgspec.Struct | msgspec.Raw))
 
@@ -191,6 +222,14 @@ def _exact_json(value: Any) -> bytes | None:
         return text if msgspec.json.decode(text) == value else None
     except (TypeError, ValueError, msgspec.MsgspecError):
         return None
+
+
+def _packed_size(value: Any) -> int:
+    """Return the size of ``value`` as MessagePack, or a large size if it cannot be written that way."""
+    try:
+        return len(msgspec.msgpack.encode(value, enc_hook=lambda _: None))
+    except (TypeError, ValueError, OverflowError, msgspec.MsgspecError):
+        return sys.maxsize
 
 
 def _contains_bytes(value: Any) -> bool:

@@ -7,9 +7,12 @@ message can quote it too.
 
 from __future__ import annotations
 
+import json
 import re
 import typing
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -20,6 +23,8 @@ if TYPE_CHECKING:
 Path = tuple[str | int, ...]
 
 PROBLEMS_MAX: Final = 5
+CONVERTED_ERRORS_MAX: Final = 10_000
+"""pydantic converts either all errors or none, at about a kilobyte each. A large body with more is not explained."""
 TEXT_CHARACTERS_MAX: Final = 300
 WHOLE_WORD_CHARACTERS_MAX: Final = 3
 """A value up to this length is masked only as a whole word, since it would otherwise match everywhere."""
@@ -37,35 +42,52 @@ class Refusal(msgspec.ValidationError):
         problems: The path and the reason of the first few errors.
     """
 
-    def __init__(self, problems: Sequence[tuple[Path, str]], omitted: int) -> None:
+    def __init__(self, problems: Sequence[tuple[Path, str]], omitted: int, is_complete: bool = True) -> None:
         texts = [f"{_format_path(path)}: {reason}" if path else reason for path, reason in problems]
         if omitted:
-            texts.append(f"and {omitted} more")
+            texts.append(f"and {omitted} more" if is_complete else f"and at least {omitted} more")
         super().__init__("; ".join(texts))
         self.problems = problems
 
 
-def describe_refusal(error: ValidationError, schema: Any, data: Any, is_json: bool, name: str) -> Refusal:
+def describe_refusal(
+    error: ValidationError, schema: Any, data: Any, is_json: bool, name: str, explained: Any = None
+) -> Refusal:
     """Convert the error that validating ``data`` has raised.
 
     Args:
         schema: The core schema, which has the names and aliases of all fields.
         is_json: Whether ``data`` is a JSON text.
         name: The first step of each path, or "".
+        explained: The parsed form of a large body, if ``error`` comes from searching that for only its first errors.
 
     Raises:
         NotImplementedError: The fault lies with the type, because a field accepts only instances of an arbitrary class.
     """
-    value = _parse_leniently(data) if is_json else data
-    declared = set(_field_names(schema))
-    choices = set(_declared_choices(schema))
     prefix = (name,) if name else ()
-    details = error.errors(include_url=False, include_input=False)[:PROBLEMS_MAX]
-    problems = [((*prefix, *_safe_path(each, value, declared)), _safe_reason(each, value, choices)) for each in details]
+    if explained is not None and error.error_count() > CONVERTED_ERRORS_MAX:
+        return unexplained_refusal(name)
+
+    details = error.errors(include_url=False)[:PROBLEMS_MAX]
+    needs_masking = not all(map(_has_own_message, details))
+    if explained is not None and not needs_masking:
+        value = explained
+    else:
+        value = parse_leniently(data) if is_json else data  # A validator may have removed what it quotes.
+    private_forms = _written_forms(value) - set(_declared_choices(schema)) if needs_masking else set()
+
+    declared = declared_names(schema)
+    problems = [((*prefix, *_safe_path(each, value, declared)), _safe_reason(each, private_forms)) for each in details]
     if all(each["type"] == "needs_python_object" for each in details):
         path, _ = problems[0]
         raise NotImplementedError(f"no body can hold the type of {_format_path(path)}; give it a validator") from None
-    return Refusal(problems, error.error_count() - len(problems))
+    return Refusal(problems, error.error_count() - len(problems), is_complete=explained is None)
+
+
+def unexplained_refusal(name: str) -> Refusal:
+    """Return the refusal of a value whose errors would cost too much to describe."""
+    path = (name,) if name else ()
+    return Refusal([(path, "Too many fields are invalid; send a smaller value to learn which")], omitted=0)
 
 
 def _has_own_message(details: ErrorDetails) -> bool:
@@ -75,13 +97,17 @@ def _has_own_message(details: ErrorDetails) -> bool:
     return details["type"] in typing.get_args(ErrorType) and details["type"] not in ("value_error", "assertion_error")
 
 
-def _parse_leniently(text: bytes) -> Any:
-    from pydantic_core import from_json
+def parse_leniently(text: bytes) -> Any:
+    """Parse JSON as pydantic does, which allows NaN and infinity. Return None if it is malformed."""
+    for parse in (msgspec.json.decode, json.loads):
+        with suppress(ValueError, RecursionError, msgspec.DecodeError):
+            return parse(text)
+    return None  # No validator has seen it either.
 
-    try:
-        return from_json(text)
-    except ValueError:
-        return None  # No validator has seen it either.
+
+def declared_names(schema: Any) -> set[str]:
+    """Return the names and aliases of all the fields in a core schema."""
+    return set(_field_names(schema))
 
 
 def _field_names(schema: Any) -> Iterator[str]:
@@ -121,7 +147,7 @@ def _safe_path(details: ErrorDetails, value: Any, declared: set[str]) -> Iterato
             value = value[step]
 
 
-def _safe_reason(details: ErrorDetails, value: Any, choices: set[str]) -> str:
+def _safe_reason(details: ErrorDetails, private_forms: set[str]) -> str:
     reason = details["msg"]
     if _has_own_message(details):
         context = details.get("ctx", {})
@@ -135,20 +161,37 @@ def _safe_reason(details: ErrorDetails, value: Any, choices: set[str]) -> str:
     if len(reason) > TEXT_CHARACTERS_MAX:
         return "Invalid value"  # The time that masking takes grows with the length.
     lowered = reason.lower()
-    quoted = {form for part in _walk(value) for form in _written_forms(part) if form.lower() in lowered}
-    for form in sorted(quoted - choices, key=len, reverse=True):
+    quoted = [form for form in private_forms if form.lower() in lowered]
+    for form in sorted(quoted, key=len, reverse=True):
         pattern = re.escape(form) if len(form) > WHOLE_WORD_CHARACTERS_MAX else rf"(?<!\w){re.escape(form)}(?!\w)"
         reason = re.sub(pattern, MASK, reason, flags=re.IGNORECASE)
     return reason
 
 
-def _written_forms(part: Any) -> set[str]:
-    """Return the ways in which a validator's message may quote ``part``, if it is text, bytes or a number."""
-    if isinstance(part, str):
-        return {part.strip(), repr(part)[1:-1]} - {""}
-    if isinstance(part, bytes):
-        return {part.decode(errors="replace").strip(), repr(part)[2:-1]} - {""}
-    return {str(part)} if type(part) in (int, float) else set()
+def _written_forms(value: Any) -> set[str]:
+    """Return the ways in which a validator's message may quote the texts, bytes and numbers in ``value``."""
+    forms: set[str] = set()
+    seen: set[int] = set()  # A validator may have linked a part to its parent.
+    # Taking a whole level at a time is several times faster than ``_walk``, which matters for a large body.
+    level = [value]
+    while level:
+        containers: list[Any] = []
+        for cls in set(map(type, level)):
+            parts: list[Any] = [part for part in level if type(part) is cls]
+            if issubclass(cls, dict | list | tuple):
+                unseen = [part for part in parts if part and id(part) not in seen]
+                seen.update(map(id, unseen))
+                containers += map(dict.values, unseen) if issubclass(cls, dict) else unseen
+            elif issubclass(cls, str):
+                for text in set(parts):
+                    forms.update((text.strip(), repr(text)[1:-1]))
+            elif issubclass(cls, bytes):
+                for data in set(parts):
+                    forms.update((data.decode(errors="replace").strip(), repr(data)[2:-1]))
+            elif cls in (int, float):
+                forms.update(map(str, set(parts)))
+        level = list(chain.from_iterable(containers))
+    return forms - {""}
 
 
 def _walk(value: Any) -> Iterator[Any]:

@@ -1,0 +1,52 @@
+"""Decides whether the application's pydantic can be used, and warns if relay is not tested with that version."""
+
+from __future__ import annotations
+
+import logging
+import re
+import sys
+from functools import cache
+from typing import Final
+
+OLDEST_TESTED: Final = (2, 11)
+FIRST_UNTESTED: Final = (3, 0)
+
+_REMEDY: Final = "install 'pydantic>=2.11,<3'"
+
+log = logging.getLogger("relay.values")
+
+
+def is_usable() -> bool:
+    """Return whether pydantic 2 or later has been imported. A later one is tried, so that its checks stay on."""
+    return _parse(_loaded_version()) >= (2, 0)
+
+
+def warn_if_untested(cls: type) -> None:
+    """Log a warning, once, if ``cls`` or one of its bases comes from an untested version of pydantic."""
+    modules = [str(base.__module__) for base in cls.__mro__]
+    if any(module.startswith("pydantic.v1.") for module in modules):
+        _warn_once("relay does not check the types and constraints of pydantic.v1; use those of pydantic 2")
+        return
+
+    version = _loaded_version()
+    is_from_pydantic = any(module.startswith(("pydantic.", "annotated_types")) for module in modules)
+    if not (is_from_pydantic or hasattr(cls, "__pydantic_validator__") or hasattr(cls, "__pydantic_model__")):
+        return
+    if not is_usable():
+        _warn_once(f"relay does not check the types and constraints of pydantic {version}; {_REMEDY}")
+    elif not OLDEST_TESTED <= _parse(version) < FIRST_UNTESTED:
+        _warn_once(f"relay is not tested with pydantic {version}, but validates with it; if that fails, {_REMEDY}")
+
+
+def _loaded_version() -> str:
+    return str(getattr(sys.modules.get("pydantic"), "VERSION", ""))
+
+
+@cache
+def _parse(version: str) -> tuple[int, ...]:
+    return tuple(int(number) for number in re.findall(r"\d+", version)[:2])
+
+
+@cache
+def _warn_once(text: str) -> None:
+    log.warning(text)
