@@ -18,6 +18,7 @@ from relay.wire.bodies import decode_body
 from relay.wire.events import fields_of
 from relay.wire.message import Message
 from relay.wire.protobuf_bodies import is_message
+from relay.wire.stored_values import check_stored_value
 from relay.wire.trace_context import with_trace_context_of
 
 if TYPE_CHECKING:
@@ -105,7 +106,10 @@ class Context:
         if as_caller:
             message.sender = self.session.sender
         node = self._application.node
-        publish = getattr(node, "publish_and_confirm", node.publish)  # ``INode`` does not require it.
+        # ``INode`` requires neither of these methods.
+        if hasattr(node, "check_if_stored"):
+            node.check_if_stored(message, value)
+        publish = getattr(node, "publish_and_confirm", node.publish)
         reached: int | Awaitable[int] = publish(self.session.realm.name, message)
         return await reached if isinstance(reached, Awaitable) else reached
 
@@ -131,6 +135,8 @@ class Context:
             message has gone to the user's inbox instead.
         """
         message = self._build_message(kinds.PUSH, name, value, metadata, extras)
+        if extras.get("level"):
+            check_stored_value(value, message.codec)
         if not count:
             message.flags |= kinds.NO_COUNT
         node = self._application.node

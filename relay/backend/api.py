@@ -20,6 +20,7 @@ from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import POLL_S, WAIT_S_MAX, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
 from relay.wire.job_tracking import Cancellation as Cancellation
 from relay.wire.names import check_name, check_pattern
+from relay.wire.stored_values import check_stored_value
 
 TOKEN_LIFETIME_S: Final = 600.0
 SECRET_BYTES_MIN: Final = 32
@@ -230,7 +231,10 @@ class Backend:
             options: Other fields of the API's ``publish``, such as ``idempotency_key``, ``tags`` or ``retained``.
                 With ``count=False``, the node replies without waiting for other nodes to count their subscribers.
         """
-        return msgspec.convert(self.request("publish", channel=channel, **_body_field(value), **options), Published)
+        reply = self.request("publish", channel=channel, **_body_field(value), **options)
+        if reply.get("offset") or options.get("retained"):
+            check_stored_value(value)
+        return msgspec.convert(reply, Published)
 
     def push(self, name: str, value: Any = b"", **options: Any) -> Pushed:
         """Send a direct message called ``name``, for example with ``user="ann"``.
@@ -239,7 +243,10 @@ class Backend:
             options: Other fields of the API's ``push``: the target (``user``, ``device``, ``session`` or
                 ``everybody``), ``level=1`` to store the message while the user is offline, ``count=False``, and so on.
         """
-        return msgspec.convert(self.request("push", name=name, **_body_field(value), **options), Pushed)
+        reply = self.request("push", name=name, **_body_field(value), **options)
+        if reply.get("offset"):
+            check_stored_value(value)
+        return msgspec.convert(reply, Pushed)
 
     def enqueue(
         self,
@@ -277,6 +284,7 @@ class Backend:
             options["metadata"] = with_tracking(options.get("metadata"), key, queue)
 
         reply = self.request(operation, **fields, **_body_field(value), **options)
+        check_stored_value(value)
         if track:
             reply["handle"] = str(JobHandle(key, reply["offset"], queue))
         return msgspec.convert(reply, _Tracked if track else Enqueued)

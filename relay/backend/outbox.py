@@ -12,6 +12,7 @@ from relay.backend.api import _body_field, _enqueue_fields
 from relay.backend.transport import _encode_request
 from relay.errors import ConfigError
 from relay.wire.names import check_name
+from relay.wire.stored_values import check_stored_value
 
 # The payload is json, because jsonb cannot hold a NUL character and reorders the keys of an object.
 _CREATE_TABLE: Final = """\
@@ -78,5 +79,6 @@ class Outbox:
 
     def _insert(self, method: str, partition: int, /, **fields: Any) -> Awaitable[None] | None:
         payload = _encode_request(fields).decode()
+        check_stored_value(fields.get("body"))
         template = f"INSERT INTO {self._table} {_VALUES}"
         return execute(self._connection, template, method=method, payload=payload, partition=partition)

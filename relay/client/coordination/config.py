@@ -13,6 +13,7 @@ from relay.client.subscriptions import Replies
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_json, encode_body
+from relay.wire.stored_values import check_stored_value
 
 T = TypeVar("T")
 
@@ -76,6 +77,7 @@ class ConfigStore:
             Conflict: If the document is not at ``revision``.
         """
         text = value if format is not None else encode_body(value, kinds.JSON).decode()
+        check_stored_value(value)
         arguments = {"name": name, "text": text, "format": format, "revision": revision}
         reply = await self._calls.call("$config.put", arguments, _WriteReply)
         return reply.revision

@@ -9,6 +9,7 @@ import msgspec
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import body_of, decode_body
+from relay.wire.stored_values import check_stored_value
 
 T = TypeVar("T")
 
@@ -55,7 +56,8 @@ class StoredPair(msgspec.Struct):
 
 def encode_value(value: Any) -> bytes:
     """Return bytes unchanged, a string as UTF-8, and anything else as JSON. Raises ``BadBody``."""
-    data, _ = body_of(value)
+    data, codec = body_of(value)
+    check_stored_value(value, codec)
     return data
 
 

@@ -13,6 +13,7 @@
 The module ``messages`` defines the messages in the diagram, and ``transport`` carries them, even within one node. A
 gateway learns a room's location from the messages it receives, and a room finds a session by its ID. Rooms and sessions
 can therefore migrate without notifying each other. ``manager`` assembles the components, ``room_types`` validates the
-application's classes, and ``migration`` serializes rooms. ``checks`` and ``differences`` find what a migration would
-lose. ``settings`` reads a room's settings, and ``reservations`` holds seats during an asynchronous ``admit``.
+application's classes, and ``migration`` serializes rooms, with ``hidden_state`` for the fields that players do not see.
+``checks``, ``differences`` and ``mentions`` find what a migration would lose. ``settings`` reads a room's settings, and
+``reservations`` holds seats during an asynchronous ``admit``.
 """

@@ -11,17 +11,19 @@ import functools
 import inspect
 import reprlib
 from collections.abc import Iterable, Iterator
-from types import CodeType
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.logger import Logger
 
-from relay.core.rooms.differences import compare_values, custom_attributes
+from relay.core.rooms.differences import custom_attributes
+from relay.core.rooms.hidden_state import SAVE_REMEDY, Supplement, create_supplement, restore_state
+from relay.core.rooms.mentions import names_used_by
 from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.settings import CONSTRAINTS, instance_settings
 from relay.rooms import Room
 from relay.wire.bodies import encode_json
+from relay.wire.value_differences import MASKED, SECRET_REMEDY, RecordField, compare_values
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -35,6 +37,11 @@ WARNINGS_MAX: Final = 20
 """The number of warnings for one room class."""
 DYNAMIC_ACCESS: Final = frozenset(("setattr", "vars", "__dict__"))
 """Code that uses one of these names can restore an attribute without mentioning it."""
+INVALID_STATE: Final = "self.state cannot migrate; it must be JSON-compatible and fit its annotation"
+LARGE_SUPPLEMENT: Final = (
+    "large supplement",
+    "self.state migrates only as players see it, because it is too large otherwise; raise rooms.move_bytes_max",
+)
 
 
 class RoomChecker:
@@ -60,6 +67,15 @@ class RoomChecker:
         finally:
             duration_s = clock.seconds() - started_at
             self._due_at[room_type] = started_at + max(INTERVAL_S_MIN, duration_s / TIME_SHARE_MAX)
+
+    def check_migration(self, room_type: RoomType, state: Any, shown: Any, supplement: Supplement) -> None:
+        """Log what a state with models is about to lose. The periodic check may never have sampled this room."""
+        if self._hub.config.rooms.warnings:
+            self._warn(room_type, _check_round_trip(room_type, state, shown, supplement))
+
+    def report_large_supplement(self, room_type: RoomType) -> None:
+        """Warn that a room migrates without its hidden fields, because they would exceed the size limit."""
+        self._warn(room_type, [LARGE_SUPPLEMENT])
 
     def check_seats(self, room_type: RoomType, seats_before: object, seats_after: object) -> None:
         """Warn if ``joined`` appears to count seats in the attribute that limits them.
@@ -101,7 +117,7 @@ def _check_attributes(room: Room, initial_summaries: dict[str, str]) -> Iterator
         is_recreated = summary == initial_summaries.get(name)
         is_cache = isinstance(inspect.getattr_static(type(room), name, None), functools.cached_property)
         if not (is_recreated or is_cache or _may_restore(type(room), name)):
-            yield name, f"self.{name} is lost when the room migrates; return it from save() and set it in restore()"
+            yield name, f"self.{name} is lost when the room migrates; {SAVE_REMEDY}"
 
 
 def _check_overrides(room: Room) -> Iterator[tuple[str, str]]:
@@ -123,36 +139,55 @@ def _check_state(room_type: RoomType, room: Room, bytes_max: int) -> Iterator[tu
         if len(encoded) > bytes_max:
             yield "large state", f"self.state is too large to migrate: over {bytes_max} bytes (rooms.move_bytes_max)"
             return
-        restored = room_type.convert_state(msgspec.json.decode(encoded))
+        shown = msgspec.json.decode(encoded)
+        supplement = create_supplement(room_type, room.state, shown)
     except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
-        yield "invalid state", f"self.state cannot migrate; it must be JSON-compatible and fit its annotation: {error}"
+        yield "invalid state", f"{INVALID_STATE}: {error}"
         return
 
-    if not _may_restore(type(room), "state"):
-        for path, change in compare_values("self.state", room.state, restored):
-            yield change, f"{path} {change} when the room migrates; declare its type in the annotation of `state`"
+    if len(encoded) + len(supplement.data) > bytes_max:
+        yield LARGE_SUPPLEMENT
+    yield from _check_round_trip(room_type, room.state, shown, supplement)
+
+
+def _check_round_trip(room_type: RoomType, state: Any, shown: Any, supplement: Supplement) -> Iterator[tuple[str, str]]:
+    """Restore a state from the form in which it migrates, and yield the kind and the text of each loss."""
+    may_restore = functools.cache(functools.partial(_may_restore, room_type.room_class))
+    for field, reason in supplement.skipped.items():
+        if not may_restore(field.name):
+            yield str(field), f"{field} is skipped when the room migrates, because {reason}; {SAVE_REMEDY}"
+
+    try:
+        restored = restore_state(room_type, shown, supplement.data)
+    except (TypeError, ValueError, RecursionError, msgspec.MsgspecError) as error:
+        yield "invalid state", f"{INVALID_STATE}: {error}"
+        return
+    except Exception as error:  # noqa: BLE001 - a validator that fails here may pass on the room's next node
+        yield "invalid state", f"self.state cannot migrate, because validating it raises {type(error).__name__}"
+        return
+
+    for path, change, fields in compare_values("self.state", state, restored):
+        if any(field in supplement.skipped for field in fields):
+            continue
+        hidden = next((field for field in fields if field.is_private or field.is_excluded), None)
+        if change == MASKED and fields:
+            hidden = hidden or fields[-1]
+        loss = f"{path} {change} when the room migrates"
+        if hidden is not None:
+            if not may_restore(hidden.name):
+                yield str(hidden), f"{loss}; {SECRET_REMEDY if change == MASKED else SAVE_REMEDY}"
+        elif not may_restore("state"):
+            yield _describe_loss(loss, change, fields)
+
+
+def _describe_loss(loss: str, change: str, fields: tuple[RecordField, ...]) -> tuple[str, str]:
+    if change == MASKED:
+        return change, f"{loss}; {SECRET_REMEDY}"
+    if fields and fields[-1].info is not None:
+        return str(fields[-1]), f"{loss}; declare its exact type, and make its model accept what it writes"
+    return change, f"{loss}; declare its type in the annotation of `state`"
 
 
 def _may_restore(room_class: type[Room], attribute: str) -> bool:
-    names = _names_used_by_restore(room_class)
+    names = names_used_by(room_class, "restore")
     return attribute in names or not DYNAMIC_ACCESS.isdisjoint(names)
-
-
-def _names_used_by_restore(room_class: type[Room]) -> set[str]:
-    """Return the names in the code of ``restore``, and in that of the room's methods that it refers to."""
-    names = {"restore"}
-    pending = list(_implementations(room_class, "restore"))
-    while pending:
-        code = pending.pop()
-        pending.extend(constant for constant in code.co_consts if isinstance(constant, CodeType))
-        for name in set(code.co_names) - names:
-            names.add(name)
-            pending.extend(_implementations(room_class, name))
-    return names
-
-
-def _implementations(room_class: type[Room], method_name: str) -> Iterator[CodeType]:
-    for base in room_class.__mro__:
-        method = vars(base).get(method_name)
-        if inspect.isfunction(method):
-            yield getattr(inspect.unwrap(method), "__code__", method.__code__)

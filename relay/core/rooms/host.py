@@ -252,7 +252,7 @@ class RoomHost:
         restored.creator = original.creator
         self._run(restored)
         differences = islice(compare_rooms(original.room, restored.room), DIFFERENCES_MAX)
-        return [f"{path} {change}" for path, change in differences]
+        return [f"{difference.path} {difference.change}" for difference in differences]
 
     async def _wait_for_migration(self, key: Key) -> None:
         while key in self._leaving:

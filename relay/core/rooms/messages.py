@@ -133,6 +133,7 @@ class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
 
     ``saved`` contains the room's state and the result of ``Room.save``, encoded as JSON. ``settings`` are those that
     the room has assigned to itself, and ``wait_s`` is how much longer it waits for players that it expects.
+    ``supplement`` has what the state's models leave out of ``saved``; see ``hidden_state``.
     """
 
     room: str
@@ -146,6 +147,7 @@ class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
     settings: dict[str, Any] = {}
     wait_s: float = 0.0
     creating_join_id: str = ""
+    supplement: bytes | msgspec.UnsetType = msgspec.UNSET
 
 
 class CommitMigration(RoomRequest, frozen=True, tag="Go"):

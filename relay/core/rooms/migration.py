@@ -5,18 +5,34 @@ from __future__ import annotations
 import msgspec
 
 from relay import errors
+from relay.core.rooms.hidden_state import create_supplement, restore_state
 from relay.core.rooms.messages import MigratingMember, PrepareMigration
 from relay.core.rooms.runner import RoomRunner
 from relay.core.rooms.settings import instance_settings
 from relay.rooms import Member
 from relay.wire.bodies import encode_json
+from relay.wire.stored_values import check_stored_value
 
 
 def serialize_room(runner: RoomRunner) -> PrepareMigration:
     """Serialize a room. Raises ``RelayError`` if it is too large or the application's code fails."""
     room = runner.room
+    checker = runner.environment.checker
     now = runner.environment.hub.clock.seconds()
-    saved = runner.call("save", function=lambda: encode_json((room.state, room.save())))
+
+    def save() -> tuple[bytes, bytes]:
+        state = room.state
+        own_data = room.save()
+        encoded = encode_json((state, own_data))
+        check_stored_value(own_data)
+        if not runner.room_type.state_models:
+            return encoded, b""
+        shown, _ = msgspec.json.decode(encoded)
+        supplement = create_supplement(runner.room_type, state, shown)
+        checker.check_migration(runner.room_type, state, shown, supplement)
+        return encoded, supplement.data
+
+    saved, supplement = runner.call("save", function=save)
     members = [
         MigratingMember(
             occupant.member.id,
@@ -48,6 +64,12 @@ def serialize_room(runner: RoomRunner) -> PrepareMigration:
     bytes_max = runner.environment.hub.config.rooms.move_bytes_max
     if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
         raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
+
+    if supplement:
+        complete_transfer = msgspec.structs.replace(transfer, supplement=supplement)
+        if len(msgspec.msgpack.encode(complete_transfer)) <= bytes_max:
+            return complete_transfer
+        checker.report_large_supplement(runner.room_type)
     return transfer
 
 
@@ -74,7 +96,7 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
 
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)
-        room.state = runner.room_type.convert_state(state)
+        room.state = restore_state(runner.room_type, state, transfer.supplement or b"")
         room.restore(saved)
 
     runner.call("restore", function=restore)

@@ -13,7 +13,8 @@ from relay import errors
 from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
-from relay.wire.pydantic_bodies import find_validator
+from relay.wire.pydantic_bodies import find_validator, is_model_class
+from relay.wire.type_hints import parts_of
 
 SYNCHRONOUS_CALLBACKS: Final = (
     "created",
@@ -42,6 +43,7 @@ class RoomType:
     Attributes:
         input: The annotated type of player input.
         state: The annotated type of the state.
+        state_models: The outermost pydantic models in that type.
     """
 
     def __init__(self, room_class: Any) -> None:
@@ -73,6 +75,7 @@ class RoomType:
             raise errors.ConfigError(
                 f"the room {room_class.__name__}: the types of `input` and `state`: {error}"
             ) from None
+        self.state_models: frozenset[type] = frozenset(filter(is_model_class, parts_of(self.state)))
 
     def convert_state(self, json_state: Any) -> Any:
         """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""

@@ -58,6 +58,8 @@ EXTENDED_MODULES = frozenset(
         "test_raft_processes",
         "test_recovery_model",
         "test_reload_settings",
+        "test_room_models",
+        "test_stored_values",
         "test_renamed_names",
         "test_restart_application",
         "test_runner",

@@ -1,0 +1,282 @@
+"""Lets a migration carry what the pydantic models in a room's state do not show.
+
+A state migrates in its *shown* form, which players get too, and which nodes of every version read. Its *complete* form
+is the input from which the models recreate it: with the excluded fields, without the computed ones, and with each field
+under a key that validation reads. The delta between the two travels as a *supplement*, which earlier versions ignore.
+
+A supplement never makes a migration fail, and never holds a secret. Nor may a hidden field end up in a dictionary,
+where players would see it. The sender therefore restores its own supplement before it sends it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from functools import lru_cache, reduce
+from operator import getitem
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from twisted.logger import Logger
+
+from relay.core.rooms.mentions import names_used_by
+from relay.core.rooms.room_types import RoomType
+from relay.wire.bodies import encode_json
+from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
+from relay.wire.rooms import apply_delta, compute_delta
+from relay.wire.type_hints import parts_of
+from relay.wire.value_differences import (
+    RecordField,
+    compare_values,
+    fields_of_class,
+    is_secret,
+    pydantic_config,
+    pydantic_fields,
+)
+
+log = Logger(namespace="relay.rooms")
+
+SAVE_REMEDY: Final = "return it from save() and set it in restore()"
+
+_SEQUENCES: Final = (list, tuple, set, frozenset, deque)
+
+
+class Supplement(NamedTuple):
+    """The encoded delta, or b"" if there is none, and why each of the fields in ``skipped`` is not in it."""
+
+    data: bytes
+    skipped: dict[RecordField, str]
+
+
+class _CannotCarry(Exception):
+    """Says why a field cannot migrate, without quoting its value."""
+
+
+def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement:
+    """Return what ``shown``, the decoded JSON of ``state``, lacks."""
+    if not room_type.state_models:
+        return Supplement(b"", {})
+    completer = _Completer(room_type)
+    try:
+        complete = completer.complete(state, shown, room_type.state_models)
+        if complete == shown:
+            return Supplement(b"", completer.skipped)
+        removed: list[tuple[str, ...]] = []
+        delta = compute_delta({"state": shown}, {"state": complete}, removed)
+        data = msgspec.json.encode((delta, removed))
+
+        restored = _convert_complete(room_type, shown, data)
+        is_revealing = _has_further_keys(msgspec.json.decode(encode_json(restored)), shown)
+        reason = "players might then see it, because a union changes its type" if is_revealing else ""
+    except Exception as error:  # noqa: BLE001 - from the application's validators; the room migrates without it
+        reason = f"the state is not valid with it ({_describe_failure(error)})"
+    if reason:
+        return Supplement(b"", dict.fromkeys(completer.carried, reason) | completer.skipped)
+    return Supplement(data, completer.skipped)
+
+
+def restore_state(room_type: RoomType, shown: Any, supplement: bytes) -> Any:
+    """Recreate a state. Raises ``msgspec.ValidationError`` if it does not fit its annotation."""
+    # This node may run a later version of the game, with other models or none.
+    if supplement and room_type.state_models:
+        try:
+            return _convert_complete(room_type, shown, supplement)
+        except Exception as error:  # noqa: BLE001 - as above
+            log.warn(
+                "the room {room_class} arrives without its excluded fields, which its models here refuse: {reason}",
+                room_class=room_type.room_class.__name__,
+                reason=_describe_failure(error),
+            )
+    return room_type.convert_state(shown)
+
+
+def _convert_complete(room_type: RoomType, shown: Any, supplement: bytes) -> Any:
+    delta, removed = msgspec.json.decode(supplement)
+    # Deleting from one copy takes linear time, whereas ``apply_delta`` would copy the parents of each removed key.
+    complete = msgspec.to_builtins(apply_delta({"state": shown}, delta))
+    for *parents, key in removed:
+        del reduce(getitem, parents, complete)[key]
+    return room_type.convert_state(complete["state"])
+
+
+def _describe_failure(error: Exception) -> str:
+    """Return the text of a refusal, or only the class of another exception, which might quote a hidden value."""
+    return str(error) if isinstance(error, msgspec.ValidationError) else type(error).__name__
+
+
+def _has_further_keys(new: Any, old: Any) -> bool:
+    if isinstance(new, dict) and isinstance(old, dict):
+        return any(key not in old or _has_further_keys(item, old[key]) for key, item in new.items())
+    if isinstance(new, list) and isinstance(old, list):
+        return any(map(_has_further_keys, new, old))
+    return False
+
+
+class _Completer:
+    """Builds the complete form of one state, by walking through it and its shown form side by side.
+
+    Attributes:
+        carried: The hidden fields that it has added.
+        skipped: The hidden fields that it could not add, with the reasons.
+    """
+
+    def __init__(self, room_type: RoomType) -> None:
+        self.carried: dict[RecordField, None] = {}
+        self.skipped: dict[RecordField, str] = {}
+        names = names_used_by(room_type.room_class, "save") & names_used_by(room_type.room_class, "restore")
+        # A room that carries a field itself may rely on finding it empty, as ``self.state.deck += saved`` does.
+        self._carried_by_room = names if "state" in names else set()
+
+    def complete(self, value: Any, shown: Any, classes: frozenset[type]) -> Any:
+        """Return the complete form of ``value``. Only instances of ``classes`` will be restored as models."""
+        if not classes:
+            return shown
+        for cls in type(value).__mro__:
+            if cls in classes:
+                return self._complete_model(cls, value, shown)
+
+        if isinstance(value, _SEQUENCES) and isinstance(shown, list) and len(value) == len(shown):
+            return [self.complete(*pair, classes) for pair in zip(value, shown, strict=True)]
+        if isinstance(shown, dict):
+            items = _items_by_shown_key(value, shown)
+            return {key: self.complete(items.get(key), item, classes) for key, item in shown.items()}
+        return shown
+
+    def _complete_model(self, cls: Any, model: Any, shown: Any) -> Any:
+        decorators = cls.__pydantic_decorators__
+        plans = _plan_fields(cls)
+        if decorators.model_serializers:
+            return shown  # Its keys need not have anything to do with its fields.
+        if getattr(cls, "__pydantic_root_model__", False):
+            return self._complete_field(plans[0], model, shown)
+        if not isinstance(shown, dict):
+            return shown
+
+        known_keys = {computed.info.alias or name for name, computed in decorators.computed_fields.items()}
+        known_keys.update(plan.written_key for plan in plans)
+        complete = {key: item for key, item in shown.items() if key not in known_keys}
+        for plan in plans:
+            if plan.written_key in shown and not plan.field.info.exclude:
+                complete[plan.read_key] = self._complete_field(plan, model, shown[plan.written_key])
+            elif plan.field.name not in self._carried_by_room or plan.field.info.is_required():
+                try:
+                    complete[plan.read_key] = self._encode_field(plan, model)
+                    self.carried[plan.field] = None
+                except _CannotCarry as reason:
+                    if getattr(model, plan.field.name, None) is not plan.field.info.default:
+                        self.skipped[plan.field] = str(reason)
+        return complete
+
+    def _complete_field(self, plan: _FieldPlan, model: Any, shown: Any) -> Any:
+        if not plan.has_serializer:
+            return self.complete(getattr(model, plan.field.name), shown, plan.classes)
+        if plan.has_validator or plan.field.name in self._carried_by_room:
+            return shown  # That code may expect what the serializer writes.
+        try:
+            return self._encode_field(plan, model)
+        except _CannotCarry:
+            return shown  # The room's check reports it if this loses anything.
+
+    def _encode_field(self, plan: _FieldPlan, model: Any) -> Any:
+        """Return the complete form of a field by its type alone. Raises ``_CannotCarry`` unless it comes back equal."""
+        value = getattr(model, plan.field.name, None)
+        _require_encodable(value, model)
+        try:
+            adapter = _list_adapter(plan.field, keeps_metadata=plan.has_validator or not plan.has_serializer)
+            [shown] = adapter.dump_python([value], mode="json", by_alias=True, warnings=False)
+            complete = self.complete(value, shown, plan.classes)
+            [restored] = adapter.validate_json(msgspec.json.encode([complete]))
+        except Exception as error:  # noqa: BLE001 - from pydantic or the application; it becomes a warning
+            raise _CannotCarry(f"it cannot be encoded and read as its type ({type(error).__name__})") from None
+
+        for difference in compare_values("", value, restored):
+            # What a model inside the field hides in its turn gets a warning of its own.
+            if not any(field.is_private or field.is_excluded for field in difference.fields):
+                raise _CannotCarry(f"a value in it {difference.change} in JSON")
+        return complete
+
+
+def _items_by_shown_key(value: Any, shown: dict[str, Any]) -> dict[str, Any]:
+    """Return the children of a dictionary, a struct or a dataclass, under the keys that they have in JSON."""
+    if isinstance(value, dict):
+        has_converted_keys = len(value) == len(shown) and value.keys() != shown.keys()
+        return dict(zip(shown, value.values(), strict=True)) if has_converted_keys else value
+    if isinstance(value, msgspec.Struct):
+        return dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
+    if is_model_class(type(value)):
+        return {}  # It is not declared, so it will be restored as a dictionary.
+    return {field.name: getattr(value, field.name, None) for field in fields_of_class(value.__class__)}
+
+
+def _require_encodable(value: Any, owner: Any) -> None:
+    """Raise ``_CannotCarry`` if even an attempt to encode ``value``, a field of ``owner``, could do harm."""
+    pending = deque([value])
+    seen = set()
+    while pending:
+        part = pending.popleft()
+        if id(part) in seen:
+            continue
+        seen.add(id(part))
+        if part is owner:
+            raise _CannotCarry("it refers back to its own model")
+        if isinstance(part, Iterator):
+            raise _CannotCarry("encoding it would use up an iterator")
+        if is_secret(part):
+            raise _CannotCarry("it holds a secret, which relay never reveals")
+        if isinstance(part, dict):
+            pending += part.values()
+        elif isinstance(part, _SEQUENCES):
+            pending += part
+        else:
+            fields = fields_of_class(part.__class__)
+            pending += [getattr(part, field.name, None) for field in fields if not field.is_private]
+
+
+class _FieldPlan(NamedTuple):
+    """What the declaration of a model's field says. ``classes`` are the models and pydantic dataclasses in its type."""
+
+    field: RecordField
+    written_key: str
+    read_key: str
+    classes: frozenset[type]
+    has_serializer: bool
+    has_validator: bool
+
+
+@lru_cache(CACHED_TYPES_MAX)
+def _plan_fields(cls: Any) -> list[_FieldPlan]:
+    return [_plan_field(cls, name) for name in pydantic_fields(cls)]
+
+
+def _plan_field(cls: Any, name: str) -> _FieldPlan:
+    field = RecordField(cls, name)
+    parts = parts_of(field.info.rebuild_annotation())
+    modules = {type(part).__module__ for part in parts}
+    decorators = cls.__pydantic_decorators__
+
+    def applies(*groups: dict[str, Any]) -> bool:
+        return any({name, "*"} & set(each.info.fields) for group in groups for each in group.values())
+
+    has_validator = (
+        "pydantic.functional_validators" in modules
+        or applies(decorators.field_validators, decorators.validators)
+        or bool(decorators.model_validators or decorators.root_validators)
+    )
+    keeps_key = field.written_key in field.read_keys or not field.read_keys
+    return _FieldPlan(
+        field=field,
+        written_key=field.written_key,
+        read_key=field.written_key if keeps_key else field.read_keys[0],
+        classes=frozenset(part for part in parts if isinstance(part, type) and pydantic_fields(part)),
+        has_serializer="pydantic.functional_serializers" in modules or applies(decorators.field_serializers),
+        has_validator=has_validator,
+    )
+
+
+@lru_cache(CACHED_TYPES_MAX)
+def _list_adapter(field: RecordField, keeps_metadata: bool) -> Any:
+    """Return an adapter for lists of a field's values. One for a bare model would refuse the owner's configuration."""
+    from pydantic import TypeAdapter
+
+    annotation = field.info.rebuild_annotation() if keeps_metadata else field.info.annotation
+    return TypeAdapter(list[annotation], config=pydantic_config(field.owner))  # type: ignore[valid-type]

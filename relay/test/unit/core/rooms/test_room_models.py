@@ -1,0 +1,205 @@
+"""Tests for the migration of rooms whose state has pydantic models."""
+
+import random
+from collections import deque
+from typing import Annotated, Any
+
+import msgspec
+import pydantic
+from hypothesis import HealthCheck, given, settings
+from pydantic import BaseModel, Field, SecretStr
+from twisted.logger import capturedLogs, formatEvent
+
+from relay.core.rooms import migration
+from relay.rooms import Room
+from relay.test.support.fixtures.rooms import RoomCase
+from relay.test.support.generated_types import HIDDEN_TEXT, SECRET_TEXT, typed_values
+
+
+class Table(BaseModel, arbitrary_types_allowed=True):
+    pot: int = 0
+    deck: list[int] = Field([], exclude=True)
+
+
+def room_with(state, annotation=None):
+    class Cards(Room):
+        pattern = "game.*"
+
+        def created(self):
+            self.state = state
+
+    Cards.__annotations__ = {"state": annotation or type(state)}
+    return Cards
+
+
+class ModelCase(RoomCase):
+    def open(self, room_class, **options):
+        self.start(room_class, **options)
+        self.ann = self.player("ann")
+        return self.ann.join()
+
+    def runner(self):
+        [runner] = [runner for node in self.nodes for runner in node.rooms.host.runners.values()]
+        return runner
+
+
+class MigrationTests(ModelCase):
+    count = 2
+
+    def migrate(self, room_class, **options):
+        """Return the state on the second node, and keep what was logged in ``warnings``."""
+        with capturedLogs() as events:
+            self.open(room_class, **options)
+            self.migrate_room()
+        self.warnings = [event["problem"] for event in events if "problem" in event]
+        return self.runner().room.state
+
+    def assert_kept(self, state, annotation=None):
+        self.assertEqual(self.migrate(room_with(state, annotation)), state)
+        self.assertEqual(self.warnings, [])
+
+    def assert_skipped(self, annotation, value, reason):
+        model = pydantic.create_model("Odd", __base__=Table, odd=(annotation, Field(None, exclude=True)))
+        self.assertEqual(self.migrate(room_with(model(deck=[7], odd=value))), model(deck=[7]))
+        [warning] = self.warnings
+        self.assertRegex(warning, rf"^Odd.odd is skipped .*{reason}.*save\(\)")
+
+    def test_excluded_field_is_kept_and_stays_hidden(self):
+        self.assert_kept(Table(pot=5, deck=[7, 8]))
+        self.assertEqual(self.ann.read(), {"pot": 5})
+
+    def test_required_excluded_field_with_models(self):
+        class Hall(BaseModel):
+            tables: deque[Table] = Field(exclude=True)
+
+        self.assert_kept(Hall(tables=[Table(deck=[7])]))
+
+    def test_models_in_a_struct(self):
+        class Hall(msgspec.Struct, rename="camel"):
+            all_tables: dict[int, list[Table]]
+
+        self.assert_kept(Hall({2: [Table(deck=[7])], 1: [Table(deck=[8])]}))
+
+    def test_aliases_and_computed_fields(self):
+        class Score(BaseModel, extra="forbid"):
+            home: int = Field(0, serialization_alias="left")
+            away: int = Field(0, validation_alias="guests")
+
+            @pydantic.computed_field
+            def total(self) -> int:
+                return self.home + self.away
+
+        self.assert_kept(Score(home=1, guests=2))
+
+    def test_field_that_a_serializer_hides(self):
+        class Hand(BaseModel):
+            cards: Annotated[list[int], pydantic.PlainSerializer(len)]
+
+        self.assert_kept(Hand(cards=[7, 8]))
+
+    def test_serializer_that_a_validator_reverses(self):
+        class Hand(BaseModel):
+            card: int
+            write = pydantic.field_serializer("card")(lambda card: -card)
+            read = pydantic.field_validator("card")(lambda card: -card)
+
+        self.assert_kept(Hand(card=7))
+
+    def test_field_that_cannot_be_encoded_is_skipped(self):
+        self.assert_skipped(random.Random, random.Random(), "cannot be encoded")
+
+    def test_field_that_would_change_its_type_is_skipped(self):
+        self.assert_skipped(Any, {1}, "from set to list")
+
+    def test_excluded_secret_is_skipped(self):
+        self.assert_skipped(SecretStr, SECRET_TEXT, "secret")
+
+    def test_iterator_is_not_used_up(self):
+        self.assert_skipped(Any, [iter(range(3))], "iterator")
+
+    def test_reference_to_the_parent_is_skipped(self):
+        class Seat(Table):
+            hall: Any = Field(None, exclude=True)
+
+        hall = {"first": Seat(deck=[7])}
+        hall["first"].hall = hall
+        self.assertEqual(self.migrate(room_with(hall, dict[str, Seat])), {"first": Seat(deck=[7])})
+        self.assertIn("refers back", self.warnings[0])
+
+    def test_secret_that_no_check_has_sampled_is_named_by_the_migration(self):
+        class Vault(BaseModel):
+            code: SecretStr | None = None
+
+        state = Vault()
+        self.open(room_with(state))
+        state.code = SecretStr(SECRET_TEXT)
+        with capturedLogs() as events:
+            migration.serialize_room(self.runner())
+        self.assertIn("self.state.code becomes asterisks", formatEvent(events[0]))
+
+    def test_private_attribute_is_named(self):
+        class Noted(Table):
+            _note: str = ""
+
+        state = Noted()
+        state._note = "marked"
+        self.migrate(room_with(state))
+        self.assertRegex(self.warnings[0], r"^self.state._note changes its value .*save\(\)")
+
+    def test_model_that_returns_as_a_dictionary_reveals_nothing(self):
+        ambiguous = Annotated[dict | Table, Field(union_mode="left_to_right")]
+        hall = pydantic.create_model("Hall", table=(ambiguous, ...))
+        self.migrate(room_with(hall(table=Table(deck=[7]))))
+        self.assertEqual(self.ann.read(), {"table": {"pot": 0}})
+
+    def test_room_that_carries_the_field_itself_finds_it_empty(self):
+        class Saving(room_with(Table(deck=[7]))):
+            def save(self):
+                return self.state.deck
+
+            def restore(self, saved):
+                self.state.deck += saved
+
+        self.assertEqual(self.migrate(Saving).deck, [7])
+        self.assertEqual(self.warnings, [])
+
+    def test_room_that_fits_only_without_its_hidden_fields_still_migrates(self):
+        state = self.migrate(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000)
+        self.assertEqual(state, Table(pot=5))
+        self.assertIn("raise rooms.move_bytes_max", self.warnings[0])
+
+    def test_later_version_of_the_game_that_refuses_the_field(self):
+        self.open(room_with(Table(pot=5, deck=[7])))
+        transfer = migration.serialize_room(self.runner())
+        later = pydantic.create_model("Later", pot=(int, 0), deck=(str, Field("", exclude=True)))
+        self.open(room_with(later()))
+        with capturedLogs() as events:
+            migration.restore_room(self.runner(), transfer)
+        self.assertEqual(self.runner().room.state, later(pot=5))
+        self.assertIn("deck: Input should be a valid string", formatEvent(events[0]))
+
+
+class GeneratedTypeTests(ModelCase):
+    def reload(self, state, annotation):
+        """Return whether the state came back equal, and the warnings."""
+        with capturedLogs() as events:
+            name = self.open(room_with(state, annotation))
+            self.assertNotIn(SECRET_TEXT, repr(migration.serialize_room(self.runner())))
+            self.nodes[0].rooms.host.reload("default", name)
+        self.flushLoggedErrors(msgspec.ValidationError)
+        restored = self.runner().room.state
+        return restored is not state and restored == state, [each["problem"] for each in events if "problem" in each]
+
+    @settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+    @given(typed_values(without=["mixed union"]))
+    def test_state_comes_back_equal_or_warns(self, example):
+        module = example.load()
+        is_equal, warnings = self.reload({"value": module.value}, dict[str, module.Annotation])
+        self.assertTrue(is_equal or warnings)
+        self.assertNotRegex(str(warnings), f"{SECRET_TEXT}|{HIDDEN_TEXT}")
+
+    @settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+    @given(typed_values(["model"], without=["secret", "private attribute", "subclass", "smart union", "ordered union"]))
+    def test_model_with_unambiguous_types_comes_back_equal(self, example):
+        module = example.load()
+        self.assertEqual(self.reload(module.value, module.Annotation), (True, []))
