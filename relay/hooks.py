@@ -49,7 +49,7 @@ from relay.hosting.plugin_hook import Result as Result
 from relay.hosting.plugin_hook import ScopedHook as ScopedHook
 from relay.hosting.plugin_hook import SelectiveHook, create_hook_entry
 from relay.interfaces import INode, IPeer
-from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.coroutines import APPLICATION_EXCEPTIONS, start_coroutine
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -341,7 +341,7 @@ class Hooks:
                 if isinstance(result, Message):
                     message = result
                     continue
-                return Deferred.fromCoroutine(run_remaining(result, number + 1, shared, session, message))
+                return start_coroutine(run_remaining(result, number + 1, shared, session, message))
             return message
 
         async def run_remaining(
@@ -367,7 +367,7 @@ class Hooks:
             for number, step in enumerate(steps):
                 result = step.call(shared, args)
                 if isinstance(result, Deferred):
-                    return Deferred.fromCoroutine(run_remaining(result, steps[number + 1 :], shared, args))
+                    return start_coroutine(run_remaining(result, steps[number + 1 :], shared, args))
             return None
 
         async def run_remaining(

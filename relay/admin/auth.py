@@ -57,6 +57,7 @@ from relay.core.sessions.internal_session import METHOD
 from relay.errors import Expired, RelayError, Unauthenticated, Unavailable
 from relay.http.message import HttpError, Request, SiteLogin
 from relay.http.origin import allows, same_host
+from relay.util.coroutines import start_coroutine
 from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.trace_context import fields_of_headers
 
@@ -357,8 +358,8 @@ class ApiKeyAuthenticator:
                 pending_reply.cancel()
 
         auth_errors: list[RelayError] = []
-        pending_reply = Deferred.fromCoroutine(next_reply())
-        watcher = Deferred.fromCoroutine(watch()).addErrback(lambda failure: failure.trap(CancelledError))
+        pending_reply = start_coroutine(next_reply())
+        watcher = start_coroutine(watch()).addErrback(lambda failure: failure.trap(CancelledError))
         try:
             return await pending_reply
         except CancelledError:

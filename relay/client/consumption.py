@@ -9,7 +9,7 @@ from __future__ import annotations
 import warnings
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
-from weakref import proxy, ref
+from weakref import ref
 
 from relay.client.events import Event
 from relay.client.job_attempt import JobAttempt, JobPolicy
@@ -21,6 +21,7 @@ from relay.client.runtime import Waiter
 from relay.client.subscriptions import Confirmable
 from relay.client.supervised_worker import SupervisedWorker
 from relay.errors import ConfigError, RelayError
+from relay.util.cycles import weak_proxy
 from relay.wire import handshake, kinds
 from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message
@@ -211,7 +212,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         self.queue = queue
         self.entry: ConsumerState = ConsumerState(queue, None, {})
         # The parts need this object only while they have a delivery, which keeps it alive.
-        owner = proxy(self)
+        owner = weak_proxy(self)
         self.holdings = LeaseTracker(driver, owner)
         self._worker: QueueWorker | None = None
         if handler is not None and policy is not None and policy.needs_supervision:
@@ -250,7 +251,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             return
         self._ended = True
         self._error = error
-        self.entry.listener = proxy(self._original)  # The entry is still needed for settling.
+        self.entry.listener = weak_proxy(self._original)  # The entry is still needed for settling.
         self._wake()
 
         if self._on_end is not None:

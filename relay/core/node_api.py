@@ -21,6 +21,7 @@ from relay.hosting.contexts import CURRENT_TRACE
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.interfaces import ICountingNode
 from relay.interfaces.records import HistoryQuery, HistoryResult
+from relay.util.coroutines import start_coroutine
 from relay.wire import internode, kinds
 from relay.wire.events import Event, History, compose
 from relay.wire.handshake import SubscribeOptions
@@ -207,7 +208,7 @@ class NodeApi:
         reached = self._router.channels.publish_in_realm(realm, self._hub.check_size(message))
         stored = self._hub.stored_subscriptions
         if stored.counts and stored.matches(realm, message.name):
-            reached = Deferred.fromCoroutine(self._wait_for_sessions(message, reached))
+            reached = start_coroutine(self._wait_for_sessions(message, reached))
         return PortableDeferred(reached) if isinstance(reached, Deferred) else reached
 
     async def _wait_for_sessions(self, message: Message, reached: int | Deferred[int]) -> int:
@@ -229,7 +230,7 @@ class NodeApi:
     ) -> Deferred[History]:
         """Read a channel's history."""
         reading = self._read_history(channel, after, before, since_time, limit, backwards, realm)
-        return PortableDeferred(Deferred.fromCoroutine(reading))
+        return PortableDeferred(start_coroutine(reading))
 
     async def _read_history(
         self, channel: str, after: int, before: int, since_time: int, limit: int, backwards: bool, realm: str
@@ -267,7 +268,7 @@ class NodeApi:
 
     def operate(self, operation: str, request: Mapping[str, Any], realm: str = "") -> Deferred[Any]:
         """Execute an admin operation."""
-        return PortableDeferred(Deferred.fromCoroutine(self._operate(operation, request, realm)))
+        return PortableDeferred(start_coroutine(self._operate(operation, request, realm)))
 
     def bind(self, session: Session, user: str) -> None:
         """Bind a session to ``user``, replacing any earlier binding. An empty ``user`` unbinds it."""

@@ -120,7 +120,7 @@ class PluginHook:
             timer.record_duration(self.label, timer.now() - started_at)
             context = entry.new_context() if context is None else context
             entry.report_if_unexpected(error, context)
-            raise self._error_for_client(error, context) from error
+            raise self._error_for_client(error, context)  # noqa: B904 - an error must not be its own cause
 
         spent_s = timer.now() - started_at
         timer.record_duration(self.label, spent_s)
@@ -148,7 +148,7 @@ class PluginHook:
                 raise
             if isinstance(error, CancelledError) and invocation.was_cancelled:
                 raise Unavailable("the node is stopping", outcome="not_done") from None
-            raise self._error_for_client(error, invocation.context) from error
+            raise self._error_for_client(error, invocation.context)  # noqa: B904 - an error must not be its own cause
         finally:
             del timeout  # If it has been raised, its traceback refers to this frame.
             if timed_call is not None:
@@ -170,7 +170,9 @@ class PluginHook:
 
     def _error_for_client(self, error: BaseException, context: Context) -> RelayError:
         if not isinstance(error, RelayError):
-            return Refused(f"refused by {self.label.partition('.')[0]}")
+            refusal = Refused(f"refused by {self.label.partition('.')[0]}")
+            refusal.__cause__ = error
+            return refusal
         self._timer.errors[self.label] += 1
         if not self._is_awaited:  # No client receives this error, so report it to operators.
             self._entry.report(error, context, failure_text="")

@@ -28,7 +28,7 @@ from relay.http.response_writer import (
     is_bodiless,
 )
 from relay.http.site import ShortcutResult, ShortcutRoute
-from relay.util.coroutines import run_eagerly
+from relay.util.coroutines import run_eagerly, start_coroutine
 
 if TYPE_CHECKING:
     from relay.http.connection import HttpConnection
@@ -272,7 +272,7 @@ class HttpExchange:
                 log.failure("failed to stream the response to {path!r}", failure, path=self._head.path)
             connection.abort()
 
-        self._work = work = Deferred.fromCoroutine(connection.writer.send(connection.write, source, length, chunked))
+        self._work = work = start_coroutine(connection.writer.send(connection.write, source, length, chunked))
         connection.restart_timer()
         work.addCallbacks(lambda _: connection.finished(keep_alive), broken)
 

@@ -8,7 +8,7 @@ from contextlib import aclosing
 from typing import Any, Final
 
 from twisted.internet.address import UNIXAddress
-from twisted.internet.defer import CancelledError, Deferred, TimeoutError
+from twisted.internet.defer import CancelledError, TimeoutError
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -22,6 +22,7 @@ from relay.http.head import ParsedHead
 from relay.http.message import HeadCache, HttpError, HttpPeer, Request, Response
 from relay.http.response_writer import ResponseWriter, in_pieces, is_bodiless
 from relay.http.site import Route, RouteFinder
+from relay.util.coroutines import start_coroutine
 
 log = Logger(namespace="relay.protocols.http")
 
@@ -57,7 +58,7 @@ class RouteResource(Resource):
         if has_client_left(web_request):
             return NOT_DONE_YET
         lost = web_request.notifyFinish()
-        work = Deferred.fromCoroutine(self._serve(web_request))
+        work = start_coroutine(self._serve(web_request))
         work.addErrback(_abort, web_request)
         lost.addErrback(lambda _: work.cancel())
         return NOT_DONE_YET
@@ -76,7 +77,7 @@ class RouteResource(Resource):
 
     async def _handle(self, route: Route, request: Request) -> Response:
         """Run the handler within the route's time limit, turning any failure into an ``HttpError``."""
-        work = Deferred.fromCoroutine(route.handler(request))
+        work = start_coroutine(route.handler(request))
         if route.limits.answer_s is not None:
             work.addTimeout(route.limits.answer_s, self._clock)
         try:

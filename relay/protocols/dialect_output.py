@@ -17,6 +17,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.core.sessions.outbox import CONTROL, LIMIT_EXEMPT, LOSSY
+from relay.util.cycles import weak_proxy
 from relay.wire.kinds import GOODBYE, INTERNAL
 from relay.wire.websocket import PING, server_frame, server_head
 
@@ -126,6 +127,7 @@ class StreamOutput:
         for error in (self.adapter.failed, self.adapter.refused):
             if error is not None:
                 error.__traceback__ = error.__context__ = error.__cause__ = None
+        self.adapter = weak_proxy(self.adapter)  # The peer keeps it, for as long as anything can be sent.
 
     def framed(self, frame: bytes) -> bytes:
         """Return ``frame`` with the transport's framing."""

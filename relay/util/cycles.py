@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import MethodType
-from typing import ParamSpec, TypeVar
-from weakref import ref
+from typing import ParamSpec, TypeVar, cast
+from weakref import ProxyTypes, proxy, ref
 
 P = ParamSpec("P")
 T = TypeVar("T")
 Error = TypeVar("Error", bound=BaseException)
+
+
+def weak_proxy(owner: T) -> T:
+    """Return a stand-in for ``owner``, for a part of it that is never used without it. ``owner`` may be one already."""
+    return cast(T, owner if type(owner) in ProxyTypes else proxy(owner))
 
 
 def weak_callback(callback: Callable[P, T]) -> Callable[P, T | None]:

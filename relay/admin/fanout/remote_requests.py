@@ -31,6 +31,7 @@ from relay.core.auth.grant import pattern_lists, permit_from_lists
 from relay.core.hub import error_message
 from relay.core.permissions import permissions_for
 from relay.interfaces import IRemoteAdmin
+from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds
 from relay.wire.internode import Target
@@ -216,7 +217,7 @@ class RemoteRequestHandler:
             verbatim_bodies=forwarded.verbatim_bodies,
             name_permissions=permissions_for(permit, forwarded.user),
         )
-        work: Deferred[None] = Deferred.fromCoroutine(self._execute(operation, request, caller, reply))
+        work: Deferred[None] = start_coroutine(self._execute(operation, request, caller, reply))
         return work.cancel if operation.is_read_only else _ignore_cancel
 
     async def _execute(self, operation: Operation[Any, Any], request: Request, caller: Caller, reply: OnReply) -> None:
@@ -257,7 +258,7 @@ class RemoteRequestHandler:
             )
             return reply.sessions
 
-        return Deferred.fromCoroutine(change())
+        return start_coroutine(change())
 
 
 def call_legacy_node(
@@ -281,7 +282,7 @@ def call_legacy_node(
             changed += await _send_legacy(hub, realm_name, Target.for_operation(operation.name, text, node_mask))
         return SessionsChanged(sessions=changed)
 
-    return Deferred.fromCoroutine(change())
+    return start_coroutine(change())
 
 
 def _send_legacy(hub: Hub, realm: str, target: Target) -> Deferred[int]:

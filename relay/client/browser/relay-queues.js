@@ -323,7 +323,12 @@ class Consumer {
       const { client, generation } = this;
       if (client.state === "closed") return;
       const now = performance.now();
-      for (const each of this.held.values()) this.logIfOverdue(each);
+      for (const each of this.held.values()) {
+        this.logIfOverdue(each);
+        // The application has left this job unsettled, and another consumer may have had it since.
+        if (!each._busy && now >= each._until + leaseMs) this.held.delete(each.offset);
+      }
+      if (!this.held.size) return;
       const offsets = [...this.held.values()]
         .filter((each) => each._busy && each._generation === generation && this.mayRenew(each))
         .filter((each) => now - each._since > leaseMs * 0.3)

@@ -25,7 +25,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
-from weakref import ProxyType, proxy
 
 from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions, Identity
@@ -49,6 +48,7 @@ from relay.errors import (
     Unsupported,
 )
 from relay.util.backoff import Backoff
+from relay.util.cycles import weak_proxy
 from relay.wire import handshake, kinds
 from relay.wire.message import Fields, Message, is_loose
 from relay.wire.size_limits import DATAGRAM_LIMIT, NODE_LIMIT
@@ -532,8 +532,7 @@ class ClientConnection:
         self._deadline = _INF
         self._outbound.detach()
         self._delegate.ended(error)
-        if not isinstance(self._delegate, ProxyType):
-            self._delegate = proxy(self._delegate)  # It owns this connection.
+        self._delegate = weak_proxy(self._delegate)  # It owns this connection.
         self._effects.append(Closed(error))
 
     def _send_heartbeat(self, kind: int, seq: int = 0) -> None:

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from typing import Any
-from weakref import proxy
 
 import msgspec
 
@@ -38,6 +37,7 @@ from relay.client.protocol.send_queue import QUEUE_FULL, SendQueue
 from relay.client.protocol.session_restore import SessionRestorer
 from relay.client.protocol.subscriptions import registrations, subscriptions
 from relay.errors import BadBody, Full, RelayError, RemoteProtocolError, Unauthenticated, Unsupported
+from relay.util.cycles import weak_proxy
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 
@@ -57,7 +57,7 @@ class ClientCore:
         self.options = options
         self._effects: list[Effect] = []
         self.deadlines = Deadlines()
-        core = proxy(self)  # The components must not keep a closed client alive.
+        core = weak_proxy(self)  # The components must not keep a closed client alive.
         self.outbound = SendQueue(options, self._effects, lambda *refused: core.requests.refuse(*refused))
         self.link = ClientConnection(
             ReconnectPolicy(addresses, options, draw), identity, options, self.outbound, self._effects, self

@@ -21,7 +21,6 @@ from __future__ import annotations
 
 from collections import deque
 from typing import Final
-from weakref import proxy
 
 import msgspec
 
@@ -32,6 +31,7 @@ from relay.client.protocol.effects import Deliver, Effect, Recovered
 from relay.client.protocol.requests import Requests
 from relay.client.protocol.subscriptions import InterestRegistry
 from relay.errors import BadBody, RemoteProtocolError
+from relay.util.cycles import weak_proxy
 from relay.wire import handshake, kinds
 from relay.wire.handshake import HistoryEnd, Position, Subscribed, SubscribeOptions
 from relay.wire.message import Message
@@ -71,7 +71,7 @@ class Positions:
         self._options = options
         self._effects = effects
         self._cursors: dict[str, BackfillCursor] = {}
-        owner = proxy(self)  # This avoids a reference cycle.
+        owner = weak_proxy(self)  # This avoids a reference cycle.
         self._backfill = HistoryBackfill(
             requests,
             deadlines,

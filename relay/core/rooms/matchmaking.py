@@ -13,13 +13,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from twisted.internet.defer import Deferred, DeferredList, DeferredLock
+from twisted.internet.defer import DeferredList, DeferredLock
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.rooms.messages import FindRequest, FindResponse, JoinRequest, JoinResponse, MatchRequest, RoomAccess
 from relay.core.rooms.transport import RoomTransport
+from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeMask
 from relay.wire.rooms import Seat
 
@@ -49,8 +50,7 @@ async def query_all_nodes(
     an error instead, because it may be running the requested room.
     """
     requests = {
-        node: Deferred.fromCoroutine(nodes.request(node, realm, find, FindResponse))
-        for node in nodes.node_ids_by_mask()
+        node: start_coroutine(nodes.request(node, realm, find, FindResponse)) for node in nodes.node_ids_by_mask()
     }
     responses = {}
     for node, (_, answer) in zip(requests, await DeferredList(requests.values(), consumeErrors=True), strict=True):

@@ -19,6 +19,7 @@ from relay import errors
 from relay.core.hub import error_message
 from relay.core.rooms.messages import NodeRequest
 from relay.core.rpc.pending_calls import error_of
+from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeMask
 from relay.wire import internode, kinds, rooms
 from relay.wire.internode import Target
@@ -174,4 +175,4 @@ class RoomTransport:
             log.failure("handling a room request from another node failed", failure)
             reply(error_message(errors.InternalError(), 0))
 
-        Deferred.fromCoroutine(work()).addErrback(failed)
+        start_coroutine(work()).addErrback(failed)

@@ -28,6 +28,7 @@ from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
 from relay.core.sessions.manager import SessionManager
 from relay.interfaces import IAdmission, IConnection, IPeer
 from relay.util.addresses import AddressCounter, NetworkFilter
+from relay.util.coroutines import start_coroutine
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds
 from relay.wire.handshake import BindOptions, RefreshOptions, SubscribeOptions, read, write
@@ -159,7 +160,7 @@ class ConnectionAdmission:
         def refuse(failure: Failure) -> None:
             connection.refuse(failure.value)
 
-        Deferred.fromCoroutine(wait()).addErrback(refuse)
+        start_coroutine(wait()).addErrback(refuse)
 
     # --- for connections ------------------------------------------------------------------------------------------
 
@@ -282,7 +283,7 @@ class ConnectionAdmission:
             if not session.ended:
                 self._reply_with_identity(session, message)
 
-        Deferred.fromCoroutine(finish())
+        start_coroutine(finish())
 
     def _reply_with_identity(self, session: Session, message: Message) -> None:
         if not message.seq:

@@ -32,6 +32,7 @@ from relay.core.sessions import stale_hellos
 from relay.core.sessions.manager import hash_secret
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
 from relay.core.sessions.session import Session
+from relay.util.coroutines import start_coroutine
 from relay.wire.handshake import Hello, Login, Resume
 from relay.wire.internode import SESSION, Target
 
@@ -286,7 +287,7 @@ class PendingLogin:
                 self._connection.refuse(failure.value)
 
         self._peer.pause(reason)
-        return Deferred.fromCoroutine(wait()).addErrback(failed)
+        return start_coroutine(wait()).addErrback(failed)
 
     def _end_wait(self, reason: str = "cluster") -> bool:
         """Resume reading, or return False if the connection has closed during the wait."""

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import attrs
 import msgspec
-from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from zope.interface import implementer
 
@@ -39,6 +38,7 @@ from relay.dialects.wamp import payload
 from relay.dialects.wamp.match_table import build_entry
 from relay.dialects.wamp.uris import ESCAPED, EXACT, VERBATIM, Spelling, wamp_id_of
 from relay.interfaces import ILocalProvider, IResponder
+from relay.util.coroutines import start_coroutine
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -73,7 +73,7 @@ class MetaProcedure:
             log.failure("the meta procedure {name} failed", failure, name=message.name)
             answer.fail(errors.InternalError())
 
-        Deferred.fromCoroutine(self._run(session, message, answer)).addErrback(failed)
+        start_coroutine(self._run(session, message, answer)).addErrback(failed)
 
     async def _run(self, session: Session, message: Message, answer: IResponder) -> None:
         try:

@@ -25,6 +25,7 @@ from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionPr
 from relay.dialects.wamp.session_state import WampSessionState
 from relay.dialects.wamp.uris import ESCAPED, SPELLINGS, wamp_id_of
 from relay.errors import BadBody, FrameTooLarge, RemoteProtocolError, Unauthenticated
+from relay.util.cycles import weak_proxy
 from relay.wire import kinds
 from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Login, Welcome, read, write
@@ -99,6 +100,10 @@ class WampProtocol(DialectProtocol):
         self._abort_uri = ""
         self.requests = PendingRequests()
         self._resumable = False
+
+    def closed(self) -> None:
+        """Break the reference cycles with the parts."""
+        self.broker.wamp = self.dealer.wamp = self.session_procedures.wamp = weak_proxy(self)
 
     # --- from the client ------------------------------------------------------------------------------------------
 

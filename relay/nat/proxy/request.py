@@ -38,6 +38,7 @@ from relay.nat.proxy.headers import BadBackendResponse, RequestHeaders, Response
 from relay.nat.proxy.pool import Pool
 from relay.nat.proxy.rewriting import HostRewriter
 from relay.nat.proxy.splice import Splice
+from relay.util.coroutines import start_coroutine
 
 if TYPE_CHECKING:
     from relay.nat.proxy.proxy import Proxy
@@ -288,7 +289,7 @@ class RequestForwarder:
         writer = self._writer = ResponseWriter(connection.factory.later, connection.restart_timer)
         upstream.transport.registerProducer(writer, True)
         sending = writer.send(upstream.transport.write, self.body.pieces(), None, self._head.length == CHUNKED)
-        operation = self._operation = Deferred.fromCoroutine(sending)
+        operation = self._operation = start_coroutine(sending)
         operation.addBoth(self._body_sent, operation)
 
     def _body_sent(self, result: object, operation: Deferred[None]) -> None:

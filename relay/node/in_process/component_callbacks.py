@@ -78,6 +78,7 @@ class ComponentCallbacks:
             loop=self._loop,
             is_expected=lambda error: True,
             context=context,
+            is_short_lived=True,
         )
 
     def _wrap(self, function: Callable[..., Any], entry: Entry) -> Callable[..., Any]:

@@ -70,6 +70,9 @@ class BrowserModuleTests(TestCase):
         """The client behaves as the Python client does for ``skipOwn``, explicit acks and shared channels."""
         await self.run_script("sessions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
 
+    async def test_finished_work_leaves_nothing_behind(self) -> None:
+        await self.run_script("repetitions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
+
     async def test_heartbeats_ignore_clock_changes(self) -> None:
         await self.run_script("clock.mjs", timing=Timing(heartbeat_s=0.1, heartbeat_s_min=0.1))
 
