@@ -12,6 +12,7 @@ import signal
 import sys
 import threading
 import warnings
+import weakref
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -232,7 +233,9 @@ class Worker:
 
             outcome = asyncio.get_running_loop().create_future()
             context = contextvars.copy_context()
-            run = partial(context.run, call_with_own_decimal_context, _run_job, handler, job, outcome)
+            # The future will hold the job's error, so no frame in that error's traceback may keep the future.
+            complete = partial(_complete_from_thread, weakref.ref(outcome))
+            run = partial(context.run, call_with_own_decimal_context, _run_job, handler, job, complete)
             # Unlike an executor's threads, a daemon thread cannot keep the process alive after shutdown_s.
             threading.Thread(target=run, name=delivery.queue, daemon=True).start()
             self._running_count += 1
@@ -245,6 +248,7 @@ class Worker:
                 raise
             finally:
                 self._running_count -= 1
+                del outcome
 
 
 def _log_state(change: Changed) -> None:
@@ -254,34 +258,40 @@ def _log_state(change: Changed) -> None:
         _log.info("the worker has no connection, and will try again: %s", change.reason)
 
 
-def _run_job(handler: Callable[[Job], object], job: Job, outcome: asyncio.Future[object]) -> None:
+def _run_job(handler: Callable[[Job], object], job: Job, complete: Callable[..., None]) -> None:
     try:
         result = handler(job)
         if asyncio.iscoroutine(result):  # An ``async def`` handler has not done its work yet.
             result = asyncio.run(_cancel_if_interrupted(result, job) if isinstance(job, _SupervisedJob) else result)
     except JobInterrupted as interruption:
-        _complete_from_thread(outcome, outcome.set_exception, interruption)
+        complete(asyncio.Future.set_exception, interruption)
     except BaseException as error:  # noqa: BLE001 - the client logs it and returns the job to its queue
         # It is wrapped, because asyncio treats some exceptions specially, such as SystemExit and StopIteration.
         failure = RuntimeError(f"the job failed with {error!r}")
         failure.__cause__ = error
-        _complete_from_thread(outcome, outcome.set_exception, failure)
+        complete(asyncio.Future.set_exception, failure)
+        del failure
     else:
         # A plain handler's value stays in this thread, where its finalizer may have to run, as a cursor's does.
         reported = result if isinstance(job, _SupervisedJob) else None
-        _complete_from_thread(outcome, outcome.set_result, reported)
+        complete(asyncio.Future.set_result, reported)
     finally:
         django_db = sys.modules.get("django.db")
         if django_db is not None:
             django_db.connections.close_all()
 
 
-def _complete_from_thread(future: asyncio.Future[object], setter: Callable[[Any], None], value: object) -> None:
-    """Call ``setter(value)`` in the loop of ``future``, unless the worker has stopped waiting for the job."""
+def _complete_from_thread(
+    future_ref: weakref.ref[asyncio.Future[object]], setter: Callable[..., None], value: object
+) -> None:
+    """Call ``setter(future, value)`` in the future's loop, unless the worker has stopped waiting for the job."""
+    future = future_ref()
+    if future is None:
+        return
 
     def complete() -> None:
         if not future.cancelled():
-            setter(value)
+            setter(future, value)
 
     with suppress(RuntimeError):  # The loop is closed if the job has outlasted shutdown_s.
         future.get_loop().call_soon_threadsafe(complete)

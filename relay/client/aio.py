@@ -193,6 +193,7 @@ class _StreamProtocol(asyncio.Protocol, asyncio.BufferedProtocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._adapter.lost("the server closed the connection" if error is None else _describe_error(error))
+        vars(self).pop("_output", None)  # A TLS transport goes on referring to this protocol.
 
     def pause_writing(self) -> None:
         self._adapter.writable(False)

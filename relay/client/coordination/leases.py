@@ -219,6 +219,7 @@ class Lease:
     def _stop_background(self) -> None:
         if self._deadline_timer is not None:
             self._deadline_timer.cancel()
+            self._deadline_timer = None  # If it has fired, it still refers to this lease.
         while self._background:
             self._background.pop().cancel()
 

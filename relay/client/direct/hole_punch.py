@@ -22,6 +22,7 @@ first encrypted record arrives. Data then flows on the socket that found that pa
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import Annotated, Any, Final, Protocol
 
 import msgspec
@@ -39,6 +40,7 @@ from relay.nat.ice.hole_punch import HolePuncher, PeerCandidates, PunchPlan, Pun
 from relay.nat.ice.nat_detection import TICK_S, Kind, NatDetector, NatProfile, classify_nat, ttl_for_retry
 from relay.nat.ice.strategies import Method, methods_for
 from relay.nat.ice.stun import HostPort
+from relay.util.cycles import weak_callback
 from relay.wire._masked_repr import masked_repr
 from relay.wire.secure import KEY_BYTES, agree, ephemeral_public, expand
 
@@ -201,6 +203,8 @@ class HolePunchPath:
                 self._link.say(kcp_link.END)
             self._timers.stop()
             self._sockets.close()
+            if self._link is not None:
+                self._link._send = weak_callback(self._send)
 
     # --- finding the path -----------------------------------------------------------------------------------------
 
@@ -215,7 +219,7 @@ class HolePunchPath:
         self._local_addresses = self._sockets._host_candidates(hosts)
         self._nat_detector = NatDetector(
             servers,
-            lambda *args: self._sockets.send(0, *args),
+            partial(self._sockets.send, 0),
             self._runtime.random_bytes,
             self._signaling._call_id.encode(),
         )

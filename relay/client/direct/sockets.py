@@ -118,6 +118,7 @@ class Sockets:
         """Close all sockets."""
         for number in list(self._sockets):
             self._close_socket(number)
+        self._receive = lambda *_: None  # The original refers to the owner.
 
     def _read(self, number: int, sock: socket.socket) -> None:
         for _ in range(READS_MAX):

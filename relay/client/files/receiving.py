@@ -131,6 +131,7 @@ class Receiver:
     async def __aexit__(self, *_: object) -> None:
         for stop in self._cleanups:
             stop()
+        self._cleanups = []
         for task in self._opening.values():
             task.cancel()
 

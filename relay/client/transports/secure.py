@@ -14,6 +14,7 @@ from relay.client.options import SecureChannel
 from relay.client.protocol.reconnect import FIRST_USE, Address
 from relay.client.transports.stream import StreamFraming
 from relay.errors import RelayError, RemoteProtocolError
+from relay.util.cycles import weak_proxy
 from relay.wire.message import Message
 from relay.wire.secure import MESSAGE_BYTES_MAX, PREFACE, ClientHandshake, fingerprint
 from relay.wire.secure_records import StreamOpener, StreamSealer
@@ -34,7 +35,8 @@ class SecureFraming:
         self._known_servers = options.known
         self._failed: RelayError | None = None
         self._buffered = b""
-        self._handshake = ClientHandshake(random_bytes(32), self._is_trusted, options.private)
+        owner = weak_proxy(self)
+        self._handshake = ClientHandshake(random_bytes(32), lambda key: owner._is_trusted(key), options.private)
         self._sealer: StreamSealer | None = None
         self._opener: StreamOpener | None = None
         hello = self._handshake.hello

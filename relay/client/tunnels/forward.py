@@ -151,6 +151,7 @@ class Forwards:
         self.stop_accepting()
         await asyncio.gather(*(session.close() for session in self._sessions))
         self._tasks.cancel()
+        self._sessions = []
 
     @property
     def streams(self) -> int:

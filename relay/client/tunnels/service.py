@@ -7,6 +7,7 @@ import os
 import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
 from relay.client.tunnels.local_connection import LocalConnection
@@ -115,16 +116,18 @@ class LocalService:
 
     async def _try_hosts(self, connect: Callable[[str], Awaitable[T]]) -> T:
         """Call ``connect`` with each of the target's hosts until one accepts. Otherwise raise the first error."""
-        errors = []
-        for host in self._hosts:
-            try:
-                return await connect(host)
-            except OSError as error:
-                errors.append(error)
-        raise errors[0]
+        first_host, *other_hosts = self._hosts
+        try:
+            return await connect(first_host)
+        except OSError:
+            for host in other_hosts:
+                with suppress(OSError):
+                    return await connect(host)
+            raise
 
     async def _connect_stream(self, stream: Stream, local: LocalConnection, client_address: str) -> None:
         loop = asyncio.get_running_loop()
+        on_access = self._on_access  # The tunnel may close meanwhile.
         host, port = self.target
         try:
             async with asyncio.timeout(CONNECT_S):
@@ -135,11 +138,11 @@ class LocalService:
         except OSError as error:
             reason = f"{self.target}: {reason_of(error)}"
             stream.reset(reason)
-            if self._on_access is not None:
-                self._on_access(AccessRecord(client_address, error=reason))
+            if on_access is not None:
+                on_access(AccessRecord(client_address, error=reason))
         else:
-            if self._on_access is not None and self.exposure.kind != "http":
-                self._on_access(AccessRecord(client_address))
+            if on_access is not None and self.exposure.kind != "http":
+                on_access(AccessRecord(client_address))
 
 
 class _HttpObserver:

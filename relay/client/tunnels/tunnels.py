@@ -28,6 +28,7 @@ from relay.client.tunnels.service import AccessRecord, LocalService, Tasks, reas
 from relay.client.tunnels.udp_flows import UdpFlows, place_of
 from relay.errors import RelayError
 from relay.util.backoff import Backoff
+from relay.util.cycles import copy_error
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import PREFIX, Lease, OpenTunnelCommand, TunnelClosedNotice, TunnelGrant, TunnelRequest
 from relay.wire.tunnels.stream import Stream
@@ -117,6 +118,7 @@ class Tunnels:
         self._tasks.cancel()
         for stop in self._cleanups:
             stop()
+        self._cleanups = []
         for tunnel in list(self.tunnels.values()):
             self._end(tunnel, None)
         await asyncio.gather(*(session.close("the client has stopped") for session in self._mux_sessions()))
@@ -142,7 +144,7 @@ class Tunnels:
         except TimeoutError:
             self._end(tunnel, errors.DeadlineExceeded(f"opening the tunnel timed out: {tunnel.error or 'no answer'}"))
         if tunnel.closed.is_set() and tunnel.error is not None:
-            raise tunnel.error
+            raise copy_error(tunnel.error)
         if exposure.health_s or exposure.health_path:
             self._tasks.spawn(self._monitor_health(tunnel))
         return tunnel
@@ -199,7 +201,7 @@ class Tunnels:
 
         failures = [tunnel.error for tunnel in self.tunnels.values() if tunnel.error is not None]
         if failures:
-            raise failures[0]
+            raise copy_error(failures[0])
 
     async def _acquire_lease(self) -> ClientMuxSession:
         previous = self._mux_session
@@ -230,7 +232,7 @@ class Tunnels:
             if granted.secret:
                 await self._open_udp_flows(tunnel, mux_session, host, granted)
         except RelayError as error:
-            tunnel.error = error
+            tunnel.error = error.with_traceback(None)  # The traceback refers to the tunnel.
             if isinstance(error, errors.NotFound):
                 self._lease_owner = None
             # A node that is shutting down may still hold the tunnel's previous name or port.
@@ -318,7 +320,7 @@ class Tunnels:
         if tunnel.closed.is_set():
             return
         # Keep the route briefly, because streams that the node has already opened may still be in flight.
-        asyncio.get_running_loop().call_later(AGAIN_S_MAX, self._router.tunnels.pop, tunnel.number, None)
+        asyncio.get_running_loop().call_later(AGAIN_S_MAX, self._router.forget, tunnel)
         tunnel.error = error
         tunnel.closed.set()
         tunnel.opened.set()
@@ -334,6 +336,10 @@ class _TunnelRouter:
 
     def __init__(self) -> None:
         self.tunnels: dict[int, Tunnel] = {}
+
+    def forget(self, tunnel: Tunnel) -> None:
+        self.tunnels.pop(tunnel.number, None)
+        tunnel.service._on_access = None  # It refers to the tunnel. Open connections have their own reference.
 
     def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
         tunnel = self.tunnels.get(opening.number)

@@ -166,6 +166,14 @@ class Tunnel:
 AnyTunnel = Tunnel | RemoteTunnel
 
 
+class _ClosedIngress(Ingress):
+    """Keeps only the address of an ingress."""
+
+    def __init__(self, ingress: Ingress) -> None:
+        self.url = ingress.url
+        self.port = ingress.port
+
+
 class TunnelEndpoint:
     """A public tunnel name, with its port or proxy route (the ingress) and the tunnels that serve it.
 
@@ -195,6 +203,11 @@ class TunnelEndpoint:
         """Notify the ingress and the other nodes."""
         self.ingress.changed()
         self._on_change()
+
+    def close(self) -> None:
+        """Close the ingress, and drop it, because it refers to this endpoint."""
+        self.ingress.close()
+        self.ingress = _ClosedIngress(self.ingress)
 
     def all_tunnels(self) -> list[AnyTunnel]:
         """Return the tunnels on this node and on others."""

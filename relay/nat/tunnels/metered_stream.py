@@ -6,7 +6,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from relay.wire.tunnels.frames import StreamOpenInfo
-from relay.wire.tunnels.stream import Sink
+from relay.wire.tunnels.stream import NOBODY, Sink
 
 if TYPE_CHECKING:
     from relay.nat.tunnels.endpoints import Tunnel
@@ -49,11 +49,13 @@ class MeteredStream:
         """Close the stream after sending queued data."""
         self._release_quota()
         self._stream.close()
+        self._sink = NOBODY
 
     def reset(self, reason: str) -> None:
         """Abort the stream."""
         self._release_quota()
         self._stream.reset(reason)
+        self._sink = NOBODY
 
     def pause(self) -> None:
         """Pause delivery to the external client."""
@@ -83,6 +85,7 @@ class MeteredStream:
         """Stop counting the stream against the user's quota, and notify the sink that it has closed."""
         self._release_quota()
         self._sink.closed(reason)
+        self._sink = NOBODY
 
     def writable(self, is_writable: bool) -> None:
         """Report whether the external client may send more, considering both flow control and the rate limit."""
@@ -97,8 +100,9 @@ class MeteredStream:
         tunnel = self._tunnel
         assert tunnel is not None
         if wait_s == inf:
+            sink = self._sink
             self.reset(tunnel.account.daily_quota_error)
-            self._sink.closed(tunnel.account.daily_quota_error)
+            sink.closed(tunnel.account.daily_quota_error)
             return False
 
         previous_timer = self._throttle_timers[direction]

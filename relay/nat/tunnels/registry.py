@@ -200,7 +200,7 @@ class TunnelRegistry:
             endpoint.ingress.changed()
         else:
             del self.endpoints[endpoint.request.name]
-            endpoint.ingress.close()
+            endpoint.close()
 
     def has_left(self, session: CarrierSession) -> bool:
         """Return whether a session has ended or migrated.

@@ -35,6 +35,7 @@ from relay.interfaces.problems import Problem
 from relay.node.singletons.elections import Elections
 from relay.node.stop_deadline import StopDeadline
 from relay.util.backoff import Backoff
+from relay.util.coroutines import start_coroutine
 from relay.util.reactor_interface import IReactor
 from relay.wire.names import to_segment
 
@@ -124,7 +125,7 @@ class SingletonTask:
 
     def start(self) -> None:
         """Join the election."""
-        self._campaigning = Deferred.fromCoroutine(self._campaign())
+        self._campaigning = start_coroutine(self._campaign())
         self._campaigning.addErrback(self._campaign_ended)
 
     async def stop(self, deadline: StopDeadline) -> None:

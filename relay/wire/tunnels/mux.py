@@ -153,6 +153,7 @@ class Mux:
         self.pipe.detach()
         for stream in list(self.streams.values()):
             stream.abandon(why)
+        del self._acceptor  # It usually owns this object. No further frame is handled.
 
     def receive(self, data: bytes) -> None:
         """Process received bytes. Raises ``RemoteProtocolError``, after which the carrier is unusable."""
@@ -270,8 +271,9 @@ class Mux:
             (tunnel_number,) = NUMBER.unpack_from(payload)
             self._acceptor.datagram(tunnel_number, stream_id, payload[NUMBER.size :])
         elif kind == frames.BYE:
+            acceptor = self._acceptor
             self.close(_decode_reason(payload), tell=False)
-            self._acceptor.left(_decode_reason(payload))
+            acceptor.left(_decode_reason(payload))
         else:
             raise RemoteProtocolError("a frame that cannot be read")
 

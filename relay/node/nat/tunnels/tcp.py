@@ -72,6 +72,7 @@ class TcpIngress(Ingress, protocol.ServerFactory):
         """Stop listening."""
         if self._listening_port is not None:
             self._listening_port.stopListening()
+            self._listening_port = None
 
     def buildProtocol(self, addr: IAddress | None) -> IngressConnection:
         return IngressConnection(self, host_of(addr), getattr(addr, "port", 0))

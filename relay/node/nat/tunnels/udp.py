@@ -114,6 +114,8 @@ class UdpIngress(TimerEntry, Ingress):
         self.cancel()
         if self._socket is not None:
             self._socket.close()
+            self._socket = None
+        self._retain_flows(lambda flow: False)
 
     def expire(self) -> None:
         """Drop idle flows.
@@ -164,8 +166,8 @@ class UdpIngress(TimerEntry, Ingress):
             tunnel.refused += 1
 
     def _send(self, packets: list[bytes], address: Address) -> None:
-        assert self._socket is not None  # The address was learned from a datagram on this socket.
-        self._socket.send(packets, address)
+        if self._socket is not None:
+            self._socket.send(packets, address)
 
     def _receive_from_tunnel_client(self, path: DatagramPathState, packet: bytes, address: Address, now: float) -> None:
         unpacked = path.codec.unpack(packet)
