@@ -90,7 +90,12 @@ class CollectionScheduler:
         self._bytes_after_collection = resident_bytes()
         self._has_frozen_survivors = False
         self._is_next_sweep_full = False
-        self._reset_full_baseline()
+
+        # These refer to the last full collection, or else to the start.
+        self._bytes_after_full = self._bytes_after_collection
+        self._sessions_after_full = len(sessions)
+        self._peak_sessions = len(sessions)
+        self._middle_collections = 0
 
         self._is_old_requested = False
         self._running_kind = CollectionKind.YOUNG
@@ -145,12 +150,6 @@ class CollectionScheduler:
         allowance = max(min(allowance, half_of_headroom), baseline // 16)
         return self._bytes_after_collection - baseline >= allowance
 
-    def _reset_full_baseline(self) -> None:
-        self._bytes_after_full = self._bytes_after_collection
-        self._sessions_after_full = len(self._sessions)
-        self._peak_sessions = len(self._sessions)
-        self._middle_collections = 0
-
     # --- collecting ---------------------------------------------------------------------------------------------------
 
     def _collect_old(self) -> None:
@@ -161,7 +160,10 @@ class CollectionScheduler:
 
     def _collect_all(self) -> None:
         self._collect_and_measure()
-        self._reset_full_baseline()
+        self._bytes_after_full = self._bytes_after_collection
+        self._sessions_after_full = len(self._sessions)
+        self._peak_sessions = len(self._sessions)
+        self._middle_collections = 0
 
     def _collect_and_measure(self) -> None:
         freed_objects = gc.collect()

@@ -7,6 +7,7 @@ import weakref
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.admin.metrics import MetricsEndpoint
 from relay.node.process import garbage_collection
 from relay.node.process.garbage_collection import (
     CHECK_S,
@@ -17,6 +18,7 @@ from relay.node.process.garbage_collection import (
     SWEEP_S,
     CollectionScheduler,
 )
+from relay.test.support.fixtures.core import Core
 from relay.util.collection_pauses import CollectionKind, collection_pauses
 from relay.util.young_objects import young_objects
 
@@ -118,6 +120,13 @@ class OldCollectionTests(SchedulerCase):
         self.assertIsNotNone(garbage())
         self.grow(1)
         self.assertIsNone(garbage())
+
+    def test_metrics_show_the_pause(self):
+        self.start()
+        expected = count_pauses(CollectionKind.OLD) + 1
+        self.grow(GROWTH_BYTES)
+        body, _ = MetricsEndpoint(Core().gate).encode_families()
+        self.assertIn(f'relay_gc_pause_seconds_count{{kind="old"}} {expected}.0', body.decode())
 
     def test_less_growth_is_enough_in_a_small_container(self):
         self.start(limit_bytes=256 * MIB)
