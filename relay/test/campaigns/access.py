@@ -8,6 +8,7 @@ from collections import Counter
 from functools import partial
 
 from relay.test.support.access.comparison import Disagreement, Search, run
+from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.machine import AccessMachine, RestartMachine
@@ -31,6 +32,7 @@ def parse_arguments():
     parser.add_argument("--sites", type=int, default=100, help="examples with a hand-written site")
     parser.add_argument("--imports", type=int, default=50, help="examples with an imported Crossbar.io file")
     parser.add_argument("--keys", type=int, default=20, help="examples with keys and key groups")
+    parser.add_argument("--guests", type=int, default=3, help="examples with guests beside a plugin")
     parser.add_argument("--jobs", type=int, default=10, help="examples with tracked jobs")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
@@ -57,6 +59,7 @@ def plan_runs(arguments):
         ]
     if not arguments.release:
         plan[KeyNodes] = [(KeyMachine, arguments.keys)]
+        plan[GuestNodes] = [(GuestMachine, arguments.guests)]
         plan[JobNodes] = [(JobMachine, arguments.jobs)]
         plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
     return plan

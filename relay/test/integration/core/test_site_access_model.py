@@ -4,6 +4,7 @@ import sys
 from functools import partial
 
 from relay.test.support.access.comparison import run
+from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.model_case import ModelCase
@@ -27,6 +28,14 @@ class JobModelTests(ModelCase):
     def test_handles_and_reports(self):
         run(JobMachine, self.search, seed=1, examples=12, steps=15)
         self.assert_exercised("status by session", "status by key", "cancel by session", "report")
+
+
+class GuestModelTests(ModelCase):
+    create_nodes = staticmethod(partial(GuestNodes, "one", sys.executable))
+
+    def test_guests_beside_a_plugin(self):
+        run(GuestMachine, self.search, seed=1, examples=4, steps=10)
+        self.assert_exercised("guest beside a plugin")
 
 
 class SiteModelTests(ModelCase):

@@ -45,6 +45,8 @@ def _claims_of(token):
     now = time.time()
     lifetime_s = -LIFETIME_S if token.flaw == "expired" else LIFETIME_S
     claims = {"sub": token.user, "realm": token.realm, "iat": now, "exp": now + lifetime_s, "jti": uuid.uuid4().hex}
+    if token.is_endless and token.flaw != "expired":
+        del claims["exp"]
     if token.channel:
         claims["channel"] = token.channel
     if token.permissions is not None:

@@ -65,6 +65,10 @@ def encode_body(text):
     return json.dumps({"text": text}).encode()
 
 
+def is_over_budget(error):
+    return "user_budget" in str(error)
+
+
 def signing_key(secret):
     """Derive a key for WAMP's cryptosign."""
     return Ed25519PrivateKey.from_private_bytes(hashlib.sha256(secret.encode()).digest())
@@ -209,6 +213,9 @@ class RelayClient(WebSocketClient):
     def publish_without_count(self, channel, text):
         return self._is_allowed("publish", channel, {"text": text}, flags=[kinds.NO_COUNT])
 
+    def enqueue(self, queue):
+        return self._is_allowed("push", "job", {}, queue=queue)
+
     def history(self, channel):
         return self._is_allowed("history", channel, {"limit": 1})
 
@@ -238,7 +245,8 @@ class RelayClient(WebSocketClient):
 
     def _is_allowed(self, kind, name, body, **keys):
         reply = self._request(kind, name, body, **keys)
-        assert reply.get("error_name") in (None, "denied", "unauthenticated", "expired", "unsupported"), reply
+        is_expected = reply.get("error_name") in (None, "denied", "unauthenticated", "expired", "unsupported")
+        assert is_expected or is_over_budget(reply), reply
         return reply["kind"] == "reply"
 
     def _decode(self, data):
@@ -266,6 +274,7 @@ class MqttClient(WebSocketClient):
     PINGREQ = b"\xc0\0"
     FIRST_ERROR = 0x80
     REFUSALS = (0x86, 0x87)
+    QUOTA_EXCEEDED = 0x97
 
     def log_in(self, node, login):
         self._framer = PacketFramer()
@@ -287,7 +296,8 @@ class MqttClient(WebSocketClient):
 
     def publish(self, channel, text):
         packet = mqtt.publish(channel.replace(".", "/"), encode_body(text), qos=1, id_=next(self._ids), level=mqtt.V5)
-        return self._is_success(self._request(packet)[-1])
+        reason = self._request(packet)[-1]
+        return reason != self.QUOTA_EXCEEDED and self._is_success(reason)
 
     def flush(self):
         self._request(self.PINGREQ)
@@ -387,7 +397,7 @@ class WampClient(WebSocketClient):
 
     def _is_allowed(self, code, *elements):
         reply = self._request(code, *elements)
-        assert reply[0] != wamp.ERROR or "auth" in reply[4] or "expired" in reply[4], reply
+        assert reply[0] != wamp.ERROR or "auth" in reply[4] or "expired" in reply[4] or is_over_budget(reply), reply
         return reply[0] != wamp.ERROR
 
     def _decode(self, data):
@@ -451,7 +461,7 @@ class CentrifugeClient(WebSocketClient):
             parameters["channel"] = channel.replace(".", ":")
         self._send({"id": next(self._ids), command: parameters})
         error = self._next_reply().get("error")
-        assert error is None or error["code"] in self.REFUSALS, error
+        assert error is None or error["code"] in self.REFUSALS or is_over_budget(error), error
         return error is None
 
     def _decode(self, data):
@@ -533,7 +543,7 @@ class TeleportClient(TcpClient):
     def _is_allowed(self, frame):
         self._send(frame)
         status = self._next_reply().status
-        assert status is None or status.code == 401, status
+        assert status is None or status.code == 401 or is_over_budget(status), status
         return status is None
 
     def _decode(self, data):

@@ -26,13 +26,27 @@ from relay.test.support.access.clients import (
     WampClient,
 )
 from relay.test.support.access.comparison import Comparison, serial_numbers
-from relay.test.support.access.model import CHANNELS, PATTERNS, REALMS, USERS, Credential, Model, Session, is_pattern
+from relay.test.support.access.model import (
+    CHANNELS,
+    PATTERNS,
+    QUEUE,
+    REALMS,
+    USERS,
+    Credential,
+    Model,
+    Session,
+    is_pattern,
+)
 from relay.test.support.access.nodes import last_value
 from relay.test.support.access.own_files import check_own_files_are_private
 from relay.test.support.polling import wait_until
 
 MAIN_PROTOCOLS = (RelayClient, MqttClient, WampClient, CentrifugeClient)
 PROTOCOLS = (*MAIN_PROTOCOLS, TeleportClient, CableClient, JanusClient)
+
+
+def without_unmetered(permissions):
+    return {action: patterns for action, patterns in permissions.items() if action != "unmetered"}
 
 
 class AccessMachine(Comparison):
@@ -47,11 +61,26 @@ class AccessMachine(Comparison):
         self.logins = {}
 
     def issue(self, credential, **claims):
+        if self.search.release and credential.permissions:
+            credential = replace(credential, permissions=without_unmetered(credential.permissions))
         credential = self.model.issue(credential)
         self.logins[credential.serial] = login_with(credential, **claims)
         if credential.kind == "token":
             self.tokens.append(credential)
         return credential
+
+    def for_release(self, configuration):
+        """Return ``configuration`` without the settings that an earlier version lacks, if the search is for one."""
+        if not self.search.release:
+            return configuration
+        return replace(
+            configuration,
+            permissions={name: without_unmetered(section) for name, section in configuration.permissions.items()},
+            defaults_version=0,
+            require_expiry=None,
+            push_implies_enqueue=None,
+            budget="",
+        )
 
     def text_of(self, token):
         return self.logins[token.serial].token
@@ -117,8 +146,9 @@ class AccessMachine(Comparison):
     @initialize(data=st.data(), configuration=draw.configurations)
     def start(self, data, configuration):
         policy = data.draw(draw.policies(self.search.release == "0.4"))
-        self.model = Model(configuration, self.hooks, policy)
+        self.model = Model(self.for_release(configuration), self.hooks, policy)
         self.nodes.configure(self.model)
+        self.search.counts["defaults_version", str(self.model.configuration.defaults_version)] += 1
         self.note(None, f"{configuration}\n  {policy}\n  hooks {self.model.hooks}")
         for node, protocol in enumerate(self.first_clients):
             self.log_in(data, protocol, node, data.draw(draw.name_lists))
@@ -215,7 +245,14 @@ class AccessMachine(Comparison):
                 # The other text names no realm, so nobody may ever get it.
                 actual = publish(channel, text if expected else "refused")
                 self.compare(actor, "publish", channel, expected, actual)
+                if self.model.configuration.budget == "empty":
+                    self.search.counts["publish with an empty budget", "allowed" if actual else "refused"] += 1
             self.await_everybody(text)
+
+    @rule(number=draw.numbers)
+    def enqueue(self, number):
+        with self.pick(number, "enqueue") as actor:
+            self.compare(actor, "enqueue", QUEUE, self.model.may_enqueue(actor.session), actor.client.enqueue(QUEUE))
 
     @precondition(lambda self: self.nodes.has_batches)
     @rule(realm=st.sampled_from(REALMS))
@@ -343,8 +380,18 @@ class AccessMachine(Comparison):
     @rule(changes=draw.configuration_changes)
     def reload(self, changes):
         self.note(None, f"reload with {changes}")
-        self.model.configuration = replace(self.model.configuration, **changes)
+        self.model.configuration = self.for_release(replace(self.model.configuration, **changes))
         self.nodes.configure(self.model)
+
+    @rule()
+    def use_up_budgets(self):
+        """Let every client try to store messages without any budget left, however it has come by its permissions."""
+        budget = self.model.configuration.budget
+        self.reload({"budget": "empty"})
+        for number in range(len(self.connected("publish"))):
+            self.publish(number, count=True)
+        self.enqueue(0)
+        self.reload({"budget": budget})
 
     # Continuing sessions
 
@@ -430,7 +477,7 @@ class RestartMachine(AccessMachine):
                 self.remove(actor)
         self.probe()
         self.model.hooks = hooks
-        self.model.configuration = replace(self.model.configuration, **changes)
+        self.model.configuration = self.for_release(replace(self.model.configuration, **changes))
         self.nodes.configure(self.model, restart=True)
         for actor in self.actors:
             self.model.restore(actor.session)

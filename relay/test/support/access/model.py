@@ -11,6 +11,7 @@ PROCEDURE_USERS = ("ann", "bob")
 PROCEDURE_ROLE = "member"
 REALMS = ("default", "acme")
 CHANNELS = ("room.a", "room.staff", "dm.chat#ann,bob", "dm.all", "user.ann", "news")
+QUEUE = "jobs"
 PATTERNS = ("room.*", "dm.*", "**")
 PROOFS = {"ticket": ("", "ticket", "secret"), "wampcra": ("secret",), "cryptosign": ("authorized_keys", "pubkey")}
 """For each WAMP method, the results of the authenticator procedure against which it can be checked (wamp.md)."""
@@ -26,6 +27,8 @@ class Configuration:
         key: The number of the key with which tokens are verified.
         password: The number of the static user's password.
         guest_tokens: Whether the token issuer has ``guest_permissions``.
+        require_expiry, push_implies_enqueue: These settings, or None if ``defaults_version`` decides.
+        budget: ``ample``, ``empty`` if it has no room for any message, or "" if there is no ``user_budget``.
     """
 
     order: tuple
@@ -33,6 +36,18 @@ class Configuration:
     key: int = 0
     password: int = 0
     guest_tokens: bool = False
+    defaults_version: int = 0
+    require_expiry: bool | None = None
+    push_implies_enqueue: bool | None = None
+    budget: str = ""
+
+    @property
+    def refuses_endless_tokens(self):
+        return self.defaults_version == 1 if self.require_expiry is None else self.require_expiry
+
+    @property
+    def lets_push_enqueue(self):
+        return self.defaults_version == 0 if self.push_implies_enqueue is None else self.push_implies_enqueue
 
 
 @dataclass(frozen=True)
@@ -75,6 +90,7 @@ class Credential:
         flaw: ``forged`` for a wrong secret, ``expired``, or "".
         secret: The number of its key or password.
         serial: Counts credentials in the order in which they are issued.
+        is_endless: Whether it is a token without the claim ``exp``.
     """
 
     kind: str
@@ -85,6 +101,7 @@ class Credential:
     channel: str = ""
     secret: int = 0
     serial: int = 0
+    is_endless: bool = False
 
     @property
     def method(self):
@@ -232,6 +249,8 @@ class Model:
 
     def _is_valid_token(self, token):
         if not self._is_signed(token) or token.flaw == "expired" or self._is_revoked(token):
+            return False
+        if token.is_endless and self.configuration.refuses_endless_tokens:
             return False
         return bool(token.user) or self.configuration.guest_tokens
 
@@ -418,7 +437,18 @@ class Model:
     def may_publish(self, session, channel):
         if any_covers(self.hooks["publish"], channel) and not self.policy.hook_approves(session.known_as, channel):
             return False
+        if not self._budget_allows(session, channel):  # Every channel has a history.
+            return False
         return self.is_permitted_to_publish(session, channel) and self._authorizer_approves(session, channel)
+
+    def may_enqueue(self, session):
+        permissions = self._permissions(session)
+        follows_push = self.configuration.lets_push_enqueue and not permissions.has("enqueue")
+        return permissions.lists(QUEUE, "push" if follows_push else "enqueue") and self._budget_allows(session, QUEUE)
+
+    def _budget_allows(self, session, name):
+        """Return whether ``user_budget`` lets the session store a message under ``name`` (overload.md)."""
+        return self.configuration.budget != "empty" or self._permissions(session).lists(name, "unmetered")
 
     def is_permitted_to_publish(self, session, channel):
         """Like ``may_publish``, but without asking the application."""

@@ -21,6 +21,8 @@ from relay.test.support.servers.redis_process import RedisProcess
 from relay.util.ports import free_port
 
 TOPOLOGIES = ("one", "workers", "cluster", "redis")
+SERVICE_PERMISSIONS = {action: ["**"] for action in ("publish", "subscribe", "call", "register")}
+BUDGETS = {"ample": {}, "empty": {"bytes_per_hour_max": 1}}
 AUTHENTICATORS = ("static", "jwt", "http", "procedure", "anonymous")
 
 
@@ -66,6 +68,8 @@ def auth_settings(model, url):
         },
         "http": {"url": f"{url}/login", "cookies": ["sessionid"], "timeout_s": TIMEOUT_S, "guest_permissions": guest},
     }
+    if configuration.require_expiry is not None:
+        entries["jwt"]["require_expiry"] = configuration.require_expiry
     for name, entry in entries.items():
         entry["permissions"] = configuration.permissions[name]
         if name in model.policy.roles:
@@ -74,7 +78,7 @@ def auth_settings(model, url):
         "order": configuration.order,
         **{name: [entry] for name, entry in entries.items() if name in configuration.order},
         "anonymous": {"permissions": guest},
-        "wamp": [{"name": SERVICE.user, "secret": SERVICE.password}],
+        "wamp": [{"name": SERVICE.user, "secret": SERVICE.password, "permissions": SERVICE_PERMISSIONS}],
         "procedures": {
             "authenticator": "app.authenticate" if "procedure" in configuration.order else "",
             "authorizer": "app.authorize",
@@ -84,6 +88,8 @@ def auth_settings(model, url):
         },
         "expiry_warning_s": 0,
     }
+    if configuration.push_implies_enqueue is not None:
+        settings["push_implies_enqueue"] = configuration.push_implies_enqueue
     if model.policy.methods is not None and "procedure" in configuration.order:
         settings["procedures"]["methods"] = model.policy.methods
     return settings
@@ -100,7 +106,14 @@ def settings_of(model, url):
         for event, names in model.hooks.items()
         if names
     ]
-    return {"auth": auth_settings(model, url), "http_hooks": hooks}
+    settings = {"auth": auth_settings(model, url), "http_hooks": hooks}
+    configuration = model.configuration
+    if configuration.defaults_version:
+        settings["defaults_version"] = configuration.defaults_version
+    if configuration.budget:
+        # The model does not count sessions, and those of the clients that it has dropped wait to be resumed.
+        settings["user_budget"] = {"sessions_max": 10_000, **BUDGETS[configuration.budget]}
+    return settings
 
 
 class Nodes:
@@ -212,6 +225,8 @@ class ChannelNodes(Nodes):
         """Apply the model's configuration. A reload does that, unless the hooks change or ``restart`` is set."""
         self.application.model = model
         for node in self._nodes:
+            node.config.pop("defaults_version", None)
+            node.config.pop("user_budget", None)
             node.config |= settings_of(model, self.application.url)
         if restart or model.hooks != self._running_hooks:
             self._restart()

@@ -12,7 +12,7 @@ from hypothesis import Phase, given, seed, settings
 from msgspec import inspect
 
 from relay.config import Config
-from relay.test.support.access import spellings
+from relay.test.support.access import guests, spellings
 from relay.test.support.access import strategies as draw
 from relay.test.support.access.comparison import BATCH_SIZE
 from relay.test.support.access.model import Model
@@ -90,8 +90,16 @@ def drawn_settings():
     def collect_spellings(uris):
         for_spellings.append({"listeners": spellings.listener_settings(uris)})
 
+    for_guests = []
+
+    @settings(runs(BATCH_SIZE), database=None, phases=[Phase.generate])
+    @given(guests.configurations)
+    def collect_guests(configuration):
+        for_guests.append(configuration)
+
     seed(0)(collect_spellings)()
+    seed(0)(collect_guests)()
     for number in range(BATCHES):
         seed(number)(collect)()
     # A setting does not vary merely because one part of the model fixes it, and the other leaves it out.
-    return varying_settings(for_channels) | varying_settings(for_sites) | varying_settings(for_spellings)
+    return set().union(*map(varying_settings, (for_channels, for_sites, for_spellings, for_guests)))

@@ -5,7 +5,16 @@ Values are repeated to weight them: a search gets nowhere unless most logins and
 
 from hypothesis import strategies as st
 
-from relay.test.support.access.model import CHANNELS, PATTERNS, PROCEDURE_ROLE, USERS, Configuration, Credential, Policy
+from relay.test.support.access.model import (
+    CHANNELS,
+    PATTERNS,
+    PROCEDURE_ROLE,
+    QUEUE,
+    USERS,
+    Configuration,
+    Credential,
+    Policy,
+)
 
 
 def choice(*values):
@@ -36,6 +45,9 @@ permissions = st.fixed_dictionaries(
         "presence": choice(*_LISTS),
         "history": choice(None, None, ["**"], ["dm.*", "room.a"], []),
         "call": mostly(["**"], None),
+        "push": choice(None, ["**"], ["**"]),
+        "enqueue": choice(None, None, [QUEUE], []),
+        "unmetered": choice(None, None, ["**"], ["user.{user}", "room.*"], ["news", QUEUE]),
         "bind": choice(None, ["bob"]),
         "user_channels": choice(None, None, ["dm.*"]),
         "deny": choice(None, None, {"subscribe": ["room.staff"]}, {"subscribe": ["user.*"], "publish": ["room.a"]}),
@@ -53,11 +65,16 @@ orders = choice(
     ("jwt", "http"),
     ("jwt", "static"),
 )
+budgets = choice("", "ample", "empty")
 configurations = st.builds(
     Configuration,
     order=orders,
     permissions=permission_settings,
     guest_tokens=st.booleans(),
+    defaults_version=choice(0, 1),
+    require_expiry=choice(None, None, True, False),
+    push_implies_enqueue=choice(None, None, True, False),
+    budget=budgets,
 )
 
 WIDE_HOOKS = {"subscribe": ["room.*", "dm.*"], "publish": ["room.*"]}
@@ -92,6 +109,7 @@ tokens = st.builds(
     realm=choice(*["default"] * 9, "acme"),
     permissions=st.none() | permissions,
     channel=choice(*[""] * 15, "room.a"),
+    is_endless=mostly(False, True),
 )
 
 
@@ -104,12 +122,19 @@ def credentials(kinds):
 
 
 token_changes = choice(
-    *[{}] * 6, {"flaw": "forged"}, {"flaw": "expired"}, {"user": "bob"}, {"realm": "acme"}, {"channel": "news"}
+    *[{}] * 6,
+    {"flaw": "forged"},
+    {"flaw": "expired"},
+    {"user": "bob"},
+    {"realm": "acme"},
+    {"channel": "news"},
+    {"is_endless": True},
 )
 """Ways to spoil a token that is made for a session, or none."""
 
 configuration_changes = st.one_of(
     st.fixed_dictionaries({"permissions": permission_settings}),
     st.fixed_dictionaries({"order": orders}),
+    st.fixed_dictionaries({"budget": budgets}),
     choice({"key": 1}, {"password": 1}, {"guest_tokens": False}),
 )

@@ -10,6 +10,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from relay.test.support.access.application import ApplicationServer, serve_in_background
 from relay.test.support.access.clients import Login, public_key, signing_key
 from relay.test.support.access.model import REALMS
+from relay.test.support.access.nodes import SERVICE_PERMISSIONS
 from relay.test.support.access.sites.clients import WampUser
 from relay.test.support.access.sites.logins import WEBHOOK_KEY
 from relay.test.support.access.sites.world import (
@@ -30,7 +31,14 @@ APPLICATION_URL = "http://application.invalid"
 PUBLIC_KEY_FILE = "issuer.pem"
 SERVICE = "service"
 SERVICE_USERS = [
-    {"name": SERVICE, "realm": realm, "secret": secret_of(SERVICE), "authrole": SERVICE, "listeners": ["web"]}
+    {
+        "name": SERVICE,
+        "realm": realm,
+        "secret": secret_of(SERVICE),
+        "authrole": SERVICE,
+        "listeners": ["web"],
+        "permissions": SERVICE_PERMISSIONS,
+    }
     for realm in REALMS
 ]
 

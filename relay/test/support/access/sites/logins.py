@@ -65,6 +65,7 @@ class Logins:
         self.listeners = settings["listeners"]
         self.auth = settings["auth"]
         self.procedures = self.auth.get("procedures", {})
+        self.has_old_defaults = not settings.get("defaults_version")
         self._public_key = public_key
         self._closed_to_guests = closed_to_guests
         self._order = self.auth.get("order", DEFAULT_ORDER)
@@ -291,7 +292,24 @@ class Logins:
         grant = self._grant_of_source(identity)
         if grant is None or not self._listener_admits(identity) or self.lacks_role(grant.role, identity.realm):
             return None
-        return grant
+        return None if self._is_refused_as_unrestricted(identity, grant) else grant
+
+    def _is_refused_as_unrestricted(self, identity, grant):
+        """Apply ``allow_unrestricted`` (wamp-authentication.md). Only the default permissions include every action."""
+        has_authenticator = {"authenticator", "authenticators"} & set(self.procedures)
+        if not has_authenticator or self.procedures.get("allow_unrestricted", self.has_old_defaults):
+            return False
+        if grant.permissions is not EVERYTHING or not (identity.is_guest or identity.source == "procedure"):
+            return False
+        role = self.find_role(grant.role, identity.realm) or {}
+        return "rules" not in role and self.authorizer_of(grant.role, identity.realm) is None
+
+    def authorizer_of(self, role, realm):
+        """Return the procedure that approves a role's requests, or None."""
+        authorizer = (self.find_role(role, realm) or {}).get("authorizer")
+        if authorizer is None and role in self.procedures.get("authorized_roles", ["anonymous"]):
+            return self.procedures.get("authorizer")
+        return authorizer
 
     def lacks_role(self, name, realm):
         return name in self.auth.get("required_roles", ()) and self.find_role(name, realm) is None
@@ -309,7 +327,8 @@ class Logins:
         entry = next((entry for entry in entries if _entry_of(identity.source, entry) == identity.entry), None)
         if entry is None:
             return None
-        permissions = entry.get("permissions", EVERYTHING) if identity.permissions is None else identity.permissions
+        configured = entry.get("permissions", EVERYTHING if self.has_old_defaults else {})
+        permissions = configured if identity.permissions is None else identity.permissions
         opened = [channel.replace(":", ".") for channel in identity.channels]
         return Grant(
             permissions | {"subscribe": [*permissions.get("subscribe", ()), *opened]},

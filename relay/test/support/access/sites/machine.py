@@ -57,6 +57,8 @@ class SiteMachine(SiteComparison):
         configuration = data.draw(self.configurations)
         if self.search.release:
             configuration.get("auth", {}).pop("required_roles", None)
+            configuration.pop("defaults_version", None)
+            configuration.get("auth", {}).get("procedures", {}).pop("allow_unrestricted", None)
             for listener in configuration.get("listeners", {}).values():
                 listener.pop("socket", None)
             configuration = edits.renamed(configuration, CROSSBAR_EXACT, "crossbar")

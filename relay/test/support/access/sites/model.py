@@ -222,7 +222,7 @@ class SiteModel:
     def may_read_statistics(self, session):
         """Return whether a session may subscribe to ``$SYS``, for which no drawn permission suffices (mqtt.md)."""
         is_local = gates.is_local(session.identity.attempt.visit)
-        return is_local and self.logins.auth.get("local_sys_topics", True)
+        return is_local and self.logins.auth.get("local_sys_topics", self.logins.has_old_defaults)
 
     def _authmethod(self, session):
         """Return ``anonymous`` if that is the ``authmethod`` which an authorizer is told."""
@@ -249,9 +249,7 @@ class SiteModel:
         if "rules" in role:
             rule = find_rule(role["rules"], name) or {}
             return Verdict(action in rule.get("allow", ()), action in rule.get("disclose", ()), by="rules")
-        authorizer = role.get("authorizer")
-        if authorizer is None and grant.role in self.logins.procedures.get("authorized_roles", ["anonymous"]):
-            authorizer = self.logins.procedures.get("authorizer")
+        authorizer = self.logins.authorizer_of(grant.role, realm)
         if authorizer is None:
             return Verdict(allow=True)
         return Verdict(**authorizer_verdict(authorizer, name, authmethod, authextra), by=authorizer)

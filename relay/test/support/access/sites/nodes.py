@@ -123,6 +123,9 @@ class SiteNodes(Nodes):
     def _set(self, node, settings):
         auth = settings["auth"]
         api = settings.get("api", {})
+        node.config.pop("defaults_version", None)
+        if "defaults_version" in settings:
+            node.config["defaults_version"] = settings["defaults_version"]
         node.config |= {
             "auth": auth | {"wamp": [*auth.get("wamp", ()), *SERVICE_USERS], "expiry_warning_s": 0},
             "api": SETTINGS["api"] | api | {"keys": [*_OWN_KEYS, *api.get("keys", ())], "traced_per_s_max": 100_000},

@@ -198,6 +198,7 @@ procedures = section(
     realm=realms,
     roles=roles,
     headers=mostly(None, ["User-Agent"]),
+    allow_unrestricted=mostly(None, True, False),
     cached_max=mostly(None, 1),
     timeout_s=60,
 )
@@ -210,7 +211,7 @@ auth = section(
     ),
     allow_anonymous=choice(None, True),
     anonymous=section(enabled=mostly(None, False), **_GUESTS),
-    local_sys_topics=choice(None, False),
+    local_sys_topics=choice(None, None, False, True),
     static=entries(sometimes(static_users)),
     wamp=entries(sometimes(wamp_users("default")), st.none() | wamp_users("acme")),
     jwt=entries(issuers),
@@ -294,7 +295,9 @@ api = section(
     ),
     this_machine=choice(None, "publish", "read"),
 )
-sites = section(auth=auth, api=api, listeners=section(**dict.fromkeys(LISTENERS, listeners)))
+sites = section(
+    defaults_version=choice(None, 1), auth=auth, api=api, listeners=section(**dict.fromkeys(LISTENERS, listeners))
+)
 
 PARTS = (
     *(
@@ -303,6 +306,7 @@ PARTS = (
     ),
     *[("auth", "procedures"), ("auth", "procedures", "roles")] * 2,
     ("api",),
+    ("defaults_version",),
     *(("listeners", name) for name in LISTENERS),
     *(("listeners", name, part) for name in LISTENERS for part in ("anonymous", "http", "wamp")),
     *(("listeners", name, "wamp", "http_bridges") for name in LISTENERS),
