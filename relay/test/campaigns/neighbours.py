@@ -7,6 +7,7 @@ import time
 
 from relay.test.support.access.nodes import TOPOLOGIES
 from relay.test.support.neighbours.holdings import HOLDINGS
+from relay.test.support.neighbours.one_realm import USER_HOLDINGS, NewSite
 from relay.test.support.neighbours.site import Site, checklist_settings
 
 
@@ -23,7 +24,7 @@ def count_failures(site, check, holdings):
             except AssertionError as error:
                 failures += 1
                 verdict = f"FAILED: {error}"
-            print(f"  {holding.name:22} {time.monotonic() - started_s:5.1f} s  {verdict}", flush=True)
+            print(f"  {holding.name:24} {time.monotonic() - started_s:5.1f} s  {verdict}", flush=True)
     return failures
 
 
@@ -31,12 +32,20 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("topologies", nargs="*", metavar="TOPOLOGY", help=f"{', '.join(TOPOLOGIES)}; default: all")
     parser.add_argument("--only", action="append", metavar="HOLDING", help="take only this holding")
+    parser.add_argument("--one-realm", action="store_true", help="test only the users of one realm")
     options = parser.parse_args()
     if unknown := set(options.topologies).difference(TOPOLOGIES):
         parser.error(f"{', '.join(unknown)}: choose from {', '.join(TOPOLOGIES)}")
 
     failures = 0
     for topology in options.topologies or TOPOLOGIES:
+        of_users = [each for each in USER_HOLDINGS if not options.only or each.name in options.only]
+        if of_users:
+            print(f"{topology}, inside the realm of a new project:")
+            failures += count_failures(NewSite(topology), NewSite.check, of_users)
+        if options.one_realm:
+            continue
+
         holdings = [each for each in HOLDINGS if topology not in each.not_in]
         if options.only:
             holdings = [each for each in holdings if each.name in options.only]

@@ -7,6 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.access.settings import all_settings
 from relay.test.support.neighbours.holdings import HOLDINGS
+from relay.test.support.neighbours.one_realm import USER_HOLDINGS
 from relay.test.support.paths import TESTS
 
 EXEMPTIONS = tomllib.loads((TESTS / "data" / "neighbour_limits.toml").read_text())["exempt"]
@@ -21,7 +22,7 @@ def limits_in_schema():
 
 
 def known_limits():
-    held = [limit for holding in HOLDINGS for limit in holding.limits.split()]
+    held = [limit for holding in (*HOLDINGS, *USER_HOLDINGS) for limit in holding.limits.split()]
     exempt = [
         f"{section}.{name}"
         for exemption in EXEMPTIONS

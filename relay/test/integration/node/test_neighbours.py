@@ -1,4 +1,4 @@
-"""One client takes all that its limits allow, and another realm's requests must still succeed.
+"""One client takes all that its limits allow, and the requests of other realms and users must still succeed.
 
 ``python -m relay.test.campaigns.neighbours`` does the same with workers, in a cluster and on Redis.
 """
@@ -6,6 +6,7 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.neighbours.holdings import HOLDINGS
+from relay.test.support.neighbours.one_realm import USER_HOLDINGS, NewSite
 from relay.test.support.neighbours.site import Site, checklist_settings
 
 
@@ -30,3 +31,28 @@ class NeighbourTests(SynchronousTestCase):
         for holding in HOLDINGS:
             if holding.has_share:
                 site.check(holding)
+
+
+class OneRealmTests(SynchronousTestCase):
+    timeout = 600
+
+    def start(self, topology, has_budget=True):
+        site = NewSite(topology, has_budget)
+        self.addCleanup(site.close)
+        site.start()
+        return site
+
+    def test_no_user_of_a_new_project_blocks_the_others(self):
+        site = self.start("one")
+        for holding in USER_HOLDINGS:
+            site.check(holding)
+
+    def test_budget_holds_when_queues_and_services_are_on_other_nodes(self):
+        site = self.start("redis")
+        for holding in USER_HOLDINGS:
+            site.check(holding)
+
+    def test_each_holding_blocks_the_others_without_the_budget(self):
+        site = self.start("one", has_budget=False)
+        for holding in USER_HOLDINGS:
+            self.assertIn(holding.blocks_with, str(site.refusals_after(holding)))

@@ -25,6 +25,7 @@ class Holding(NamedTuple):
             something that all realms share.
         has_share: Whether the production checklist has a setting that leaves some of that for other realms. If it has
             none, it tells operators to grant the permission only to their own services, or only for a few names.
+        share_problem: A part of the problem that the node reports when the client has filled that share.
         not_in: The topologies that do not have these limits, or in which each process counts for itself.
     """
 
@@ -33,6 +34,7 @@ class Holding(NamedTuple):
     same_request: dict
     problem: str = ""
     has_share: bool = False
+    share_problem: str = ""
     not_in: tuple = ()
 
     @property
@@ -238,6 +240,7 @@ HOLDINGS = (
         frame("push", "work", LARGE_TEXT, queue="jobs"),
         problem="store.realm_bytes_max",
         has_share=True,
+        share_problem="the realm is 'jobs'",
         not_in=("redis",),
     ),
     Holding(calls_to_a_plugin, "Handlers.running_max", GREET, problem="handlers.running_max", has_share=True),

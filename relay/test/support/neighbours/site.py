@@ -106,6 +106,8 @@ class Site(Nodes):
         with self._taken(holding):
             refusals = self.refusals_of_neighbour(holding.same_request)
             assert not refusals, (holding.name, refusals)
+            if holding.share_problem:
+                wait_until(lambda: holding.share_problem in str(self.problems()), "a problem with the full share")
 
     def check_with_defaults(self, holding):
         """Like ``check``, but a holding that is known to use up what all share must cause its problem instead."""
