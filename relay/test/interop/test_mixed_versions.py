@@ -14,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Backend
 from relay.client import connect
+from relay.errors import LimitExceeded
 from relay.test.campaigns import redis_upgrade, upgrade
 from relay.test.support.doc_samples import with_ports
 from relay.test.support.installing import scratch_directory
@@ -198,6 +199,34 @@ class TrackedJobTests(SynchronousTestCase):
         statuses = [self.status_through(self.new, handle) for handle in handles]
         shown = {(status.state, status.result) for status in statuses}
         self.assertEqual(shown - {("unknown", None), ("gone", None)}, {("done", "the result")})
+
+
+class BudgetTests(SynchronousTestCase):
+    """A cluster whose first node runs 0.7, which knows nothing about budgets."""
+
+    def test_user_of_a_new_node_has_one_budget_for_the_inboxes_of_all_leaders(self):
+        require("history")
+        cluster = ClusterProcesses(user_budget={})
+        self.addCleanup(cluster.close)
+        old, new, _ = cluster.nodes.values()
+        old.config = {section: value for section, value in old.config.items() if section != "user_budget"}
+        old.inside = lambda _: twistd_command(old.file, previous_python("bcab778b"))
+        for node in cluster.nodes.values():
+            node.start()
+        asyncio.run(cluster.leader())
+
+        async def push_to_many_inboxes():
+            async with await connect(new.tcp) as client:
+                await asyncio.gather(*(client.push("note", user=f"user{number}", level=1) for number in range(100)))
+                with self.assertRaisesRegex(LimitExceeded, "user_budget.names_per_hour_max"):
+                    await client.push("note", user="another", level=1)
+
+        def old_node_has_stored_some():
+            asyncio.run(push_to_many_inboxes())
+            return old.metrics()["relay_queue_put_total"] > 0
+
+        # It takes a moment until every node leads some of the groups.
+        old.wait_until(old_node_has_stored_some, interval_s=1)
 
 
 class RollingUpgradeTests(SynchronousTestCase):

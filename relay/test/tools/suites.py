@@ -55,6 +55,7 @@ EXTENDED_MODULES = frozenset(
         "test_production",
         "test_protocol_integration",
         "test_queue_node",
+        "test_queue_purge",
         "test_raft_processes",
         "test_recovery_model",
         "test_reload_settings",

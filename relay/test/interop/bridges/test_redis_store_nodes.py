@@ -227,6 +227,8 @@ class NodeTests(SynchronousTestCase):
                     await until(enqueue, "a rejection", interval_s=0.2)
 
         asyncio.run(scenario())
+        self.assertEqual(self.nodes[0].metrics()['relay_problems{kind="capacity"}'], 1)
+        self.assertTrue(self.nodes[0].ready())
 
     def back_up_redis(self, backup):
         self.redis.call("CONFIG", "SET", "repl-diskless-sync-delay", 0)

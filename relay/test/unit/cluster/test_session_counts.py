@@ -8,6 +8,7 @@ from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config, Limits
 from relay.core.sessions.remote_counts import RemoteSessionCounts
 from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 
@@ -65,3 +66,13 @@ class SimultaneousLoginTests(SynchronousTestCase):
         cluster.start_login(2, user="ann")
         cluster.settle(2)
         self.assertEqual(cluster.count_sessions("ann"), 2)
+
+
+class BudgetTests(SynchronousTestCase):
+    def test_sessions_on_other_nodes_count(self):
+        cluster = CountingCluster()
+        for node, core in cluster.cores.items():
+            core.hub.reconfigure(with_budget(sessions_max=LIMIT))
+            cluster.start_login(node, user="eve")
+            cluster.settle(1)
+        self.assertEqual(cluster.count_sessions("eve"), LIMIT)

@@ -91,7 +91,7 @@ class ValueTests(SynchronousTestCase):
 
     def test_default_permissions_allow_all_but_bind(self):
         allowed = {name for name in Permit.__struct_fields__ if getattr(EVERYTHING, name) == ("**",)}
-        optional = {"enqueue", "history", "user_channels", "as_subscriber", "deny"}
+        optional = {"enqueue", "history", "user_channels", "as_subscriber", "deny", "unmetered"}
         self.assertEqual(set(Permit.__struct_fields__) - allowed, {"bind", *optional})
         self.assertIs(EVERYTHING.enqueue, msgspec.UNSET)  # so ``push`` decides
 

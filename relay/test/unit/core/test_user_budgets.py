@@ -11,6 +11,7 @@ from relay.core.budgets import budgets, refusals
 from relay.core.budgets.storage import HOUR_S, RECOVERY_S
 from relay.core.overload import REPORT_S
 from relay.errors import LimitExceeded
+from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.fixtures.budgets import BudgetCase, with_budget
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
@@ -284,8 +285,8 @@ class SessionTests(BudgetCase):
         self.start(sessions_max=2)
         self.core.connect("eve", device="phone")
 
-    def log_in(self, user, **hello):
-        client = FakeClient(self.core)
+    def log_in(self, user, address="", **hello):
+        client = FakeClient(self.core, address)
         client.send(kinds.HELLO, "", {"user": user, **hello}, seq=0)
         return "" if client.peer.closed is None else str(client.goodbye())
 
@@ -310,6 +311,17 @@ class SessionTests(BudgetCase):
     def test_other_session_cannot_become_the_user(self):
         identity = self.eve.connection.session.identity
         self.assertRaises(LimitExceeded, self.core.sessions.replace_identity, self.ann.connection.session, identity)
+
+    def test_replacing_a_session_of_another_budget_makes_no_room(self):
+        self.core.sessions.bind(self.core.connect("bob", device="tablet").connection.session, "eve")
+        self.assertIn("user_budget.sessions_max", self.log_in("eve", device="tablet"))
+
+    def test_guest_makes_no_room_by_resuming_from_another_address(self):
+        for _ in range(2):
+            welcome = FakeClient(self.core, "192.0.2.1").hello(features=["resume"])
+        position = {"session": welcome.session, "secret": welcome.secret, "received": 0}
+        self.assertTrue(FakeClient(self.core, "192.0.2.2").hello(features=["resume"], resume=position).resumed)
+        self.assertIn("user_budget.sessions_max", self.log_in("", "192.0.2.1"))
 
     def test_service_has_no_limit(self):
         self.connect("service", unmetered=("**",))
@@ -340,3 +352,23 @@ class ReportTests(BudgetCase):
         self.patch(refusals, "USERS_MAX", 2)
         self.publish(self.connect("bob"))
         self.assertEqual(self.named_users(), [["eve", "bob"]])
+
+
+class MigrationTests(RaceTestCase):
+    config = with_budget(sessions_max=1)
+
+    def test_session_counts_only_on_its_current_node(self):
+        owner = budgets.BudgetOwner("default", "ann")
+        for old_node, new_node in ((1, 2), (2, 1)):
+            self.assertTrue(self.ann.migrate_to(new_node).resumed)
+            self.all.settle(5)
+            self.all.cores[old_node].hub.budgets.check_session_count(owner)
+            self.assertRaises(LimitExceeded, self.all.cores[new_node].hub.budgets.check_session_count, owner)
+
+    def test_session_is_metered_before_its_client_is_attached(self):
+        """If the client is lost meanwhile, the new node publishes its will."""
+        owners = []
+        tokens = self.all.cores[2].sessions.tokens
+        self.patch(tokens, "watch", lambda session: owners.append((session.peer, session.budget_owner)))
+        self.ann.migrate_to(2)
+        self.assertEqual(owners[0], (None, budgets.BudgetOwner("default", "ann")))

@@ -13,6 +13,7 @@ from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.fastpath import SAFE, FastPathCase
 from relay.test.support.fixtures.mqtt import PUBACK, V5, MqttNode
+from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -52,6 +53,14 @@ class MqttTests(SynchronousTestCase):
         self.node.core.permit = structs.replace(EVERYTHING, publish=("status.ann",))
         self.node.connected(will=RETAINED_WILL).transport.lose()
         self.assertEqual(self.node.core.router.last_values.count, 1)
+
+    def test_restored_sessions_count(self):
+        disk = FakeSessionStore()
+        self.node = MqttNode(disk, core=Core(CONFIG))
+        for client_id in ("one", "two"):
+            self.node.connected(client_id, clean=False, user="eve", password=b"secret").subscribe("news", options=1)
+        self.node = MqttNode(disk, core=Core(CONFIG))
+        self.assertNotEqual(self.connack_code("three", user="eve", password=b"secret"), 0)
 
     def test_offline_sessions_count_and_can_be_continued(self):
         for client_id in ("one", "two"):

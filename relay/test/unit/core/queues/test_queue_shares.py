@@ -4,7 +4,9 @@ from relay.config import Config
 from relay.config.queues import QueueLimits, QueueRule
 from relay.config.store import Store
 from relay.core.queues import registry
-from relay.test.support.fixtures.budgets import BudgetCase
+from relay.test.support.clusters.queue_case import QueueClusterCase
+from relay.test.support.clusters.queue_cluster import Cluster
+from relay.test.support.fixtures.budgets import BudgetCase, with_budget
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
 
@@ -143,3 +145,12 @@ class WithoutBudgetTests(BudgetCase):
         eve = self.connect("eve")
         self.assertIn("queue_limits.queues_max", self.push(eve))
         self.assertEqual(self.enqueue(eve), "")
+
+
+class ClusterTests(QueueClusterCase):
+    def test_leader_without_a_budget_applies_that_of_the_senders_node(self):
+        self.cluster = Cluster(2, QueueRule(pattern="jobs", messages_max=4))
+        hub = self.cluster.nodes[2].core.hub
+        hub.reconfigure(with_budget(hub.config))
+        answers = self.put(self.connect(2, "eve"), *[b"job"] * 4)
+        self.assertEqual([answer.get(kinds.ERROR_NAME) for answer in answers], [None, None, None, "full"])
