@@ -10,7 +10,7 @@ from app.realtime import MENTIONS_QUEUE, get_relay
 from relay.backend import Backend
 from relay.client import Client, Delivery, connect
 
-PERMISSIONS = {"consume": [MENTIONS_QUEUE], "push": ["**"]}
+PERMISSIONS = {"consume": [MENTIONS_QUEUE], "push": ["**"], "unmetered": ["**"]}
 
 
 async def notify(client: Client, job: Delivery) -> None:
