@@ -211,14 +211,13 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         Confirmable.__init__(self, driver)
         self.queue = queue
         self.entry: ConsumerState = ConsumerState(queue, None, {})
-        # The parts need this object only while they have a delivery, which keeps it alive.
-        owner = weak_proxy(self)
-        self.holdings = LeaseTracker(driver, owner)
+        # The tracker needs this object only while it has a delivery, which keeps it alive.
+        self.holdings = LeaseTracker(driver, weak_proxy(self))
         self._worker: QueueWorker | None = None
         if handler is not None and policy is not None and policy.needs_supervision:
-            self._worker = SupervisedWorker(driver, owner, handler, explicit, policy)
+            self._worker = SupervisedWorker(driver, self, handler, explicit, policy)
         elif handler is not None:
-            self._worker = QueueWorker(driver, owner, handler, explicit)
+            self._worker = QueueWorker(driver, self, handler, explicit)
         self._on_end = on_end
         self._iterator_ref: ref[_LoopIterator] | None = None
 

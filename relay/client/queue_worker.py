@@ -35,11 +35,10 @@ class QueueWorker:
 
     def __init__(self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool) -> None:
         self._driver = driver
-        self._consumption = consumption
         self._handler = handler
         self._has_explicit_acks = explicit
         self._launcher = driver.callbacks._create_launcher("consumer", consumption.queue)
-        self._description = f"the handler of {consumption}"
+        self._description = f"the handler of {consumption!r}"
         self._is_catching_up = False
         self.behind: deque[Delivery] = deque()
 
@@ -66,7 +65,7 @@ class QueueWorker:
                 if not self.behind:
                     return
                 delivery = self.behind.popleft()
-                if await self._consumption.holdings.keeps(delivery):
+                if await delivery._consumption.holdings.keeps(delivery):
                     self._run_handler(delivery)
         finally:
             self._is_catching_up = False
@@ -102,7 +101,7 @@ class QueueWorker:
         except self._driver.callbacks._failures as error:
             self._handle_failure(delivery, error)
         except BaseException:
-            self._consumption.give_back(delivery, "the handler was cancelled")
+            delivery._consumption.give_back(delivery, "the handler was cancelled")
             raise
         else:
             self._handle_success(delivery, value)
@@ -115,14 +114,14 @@ class QueueWorker:
         if self._has_explicit_acks:
             delivery.stage = UNATTENDED
         else:
-            self._consumption.acknowledge(delivery)
+            delivery._consumption.acknowledge(delivery)
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
         failed = f"{self._description} failed"
-        reason = self._driver.callbacks.note_failed_job(self._consumption.queue, error)
+        reason = self._driver.callbacks.note_failed_job(delivery._consumption.queue, error)
         if self._has_explicit_acks:
             self._driver.callbacks.log_error(failed, error)
             delivery.stage = UNATTENDED
         else:
             self._driver.callbacks.log_error(f"{failed}, so its queue retries the job or makes it a dead letter", error)
-            self._consumption.give_back(delivery, reason)
+            delivery._consumption.give_back(delivery, reason)

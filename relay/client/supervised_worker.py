@@ -63,9 +63,9 @@ class SupervisedWorker(QueueWorker):
             # A retry would repeat the work, and fail in the same way.
             reason = self._driver.callbacks.note_failed_job(delivery.queue, error)
             self._driver.callbacks.log_error(f"{self._description} failed, so the job becomes a dead letter", error)
-            self._consumption._dead_letter(delivery, reason)
+            delivery._consumption._dead_letter(delivery, reason)
         else:
-            self._consumption.acknowledge(delivery, body)
+            delivery._consumption.acknowledge(delivery, body)
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
         if not self._end_attempt(delivery, error):
@@ -90,7 +90,7 @@ class SupervisedWorker(QueueWorker):
         if reason != CANCELLED:
             job = f"job {delivery.offset} of queue {delivery.queue}"
             callbacks._warn(f"attempt {delivery.deliveries} of {job} was interrupted: {reason}")
-        self._consumption.give_back(delivery, reason)
+        delivery._consumption.give_back(delivery, reason)
         return True
 
     def _abandon(self, delivery: Delivery) -> None:
@@ -101,9 +101,9 @@ class SupervisedWorker(QueueWorker):
         if len(self._abandoned) >= (self._policy.threads or ABANDONED_MAX):
             # This precedes the nack, so that the job is not delivered here again.
             stuck = f"{len(self._abandoned)} handlers of queue {delivery.queue} ignore their time limit"
-            self._consumption.end(DeadlineExceeded(f"{stuck}; restart the worker"))
-            self._consumption._abandon()
-        self._consumption.give_back(delivery, TIME_LIMIT)
+            delivery._consumption.end(DeadlineExceeded(f"{stuck}; restart the worker"))
+            delivery._consumption._abandon()
+        delivery._consumption.give_back(delivery, TIME_LIMIT)
 
 
 def _is_interruption(error: BaseException) -> bool:

@@ -63,9 +63,9 @@ def wait_for_deferred(deferred: Deferred[T]) -> Generator[Any, None, T]:
     """Do what ``Deferred.__await__`` does, but without a reference cycle if the Deferred holds a failure."""
     while not deferred.called or deferred.paused:
         yield deferred
-    result: T | Failure = deferred.result
+    result: Any = deferred.result
     if not isinstance(result, Failure):
-        return result
+        return result  # type: ignore[no-any-return]  # ``cast`` would cost a call.
 
     try:
         return (yield from deferred)  # This marks the failure as handled, and raises it.

@@ -235,7 +235,7 @@ class RemotePresence:
         if not self.is_watched(realm, name):
             return None
         members_by_node = self._cache.setdefault((realm, name), {})
-        cached = members_by_node[node] = members_by_node.pop(node, None) or RemoteMembers()
+        cached = members_by_node[node] = members_by_node.pop(node, RemoteMembers())
         self._member_count -= len(cached.members)
 
         cached.members = {}
