@@ -36,6 +36,7 @@ pydantic_versions           warns about the versions of pydantic that relay is n
 stored_values               warns about a value that does not come back as it was stored
 value_differences           compares a value with its decoded copy
 type_hints                  finds the classes and constraints in a type annotation
+results                     applies a handler's return annotation to its results
 internode, audience         routing data exchanged between nodes
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls

@@ -169,30 +169,33 @@ class Validator:
                 self._large_validators[is_json] = None
         return self._large_validators[is_json]
 
-    def serialize(self, value: Any, keeps_bytes: bool = False) -> Any:
+    def serialize(self, value: Any, keeps_bytes: bool = False, strict: bool = False) -> Any:
         """Return ``value`` as JSON types. Raises ``ValueError`` if that is not possible.
 
         Args:
             keeps_bytes: Whether the codec can represent bytes. JSON gets them as the model's configuration says.
+            strict: Whether a part of the wrong type is an error. Otherwise pydantic warns, and writes all of it.
         """
-        from pydantic_core import PydanticSerializationError
-
+        warnings: Any = "error" if strict else "warn"
         try:
             if keeps_bytes:
-                native = self.adapter.dump_python(value, by_alias=True)
+                native = self.adapter.dump_python(value, by_alias=True, warnings=warnings)
                 if _contains_bytes(native):
                     return _to_json_types_and_bytes(native)
-            return self.adapter.dump_python(value, mode="json", by_alias=True)
-        except PydanticSerializationError as error:
+            return self.adapter.dump_python(value, mode="json", by_alias=True, warnings=warnings)
+        except ValueError as error:
             raise ValueError(str(error)) from None
+
+    @property
+    def reads_base64(self) -> bool:
+        """Whether the annotation has bytes that are read from base64, as msgspec writes them."""
+        return self._base64_shape is not None
 
     def narrow(self, value: Any) -> Any:
         """Convert an object to the annotated type by its attributes. Raises ``TypeError`` if it does not fit."""
-        from pydantic import ValidationError
-
         try:
             return self.adapter.validate_python(value, from_attributes=True)
-        except ValidationError as error:
+        except self._validation_error as error:
             first = error.errors()[0]
             place = ".".join(map(str, first["loc"])) or "the value"
             raise TypeError(f"the result does not fit the return annotation: {place}: {first['type']}") from None

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
+import sys
 import typing
-from types import UnionType
+from types import SimpleNamespace, UnionType
 from typing import Annotated, Any, Final, Literal
 
 import attrs
 import msgspec
 
-_UNRESOLVED: Final = (AttributeError, NameError, SyntaxError, TypeError)
+UNRESOLVED: Final = (AttributeError, NameError, SyntaxError, TypeError)
 """What evaluating the annotations of a class can raise. A class that is only ever encoded may have such errors."""
 
 
@@ -55,19 +57,41 @@ def is_custom_class(part: Any) -> bool:
         return False
     try:
         return isinstance(msgspec.inspect.type_info(part), msgspec.inspect.CustomType)
-    except _UNRESOLVED:
+    except UNRESOLVED:
         return False  # msgspec knows this kind of class, and objects to one of its fields.
+
+
+def is_named_tuple(cls: type) -> bool:
+    """Return whether ``cls`` is a named tuple."""
+    return issubclass(cls, tuple) and hasattr(cls, "_fields")
+
+
+def is_typed_dict(cls: type) -> bool:
+    """Return whether ``cls`` is a ``TypedDict``, from either ``typing`` or ``typing_extensions``."""
+    return issubclass(cls, dict) and hasattr(cls, "__total__")
+
+
+def resolve_annotation(annotation: Any, owner: Any) -> Any:
+    """Evaluate the strings in one annotation of a function, class or alias. Raises one of ``UNRESOLVED``."""
+    module = sys.modules.get(getattr(owner, "__module__", ""))
+    names = dict(getattr(owner, "__globals__", None) or getattr(module, "__dict__", {}))
+    if isinstance(owner, type):
+        # As in ``get_type_hints``, the module comes first, so that a field called ``date`` does not hide the class.
+        names = {**vars(owner), **vars(builtins), owner.__name__: owner, **names}
+    parameters = {parameter.__name__: parameter for parameter in getattr(owner, "__type_params__", ())}
+    if isinstance(annotation, str):
+        annotation = typing.ForwardRef(annotation, is_argument=False, is_class=True)  # This allows ``Final``.
+    holder = SimpleNamespace(__annotations__={"value": annotation})
+    return typing.get_type_hints(holder, names, parameters, include_extras=True)["value"]
 
 
 def _field_annotations(cls: type) -> list[Any]:
     """Return the types of the fields of a class that msgspec decodes field by field."""
-    is_named_tuple = issubclass(cls, tuple) and hasattr(cls, "_fields")
-    is_typed_dict = issubclass(cls, dict) and hasattr(cls, "__total__")
     is_record = issubclass(cls, msgspec.Struct) or dataclasses.is_dataclass(cls) or attrs.has(cls)
-    if not (is_named_tuple or is_typed_dict or is_record):
+    if not (is_named_tuple(cls) or is_typed_dict(cls) or is_record):
         return []
     try:
         hints = typing.get_type_hints(cls, include_extras=True)
-    except _UNRESOLVED:
+    except UNRESOLVED:
         return []  # Whichever library decodes the class reports this, if it cannot resolve the names either.
     return [hint for hint in hints.values() if typing.get_origin(hint) is not typing.ClassVar]

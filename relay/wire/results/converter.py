@@ -1,0 +1,160 @@
+"""Converts a handler's result to the value that is sent, and warns its author if the two disagree."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from relay.wire.pydantic_bodies import Validator
+from relay.wire.results.annotations import function_of, result_type_of
+from relay.wire.results.shapes import shape_of
+from relay.wire.results.traversal import Differences, Mode, Traversal
+from relay.wire.type_hints import UNRESOLVED
+
+SAMPLING_PERIOD: Final = 100
+"""Where relay only warns, it looks at this many results of a handler, and then at one in this many."""
+
+
+class ResultPolicy(NamedTuple):
+    """How results are treated.
+
+    Attributes:
+        warn: Logs a warning.
+        filter_remedy: Tells the reader of a warning how to choose ``Mode.FILTER``.
+        serialize_remedy: The same for ``Mode.SERIALIZE``.
+    """
+
+    mode: Mode
+    warn: Callable[[str], None]
+    filter_remedy: str = "set handlers.validate_results"
+    serialize_remedy: str = "set handlers.validate_results and handlers.serialize_results, or defaults_version: 1"
+
+
+class ResultConverter:
+    """Applies one handler's return annotation to its results.
+
+    Args:
+        where: The handler's name, for warnings.
+        refuses_misfits: Whether a result fails if it does not fit an annotation of pydantic models. That is so for the
+            calls of plugins, which also convert models and database rows in every mode.
+
+    Attributes:
+        is_needed: Whether the annotation can make a difference. If not, ``convert`` need not be called.
+    """
+
+    def __init__(self, annotation: Any, where: str, policy: ResultPolicy, refuses_misfits: bool = False) -> None:
+        self._shape = shape_of(annotation)
+        self._where = where
+        self._policy = policy
+        self._only_warns = policy.mode is Mode.WARN
+        validator = self._shape.validator if refuses_misfits else None
+        self._models = validator if validator is not None and validator.has_models else None
+        self.is_needed = self._shape.needs_check or self._models is not None
+        # msgspec would write the bytes beside a model in another way than pydantic does for a call.
+        self._may_skip = policy.mode is not Mode.SERIALIZE or self._shape.validator is self._shape.nested_validator
+        self._count = 0
+        self._has_warned_of_key = False
+        self._has_warned_of_form = False
+
+    @classmethod
+    def for_handler(cls, handler: Callable[..., Any], policy: ResultPolicy) -> ResultConverter:
+        """Return the converter for a handler whose annotations need not be valid at run time."""
+        where = getattr(function_of(handler), "__qualname__", "a handler")
+        try:
+            return cls(result_type_of(handler), where, policy)
+        except UNRESOLVED as error:
+            if policy.mode is not Mode.WARN:
+                policy.warn(
+                    f"the results of {where} are sent whole, because its return annotation cannot be resolved "
+                    f"({error}); import its types at the top of the module"
+                )
+            return cls(Any, where, policy)
+
+    def convert(self, result: Any, keeps_bytes: bool = False) -> Any:
+        """Return the value to encode for ``result``, which is not modified.
+
+        Args:
+            keeps_bytes: Whether the codec can represent bytes.
+
+        Raises:
+            TypeError, ValueError, RecursionError: The result cannot be encoded, or see ``refuses_misfits``.
+        """
+        if self._models is not None:
+            return self._convert_to_models(self._models, result, keeps_bytes)
+        if self._only_warns:
+            # Looking at a large result takes longer than encoding it.
+            self._count += 1
+            if self._count < SAMPLING_PERIOD or not self._count % SAMPLING_PERIOD:
+                self._inspect(result)
+            return result
+
+        try:
+            if not self.is_needed or (self._may_skip and self._shape.is_exact(result)):
+                return result
+        except RecursionError:
+            pass  # The traversal needs no recursion.
+        traversal = Traversal(self._policy.mode, keeps_bytes)
+        converted = traversal.run(self._shape, result)
+        self._warn_of_form(traversal.differences)
+        return converted
+
+    def _convert_to_models(self, validator: Validator, result: Any, keeps_bytes: bool) -> Any:
+        if self._only_warns and _is_plain(result):
+            self._inspect(result)
+            return result
+        narrowed = validator.narrow(result)
+        if self._only_warns:
+            return validator.serialize(narrowed, keeps_bytes)
+        try:
+            return validator.serialize(narrowed, keeps_bytes, strict=True)
+        except ValueError:
+            # An instance is not validated again, so a row may have been assigned to one of its fields.
+            output = validator.serialize(narrowed, keeps_bytes)
+            return Traversal(Mode.FILTER).filter_serialized(self._shape, output)
+
+    def _inspect(self, result: Any) -> None:
+        """Warn if ``result``, which is sent as it is, differs from the annotation."""
+        if self._has_warned_of_key or not self.is_needed:
+            return
+        traversal = Traversal(Mode.WARN)
+        try:
+            if self._shape.is_exact(result):
+                return
+            traversal.run(self._shape, result)
+        except RecursionError:
+            return  # Whether such a result can be sent is for the encoder to say.
+        except Exception as error:  # noqa: BLE001 - a mere diagnosis must not fail the call
+            self._has_warned_of_key = True
+            self._policy.warn(f"the results of {self._where} cannot be compared with its annotation: {error!r}")
+            return
+
+        if not traversal.differences.undeclared:
+            self._warn_of_form(traversal.differences)
+            return
+        self._has_warned_of_key = True
+        self._policy.warn(
+            f"{self._where} has sent the key {traversal.differences.undeclared[0]!r}, which its return annotation "
+            f"does not declare; to leave such keys out, {self._policy.filter_remedy}"
+        )
+
+    def _warn_of_form(self, differences: Differences) -> None:
+        if self._has_warned_of_form or not differences.form:
+            return
+        self._has_warned_of_form = True
+        remedy = f"to apply the annotation, {self._policy.serialize_remedy}"
+        if self._policy.mode is Mode.SERIALIZE:
+            remedy = "return a value of that type, or correct the annotation"
+        self._policy.warn(
+            f"{self._where} has sent a result that differs from its return annotation: {differences.form}; {remedy}"
+        )
+
+
+def _is_plain(result: Any) -> bool:
+    """Return whether msgspec can encode ``result``."""
+    try:
+        msgspec.to_builtins(result)
+    except TypeError:
+        return False
+    return True
