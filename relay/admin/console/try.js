@@ -1,12 +1,14 @@
 /** The Try page: publishes, subscribes, pushes and calls, and shows the equivalent curl, Python and JavaScript. */
 
 /** @import {Page} from "./main.js" */
+/** @import {Procedure, Schema} from "./signature.js" */
 
 import { ask, may } from "./api.js";
 import { sampleRequest } from "./body.js";
 import { h, put, notify } from "./dom.js";
 import { BodyEditor, nameIn } from "./editor.js";
 import { micros } from "./format.js";
+import { Signature } from "./signature.js";
 import { Subscription } from "./subscription.js";
 import { whole } from "./value.js";
 
@@ -19,7 +21,6 @@ const KINDS = {
 const TARGETS = { user: "User", session: "Session", queue: "Queue" };
 
 /** @typedef {keyof typeof KINDS} Kind */
-/** @typedef {{operationId: string, summary?: string, requestBody?: {content: Record<string, {example: unknown}>}}} Procedure */
 
 /** Quote text for a POSIX shell. @param {string} text */
 const shell = (text) => `'${text.replaceAll("'", "'\\''")}'`;
@@ -65,6 +66,9 @@ export class Try {
     this.procedures = undefined;
     this.picker = h("select", { id: "try-procedures", "aria-label": "Procedures of the plugins", change: () => this.#choose(this.picker.value) });
     this.summary = h("p", { id: "try-summary", class: "about" });
+    /** The types to which the procedures refer. @type {Record<string, Schema>} */
+    this.schemas = {};
+    this.signature = new Signature();
     const target = /** @type {(keyof typeof TARGETS)[]} */ (Object.keys(TARGETS)).find((each) => state.get(each)) ?? "user";
     this.target = h("select", { "aria-label": "Target", change: changed }, ...Object.entries(TARGETS).map(([value, label]) => h("option", { value, selected: value === target }, label)));
     this.to = h("input", { value: state.get(target) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name of the user, session or queue", input: changed });
@@ -87,7 +91,7 @@ export class Try {
         h("section", { class: "card form" }, h("h2", {}, "The same request in code"), this.#languages(), this.code,
           h("div", { class: "actions" }, h("button", { type: "button", click: () => navigator.clipboard.writeText(this.code.textContent ?? "").then(() => notify("Copied."), () => notify("The browser denied access to the clipboard.", true)) }, "Copy"),
             h("small", { class: "about" }, "Set RELAY_API_KEY to a key from ", h("code", {}, "relay key api NAME"))))),
-      this.subscription.element);
+      this.signature.element, this.subscription.element);
     this.#written();
   }
 
@@ -117,6 +121,7 @@ export class Try {
     try {
       /** @type {any} */
       const { openapi } = await ask("application.openapi", {});
+      this.schemas = openapi.components.schemas;
       for (const { post } of Object.values(openapi.paths)) this.procedures.set(post.operationId, post);
     } catch (error) {
       /** A key that is limited to a realm may not see the application. @type {any} */
@@ -139,7 +144,7 @@ export class Try {
     this.#written();
   }
 
-  /** Show the list of procedures, and the summary of the one that the form names. */
+  /** Show the list of procedures, and the description of the one that the form names. */
   #showProcedures() {
     const calls = this.kind === "call";
     if (calls && !this.procedures) void this.#loadProcedures();
@@ -149,6 +154,7 @@ export class Try {
     this.picker.value = procedure ? name : "";
     this.summary.textContent = procedure?.summary ?? "";
     this.summary.hidden = !procedure?.summary;
+    this.signature.show(procedure, this.schemas);
   }
 
   /** Build the request from the form. @returns {Record<string, unknown>} */

@@ -145,7 +145,43 @@ class Till:
         return [Prices()]
 
 
+class Category(msgspec.Struct):
+    name: Annotated[str, msgspec.Meta(max_length=80, description=MARKUP)]
+    children: "list[Category]" = []
+
+
+class Catalog:
+    def find(self, depth: Annotated[int, msgspec.Meta(gt=0)] | None, words: tuple[str, ...] = ()) -> Category:
+        """Find a category.
+
+        Hidden ones are skipped.
+        """
+
+
+class Library:
+    name = "library"
+
+    def routes(self):
+        return [Catalog()]
+
+
 class CallTests(ConsoleCase):
+    def test_fields_constraints_and_result_are_shown(self):
+        self.start("try?what=call&name=catalog.find", handlers={"plugins": [f"{__name__}:Library"]})
+        self.wait_for("#try-signature", "Hidden ones are skipped.")
+        lines = self.tab.one("#try-signature").text.splitlines()
+        self.assertIn("depth integer | null required, > 0", lines)
+        self.assertIn("words array of string optional", lines)
+        self.assertIn("name string required, length ≤ 80", lines)
+        self.assertIn(MARKUP, lines)
+
+        self.tab.one("#try-signature details:not([open]) summary").click()
+        self.wait_for("#try-signature details details details", "length ≤ 80")
+        self.assert_accessible()
+
+        self.tab.one("#try-name").send_keys("er")
+        self.assertFalse(self.tab.one("#try-signature").is_displayed())
+
     def test_procedures_are_listed_with_examples_that_work(self):
         self.start("try?what=call&name=prices.total", handlers={"plugins": [f"{__name__}:Till"]})
         self.wait_for("#try-summary", "Add up an order.")
