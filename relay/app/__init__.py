@@ -23,11 +23,13 @@ Modules:
     decorators   ``@call``, ``@push``, ``@route``, ``@alias`` and ``@unknown``
     routing      maps the methods of a handler object to route names
     arguments    decodes a body into a method's arguments, and encodes its result
-    results      reads the return annotation, and limits a result to its pydantic models
-    declared_fields  does that for a result that is no model, such as a dictionary
+    results      chooses how a handler's results are sent
     type_checks  finds the annotations that relay cannot honour
-    schemas      describes the annotations in JSON Schema
-    schema_examples  makes up a value that fits such a schema
+    schemas      collects the JSON Schemas of the annotations, and names their types
+    schema_writer, pydantic_schemas    write one such schema
+    schema_graph                       compares schemas, and follows their references
+    legacy_schema_names                the names that version 0.7 gives to the types
+    schema_examples, pattern_examples  make up a value that fits a schema
     replies      sends the result, as one reply or as a stream
     context      the ``Context`` argument, which gives access to the caller and to other clients
     settings     a plugin's typed settings

@@ -77,7 +77,7 @@ class Application:
         self.clock = clock
         self.host = host or Host(clock)
         self._running_max = config.running_max
-        self._validate_results = config.validate_results
+        self._config = config
         self._stream_limit = (config.running_max, RUNNING_MAX)
         self._stream_limits: list[RunningLimit] = []
         self._handlers = RunningLimit(
@@ -136,7 +136,7 @@ class Application:
         self._add_route(spec, built_in=True)
 
     def _add_route(self, spec: RouteSpec, built_in: bool = False, plugin: Any = None) -> None:
-        method = Method(spec, built_in, self._validate_results)
+        method = Method(spec, built_in, self._config)
         method.limit = self._create_limit(method) if method.label.startswith("$") else self._handlers
         method.start_gate = self.host.start_gate_of(plugin)
         method.entry = Entry(

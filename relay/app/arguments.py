@@ -6,8 +6,11 @@
     one, ``bytes``        passed unchanged, whatever its codec
     one, ``str``          raw and text bodies as UTF-8; JSON and MessagePack bodies must contain a string
     one, a Protobuf class a protobuf or raw body in the binary form; JSON and MessagePack in the JSON mapping
-    one, any other type   the whole JSON or MessagePack body as that type; if empty, the default value or ``{}``
+    one, any other type   the whole JSON or MessagePack body as that type
     several               a JSON or MessagePack object with the parameters as keys; other keys are ignored
+
+An empty body usually means that there is no argument, and gives the default value or ``{}``. It is the empty text or
+the empty bytes if the parameter takes those and would otherwise refuse the call, or with ``handlers.keep_empty_text``.
 
 A WAMP call is first read by this table too, because callers rely on it: kwargs can fill one struct, and one dictionary
 can fill several parameters. If that fails, its args and kwargs are bound as in a Python call.
@@ -35,12 +38,16 @@ from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgp
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys
 from relay.wire.message import Message
 from relay.wire.pydantic_bodies import Validator, find_validator, is_field_info, is_model_class
+from relay.wire.results.shapes import AliasShape, AnnotatedShape, LeafShape, Shape, UnionShape, shape_of
 from relay.wire.type_hints import members_of
 
 CONTEXT_NAMES: Final = ("ctx", "context")
 """An unannotated parameter with one of these names receives the context."""
 
 _DECODE_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
+_BYTES_TYPES: Final = (bytes, bytearray, memoryview)
+_TEXT_TYPES: Final = (str, bytes)
+_EMPTY_VALUE_TYPES: Final[dict[int, tuple[type, ...]]] = {kinds.TEXT: _TEXT_TYPES, kinds.RAW: _BYTES_TYPES}
 
 
 class _WampBody(msgspec.Struct):
@@ -64,6 +71,7 @@ class ArgumentDecoder:
         where: The handler's name, for error messages.
         built_in: Whether the handler is relay's own. If so, its parameter types are inspected on first use instead of
             at start-up.
+        keeps_empty_text: Whether an empty text takes precedence over the default of a parameter that takes texts.
 
     Raises:
         ConfigError: The handler's signature is not supported.
@@ -75,6 +83,7 @@ class ArgumentDecoder:
         "_decode_msgpack",
         "_default",
         "_has_several_parameters",
+        "_keeps_empty_text",
         "_message_class",
         "_positional_only",
         "_signature",
@@ -86,7 +95,14 @@ class ArgumentDecoder:
         "parameters",
     )
 
-    def __init__(self, function: Callable[..., Any], context_type: type, where: str, built_in: bool = False) -> None:
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        context_type: type,
+        where: str,
+        built_in: bool = False,
+        keeps_empty_text: bool = False,
+    ) -> None:
         self.context = ""
         """The name of the parameter that receives the context, or "" if there is none."""
         self._body_parameter = ""
@@ -116,6 +132,7 @@ class ArgumentDecoder:
             self._has_several_parameters = True
             self._type = _define_body_struct(body_parameters, validators)
 
+        self._keeps_empty_text = keeps_empty_text and _takes(shape_of(self._type), _TEXT_TYPES)
         self._message_class = _find_message_class(self._type)
         lone_validator = validators.get(self._body_parameter)
         # ``data: bytes = Field(...)`` takes any body unchanged, although ``Field`` has been merged into its type.
@@ -191,10 +208,8 @@ class ArgumentDecoder:
         return arguments
 
     def _decode_single_argument(self, body: bytes, codec: int) -> Any:
-        if not body and self._default is not inspect.Parameter.empty:
-            # A Protobuf message in which no field is set has no bytes.
-            if codec != kinds.PROTOBUF or self._message_class is None:
-                return self._default.create() if type(self._default) is _DefaultFactory else self._default
+        if not body and self._default is not inspect.Parameter.empty and not self._is_empty_a_value(codec):
+            return self._default.create() if type(self._default) is _DefaultFactory else self._default
         if self._type is bytes:
             return body
         if self._validates_raw_body:
@@ -204,7 +219,22 @@ class ArgumentDecoder:
                 return body.decode()
             except UnicodeDecodeError as error:
                 raise BadBody(f"text body: {error}") from None
-        return self._decode(body, codec)
+        return self._decode(body, codec) if body else self._decode_empty(codec)
+
+    def _is_empty_a_value(self, codec: int) -> bool:
+        """Return whether an empty body with this codec is an argument, and not the absence of one."""
+        if codec == kinds.PROTOBUF:
+            return self._message_class is not None  # A message in which no field is set has no bytes.
+        return codec == kinds.TEXT and self._keeps_empty_text
+
+    def _decode_empty(self, codec: int) -> Any:
+        if not self._is_empty_a_value(codec):
+            try:
+                return self._decode(b"", codec)
+            except BadBody:
+                if codec not in _EMPTY_VALUE_TYPES or not _takes(shape_of(self._type), _EMPTY_VALUE_TYPES[codec]):
+                    raise
+        return decode_body(b"", codec, self._message_class if codec == kinds.PROTOBUF else self._type)
 
     def _decode_wamp(self, body: bytes) -> Any:
         """Decode WAMP args and kwargs as one body.
@@ -308,20 +338,38 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
     # Fast path: bytes are sent as they are, whatever the caller's codec.
     if type(value) is bytes:
         return value, kinds.RAW
-    if codec == kinds.MSGPACK and not isinstance(value, (bytes, bytearray, memoryview)):
-        return encode_msgpack(value), kinds.MSGPACK
-    if codec != kinds.JSON and isinstance(value, str):
-        return value.encode(), kinds.TEXT
-    if isinstance(value, (bytes, bytearray, memoryview)):
+    # Asking the class is faster, because ``isinstance`` also looks up ``__class__`` for each type that does not match.
+    if issubclass(value.__class__, _BYTES_TYPES):
         return bytes(value), kinds.RAW
+    if codec == kinds.JSON:
+        return encode_json(value), kinds.JSON
+    if codec == kinds.MSGPACK:
+        return encode_msgpack(value), kinds.MSGPACK
+    if isinstance(value, str):
+        return value.encode(), kinds.TEXT
     # Looking for a Protobuf message only after a failure saves other results 0.1 us.
     try:
         return msgspec.json.encode(value), kinds.JSON
     except TypeError:
         pass
-    if codec not in (kinds.JSON, kinds.WAMP) and protobuf_bodies.is_message(value):
+    if codec != kinds.WAMP and protobuf_bodies.is_message(value):
         return value.SerializeToString(), kinds.PROTOBUF
     return encode_json(value), kinds.JSON
+
+
+def _takes(shape: Shape, classes: tuple[type, ...]) -> bool:
+    """Return whether a parameter may take a value of one of ``classes``.
+
+    Some protocols mark a missing body as text, so a parameter such as ``count: int = 5`` must keep its default.
+    """
+    if isinstance(shape, AliasShape | AnnotatedShape):
+        return _takes(shape.inner, classes)
+    if isinstance(shape, UnionShape):
+        return any(_takes(member, classes) for member in shape.members)
+    if isinstance(shape, LeafShape):
+        # pydantic's own classes, such as ``SecretStr``, are read from texts.
+        return issubclass(shape.cls, classes) or shape.cls is object or (str in classes and shape.validator is not None)
+    return shape.annotation is Any
 
 
 def _find_message_class(annotation: Any) -> type | None:

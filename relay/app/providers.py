@@ -9,13 +9,16 @@ from zope.interface import implementer
 
 from relay.app.arguments import ArgumentDecoder
 from relay.app.context import Context
-from relay.app.results import choose_sender, result_type_of
+from relay.app.results import choose_sender
 from relay.app.routing import RouteSpec
 from relay.app.type_checks import parameter_warnings, result_warnings
+from relay.config import Handlers
 from relay.errors import NoProvider
 from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.results.annotations import result_type_of
+from relay.wire.results.traversal import Mode
 
 if TYPE_CHECKING:
     from relay.app.application import Application
@@ -37,6 +40,7 @@ class Method:
         "function",
         "label",
         "limit",
+        "result_mode",
         "result_type",
         "send_reply",
         "start_gate",
@@ -48,16 +52,21 @@ class Method:
     entry: Entry
     limit: RunningLimit
 
-    def __init__(self, found: RouteSpec, built_in: bool = False, validate_results: bool = False) -> None:
+    def __init__(self, found: RouteSpec, built_in: bool = False, config: Handlers | None = None) -> None:
+        config = config or Handlers()
         self.start_gate: StartGate | None = None
         self.label = found.names[0] or "**"
         self.where = found.where
         self.function = found.function
         self.stream = found.stream
-        self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in)
+        is_own = built_in or self.label.startswith("$")
+        self.arguments = ArgumentDecoder(
+            found.function, Context, found.where, built_in, config.keep_empty_text and not is_own
+        )
         self.takes_context = bool(self.arguments.context)
-        self.result_type = Any if built_in or not found.pull else result_type_of(found.function)
-        self.send_reply = choose_sender(self.result_type, found.where, validate_results)
+        self.result_type = Any if is_own or not found.pull else result_type_of(found.function)
+        self.result_mode = Mode.from_settings(config.validate_results, config.serialize_results)
+        self.send_reply = choose_sender(self.result_type, found.where, self.result_mode)
 
     def type_warnings(self) -> Iterator[str]:
         """Yield a warning for each annotation that relay cannot honour."""

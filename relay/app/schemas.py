@@ -1,130 +1,158 @@
-"""Converts the annotations of handlers to JSON Schema.
+"""Collects the schemas of an application's annotations, and names their types.
 
-The library that decodes an annotation also describes it. This module merges their definitions, and removes all
-defaults, because a default may be a secret.
+A type's name depends on that type alone, so that a new procedure does not rename it:
+
+    Order           as an argument, and as a result if that is the same
+    Order-Output    as a result, if that differs
+    Order-Nested    a dataclass or the like, where the class around it gives it another form than its own
+    Order-2         another class of the same name
+
+Each name that relay 0.7 would give is reserved first, for the same type. If the type now has another name, the old one
+holds a copy of its schema, because not every generator accepts a component that is only a reference.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
-from functools import partial
-from typing import Any, Final
+import re
+from typing import Any
 
-import msgspec
-
-from relay.wire.protobuf_bodies import is_message_class
-from relay.wire.pydantic_bodies import Validator, find_validator
-from relay.wire.type_hints import members_of, parts_of
-
-Schema = dict[str, Any]
-
-REFERENCE_PREFIX: Final = "#/components/schemas/"
-
-# The keywords of JSON Schema whose values are a schema, a list of schemas, or schemas by name.
-_SINGLE: Final = ("items", "additionalProperties", "propertyNames", "contains", "contentSchema", "not")
-_LISTED: Final = ("anyOf", "oneOf", "allOf", "prefixItems")
-_NAMED: Final = ("properties", "patternProperties")
+from relay.app.legacy_schema_names import LegacyNames
+from relay.app.schema_graph import (
+    REFERENCE_PREFIX,
+    Definition,
+    Schema,
+    definitions_in,
+    link,
+    replace_definitions,
+    resolve,
+    walk,
+)
+from relay.app.schema_writer import name_of, suit_generators, write_schema
+from relay.wire.pydantic_bodies import is_model_class
+from relay.wire.results.shapes import AliasShape, RecordShape, shape_of
+from relay.wire.results.traversal import Mode
 
 
 class SchemaCollection:
-    """Describes annotations, and collects the definitions to which their schemas refer in ``components``."""
+    """Describes annotations. The schemas contain ``Definition`` objects, until ``publish`` has named those."""
 
     def __init__(self) -> None:
-        self.components: dict[str, Schema] = {}
+        self._legacy = LegacyNames()
+        self._unmatched_legacy_names: dict[str, str] = {}
+        self._definitions: dict[str, Definition] = {}
+        self._preferred_names: dict[str, str] = {}  # By the meaning of a definition.
+        self._schemas: dict[tuple[int, Mode | None], tuple[Schema, Any]] = {}
 
-    def describe(self, annotation: Any, is_result: bool = False) -> Schema:
-        """Return the schema of ``annotation``. One that cannot be described allows any value.
+    def describe(self, annotation: Any, mode: Mode | None = None, is_never_argument: bool = False) -> Schema:
+        """Return the schema of a result that is sent in ``mode``, or of an argument if that is None.
 
         Args:
-            is_result: Whether relay encodes such values. A field with a default is then always present.
+            is_never_argument: Whether the type is relay's own, and needs no suffix to tell it from an argument.
         """
-        # Two classes may have the same name, and one class may have different schemas as argument and as result.
-        suffixes = itertools.chain(("", "-Output") if is_result else ("",), (f"-{n}" for n in itertools.count(2)))
-        sends_defaults = is_result and not any(map(_omits_defaults, parts_of(annotation)))
-        while True:
-            suffix = next(suffixes)
-            schema, definitions = self._generate(annotation, is_result, REFERENCE_PREFIX + "{}" + suffix)
-            for each in (schema, *definitions.values()):
-                _normalize(each, sends_defaults)
-            named = {name + suffix: definition for name, definition in definitions.items()}
-            if all(self.components.get(name, definition) == definition for name, definition in named.items()):
-                self.components |= named
-                return schema
+        schema = self._write(annotation, mode)
+        definitions = definitions_in(schema)
+        classes = {} if is_never_argument else _classes_by_name(annotation)
+        for definition in definitions:
+            if definition.meaning not in self._preferred_names:
+                owner = classes.get(definition.name, annotation)
+                suffix = "" if is_never_argument else self._choose_suffix(definition, owner, mode)
+                self._preferred_names[definition.meaning] = definition.name + suffix
 
-    def resolve(self, schema: Schema) -> Schema:
-        """Return the definition to which ``schema`` refers, or else ``schema`` itself."""
-        return self.components.get(schema.get("$ref", "").removeprefix(REFERENCE_PREFIX), schema)
+        for legacy_name, own_name in self._legacy.add(annotation, is_result=mode is not None).items():
+            matches = [definition for definition in definitions if definition.name == own_name]
+            if len({definition.meaning for definition in matches}) == 1:
+                self._definitions.setdefault(legacy_name, matches[0])
+            else:
+                self._unmatched_legacy_names[legacy_name] = own_name
+        return schema
 
-    def _generate(self, annotation: Any, is_result: bool, template: str) -> tuple[Schema, dict[str, Schema]]:
-        validator = find_validator(annotation)
-        if validator is not None:
-            return _generate_with_pydantic(validator, is_result, template.format("{model}"))
+    def publish(self, paths: Schema) -> tuple[Schema, dict[str, Schema]]:
+        """Name the definitions in ``paths``. Return it with ordinary references, and the schemas by name."""
+        names = self._reserve_unmatched_legacy_names()
+        used = definitions_in(paths)
+        names |= {definition: self._claim_name(definition) for definition in used}
+        # A type that is only returned has its plain name too, whatever the other procedures are.
+        for definition in used:
+            self._definitions.setdefault(definition.name, definition)
 
-        hook = partial(self._describe_custom_class, is_result)
-        try:
-            (schema,), definitions = msgspec.json.schema_components(
-                [annotation], schema_hook=hook, ref_template=template.format("{name}")
-            )
-        except (AttributeError, NameError, SyntaxError, TypeError):
-            # msgspec can encode a union of untagged structs, but neither decode nor describe it.
-            members = members_of(annotation)
-            if len(members) == 1:
-                return {}, {}
-            return {"anyOf": [self.describe(member, is_result) for member in members]}, {}
-        return schema, definitions
+        def refer(definition: Definition) -> str:
+            return REFERENCE_PREFIX + names[definition]
 
-    def _describe_custom_class(self, is_result: bool, cls: type) -> Schema:
-        if find_validator(cls) is not None:
-            return self.describe(cls, is_result)
-        if is_message_class(cls) and not cls.__module__.startswith("google.protobuf."):
-            return {"type": "object", "description": f"The Protobuf message {cls.__name__}, in its JSON mapping."}
-        return {"description": f"A value of the type {cls.__name__}."}
+        components = {}
+        for name, definition in self._definitions.items():
+            # A root model may be only a reference, and so it becomes a copy too.
+            components[name] = replace_definitions(resolve(definition.schema), refer)
+            if isinstance(definition.schema.get("$ref"), Definition):
+                del components[name]["$ref"]
+                components[name]["title"] = definition.schema.get("title", name)
+            if name != definition.name:
+                components[name]["title"] = name
+        _make_titles_unique(components)
+        return replace_definitions(paths, refer), components
 
+    def _write(self, annotation: Any, mode: Mode | None) -> Schema:
+        key = (id(annotation), mode)  # Not every annotation can be hashed. The entry keeps it alive.
+        if key not in self._schemas:
+            self._schemas[key] = (write_schema(annotation, mode), annotation)
+        return self._schemas[key][0]
 
-def _generate_with_pydantic(validator: Validator, is_result: bool, template: str) -> tuple[Schema, dict[str, Schema]]:
-    from pydantic import PydanticUserError, TypeAdapter
-    from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
+    def _choose_suffix(self, definition: Definition, owner: Any, mode: Mode | None) -> str:
+        """Compare a definition with the forms that ``owner``, which is its class if that is known, has by itself."""
 
-    class Generator(GenerateJsonSchema):
-        # The warning about such a default would write it to the log.
-        ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}
+        def is_own_form(form: Mode | None) -> bool:
+            if form is mode and is_model_class(owner):
+                return True  # A model is the same wherever it is.
+            forms = [each for each in definitions_in(self._write(owner, form)) if each.name == definition.name]
+            return not forms or any(each.meaning == definition.meaning for each in forms)
 
-    mode: JsonSchemaMode = "serialization" if is_result else "validation"
-    try:
-        schemas, document = TypeAdapter.json_schemas(
-            [("", mode, validator.adapter)],
-            by_alias=validator.has_models or not is_result,
-            ref_template=template,
-            schema_generator=Generator,
-        )
-    except PydanticUserError:
-        return {}, {}
-    return schemas["", mode], document.get("$defs", {})
+        if is_own_form(None):
+            return ""
+        if mode is None:
+            return "-Nested"
+        return "-Output" if is_own_form(mode) else "-Nested-Output"
 
+    def _claim_name(self, definition: Definition) -> str:
+        preferred = self._preferred_names[definition.meaning]
+        numbered = (f"{preferred}-{number}" for number in itertools.count(2))
+        name = preferred
+        while self._definitions.setdefault(name, definition).meaning != definition.meaning:
+            name = next(numbered)
+        return name
 
-def _omits_defaults(part: Any) -> bool:
-    return isinstance(part, type) and issubclass(part, msgspec.Struct) and part.__struct_config__.omit_defaults
-
-
-def _normalize(schema: Schema, sends_defaults: bool) -> None:
-    """Remove the defaults from ``schema`` and its subschemas, and spell out what TypeScript's generator needs."""
-    if sends_defaults and "properties" in schema:
-        required = schema.get("required", ())
-        fields = schema["properties"].items()
-        schema["required"] = [name for name, field in fields if name in required or "default" in field]
-    # Without this keyword, the generator takes a dictionary for an object that must be empty.
-    if schema.get("type") == "object" and "properties" not in schema:
-        schema.setdefault("additionalProperties", True)
-    schema.pop("default", None)
-    for subschema in _subschemas(schema):
-        if isinstance(subschema, dict):
-            _normalize(subschema, sends_defaults)
+    def _reserve_unmatched_legacy_names(self) -> dict[Definition, str]:
+        """Keep 0.7's own schema for a name whose type is ambiguous. Return the names of the definitions involved."""
+        references = {name: REFERENCE_PREFIX + name for name in self._unmatched_legacy_names}
+        names = {each: each.name for each in definitions_in(link(references, self._legacy.components))}
+        for definition, name in names.items():
+            definition.name = self._unmatched_legacy_names.get(name) or self._definitions[name].name
+            for part in walk(definition.schema):
+                suit_generators(part)
+            self._definitions.setdefault(name, definition)
+        return names
 
 
-def _subschemas(schema: Schema) -> Iterator[Any]:
-    yield from (schema[keyword] for keyword in _SINGLE if keyword in schema)
-    for keyword in _LISTED:
-        yield from schema.get(keyword, ())
-    for keyword in _NAMED:
-        yield from schema.get(keyword, {}).values()
+def _classes_by_name(annotation: Any) -> dict[str, Any]:
+    """Return the records and aliases in ``annotation``, by the names of their definitions."""
+    found: dict[str, Any] = {}
+    pending = [shape_of(annotation)]
+    while pending:
+        shape = pending.pop()
+        if not isinstance(shape, RecordShape | AliasShape):
+            pending += shape.children
+        elif name_of(shape.annotation) not in found:
+            found[name_of(shape.annotation)] = shape.annotation
+            pending += shape.field_shapes.values() if isinstance(shape, RecordShape) else [shape.inner]
+    return found
+
+
+def _make_titles_unique(components: dict[str, Schema]) -> None:
+    """Number the titles that repeat. openapi-python-client names its classes after their letters and digits."""
+    taken = set()
+    # Names without a suffix come first, so that a class called OrderOutput keeps its title beside Order-Output.
+    for name in sorted(components, key=lambda name: "-" in name):
+        schema = components[name]
+        alternatives = itertools.chain([name], (f"{name}-{number}" for number in itertools.count(2)))
+        while (letters := re.sub(r"[\W_]", "", schema.get("title", name)).lower()) in taken:
+            schema["title"] = next(alternatives)
+        taken.add(letters)

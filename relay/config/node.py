@@ -130,13 +130,23 @@ class Handlers(Section, frozen=True, kw_only=True):
     validate_results: Annotated[
         bool,
         Meta(
-            description="as in FastAPI, a pydantic model in a handler's return annotation also validates a returned "
-            "dictionary or dataclass, and leaves out the keys that it does not declare"
+            description="the results of calls, streams, jobs and rooms have only the fields that their annotations "
+            "declare; as in FastAPI, a call's pydantic model also validates a returned dictionary or dataclass"
         ),
     ] = False
     export_metrics: Annotated[
         bool,
         Meta(description="`/metrics` includes the application's metrics in `prometheus_client`'s default registry"),
+    ] = False
+    serialize_results: Annotated[
+        bool,
+        Meta(
+            description="with `validate_results`, every result also gets its annotation's serializers, aliases, "
+            "computed fields and defaults, so that it fits its OpenAPI schema"
+        ),
+    ] = False
+    keep_empty_text: Annotated[
+        bool, Meta(description="an empty text reaches a handler's only parameter, instead of selecting its default")
     ] = False
     working_directory: Annotated[
         str,

@@ -35,7 +35,7 @@ def load_handlers(file: str, environ: Mapping[str, str]) -> dict[str, Method]:
             for instance in _handler_objects(plugin, config):
                 for spec in routes_of(instance, getattr(instance, "prefix", "")):
                     if spec.pull and not spec.unknown:
-                        methods |= dict.fromkeys(spec.names, Method(spec))
+                        methods |= dict.fromkeys(spec.names, Method(spec, config=config.handlers))
     return methods
 
 

@@ -15,8 +15,10 @@ from urllib.parse import quote
 from relay.admin.rest.problems import Problem
 from relay.app import Method, Reply
 from relay.app.schema_examples import example_of
-from relay.app.schemas import Schema, SchemaCollection
+from relay.app.schema_graph import Schema, resolve
+from relay.app.schemas import SchemaCollection
 from relay.util.version import installed_version
+from relay.wire.results.traversal import Mode
 from relay.wire.type_hints import members_of
 
 DESCRIPTION: Final = "The procedures of this application's plugins. A key needs the role `publish` to call them."
@@ -32,21 +34,22 @@ def build_document(methods: Mapping[str, Method]) -> Schema:
     """Return the OpenAPI document for the handlers in ``methods``, whose keys are the names of the procedures."""
     schemas = SchemaCollection()
     names = sorted(methods)
-    # The arguments come first, so that their types keep their plain names.
+    # The arguments come first, because the names that version 0.7 gives to the types depend on this order.
     requests = {name: _describe_request(methods[name], schemas) for name in names}
     operations = {name: _describe_operation(name, methods[name], requests[name], schemas) for name in names}
 
-    problem = {"application/problem+json": {"schema": schemas.describe(Problem, is_result=True)}}
+    problem = {"application/problem+json": {"schema": schemas.describe(Problem, Mode.WARN, is_never_argument=True)}}
     for operation in operations.values():
         operation["responses"]["default"] = {"description": "An error, as problem details.", "content": problem}
+    paths, components = schemas.publish({_path_of(name): {"post": each} for name, each in operations.items()})
     return {
         "openapi": "3.1.0",
         "info": {"title": "Procedures", "version": installed_version(), "description": DESCRIPTION},
         "servers": [{"url": "/api/v1"}],
         "security": [{"key": []}],
-        "paths": {_path_of(name): {"post": operation} for name, operation in operations.items()},
+        "paths": paths,
         "components": {
-            "schemas": schemas.components,
+            "schemas": components,
             "securitySchemes": {"key": {"type": "http", "scheme": "bearer", "description": "A key in `api.keys`."}},
         },
     }
@@ -68,12 +71,12 @@ def _describe_operation(name: str, method: Method, request: Schema | None, schem
         operation["requestBody"] = request
 
     if method.stream:
-        operation[STREAM_KEYWORD] = schemas.describe(method.result_type, is_result=True)
+        operation[STREAM_KEYWORD] = schemas.describe(method.result_type, method.result_mode)
         description = "The stream has ended. Only clients with a session receive its values."
         response: Schema = {"type": "object", "properties": {}}
     else:
         description = "The result."
-        response = _describe_response(method.result_type, request is not None and request["required"], schemas)
+        response = _describe_response(method, request is not None and request["required"], schemas)
     operation["responses"] = {"200": {"description": description, "content": _as_json(response)}}
     return operation
 
@@ -91,11 +94,12 @@ def _describe_request(method: Method, schemas: SchemaCollection) -> Schema | Non
         return {"required": bool(required), "content": {"application/octet-stream": {}}}
     else:
         schema = schemas.describe(parameters[0].annotation)
-    media = {"schema": schema, "example": example_of(schema, schemas)}
+    media = {"schema": schema, "example": example_of(schema)}
     return {"required": bool(required), "content": {"application/json": media}}
 
 
-def _describe_response(result_type: Any, is_body_required: bool, schemas: SchemaCollection) -> Schema:
+def _describe_response(method: Method, is_body_required: bool, schemas: SchemaCollection) -> Schema:
+    result_type = method.result_type
     text = {"type": "string"}
     data = {"type": "string", "contentEncoding": "base64"}
     if result_type in _BYTES_TYPES:
@@ -103,8 +107,8 @@ def _describe_response(result_type: Any, is_body_required: bool, schemas: Schema
     if any(member in (Any, object, Reply, *_BYTES_TYPES) for member in members_of(result_type)):
         return {"type": "object", "properties": {"body": {}, "text": text, "data": data, "codec": text}}
 
-    body = schemas.describe(result_type, is_result=True)
-    if is_body_required or schemas.resolve(body).get("type") in _NOT_TEXT:
+    body = schemas.describe(result_type, method.result_mode)
+    if is_body_required or resolve(body).get("type") in _NOT_TEXT:
         return {"type": "object", "properties": {"body": body}, "required": ["body"]}
     # A call without a body has no codec for the reply to follow, so a string is returned as text.
     return {"type": "object", "properties": {"body": body, "text": text}}

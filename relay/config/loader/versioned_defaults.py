@@ -53,6 +53,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "redis.api": "auto",
         # Plugins
         "handlers.validate_results": True,
+        "handlers.serialize_results": True,
+        "handlers.keep_empty_text": True,
         "handlers.running_per_client_max": 1000,
         "handlers.hook_timeout_s": 30,
         "handlers.cancel_start": True,
