@@ -29,6 +29,7 @@ from relay.wire.names import check_name
 if TYPE_CHECKING:
     from relay.client import Changed, Client, Consumption, Delivery
     from relay.client.job_attempt import JobPolicy
+    from relay.wire.results.converter import ResultConverter
 
 _POLL_S: Final = 0.05
 
@@ -79,6 +80,7 @@ _Handler = TypeVar("_Handler", bound=Callable[[Job], object])
 class _Registration(NamedTuple):
     handler: Callable[[Job], object]
     policy: JobPolicy
+    validate_results: bool
 
 
 class Worker:
@@ -122,6 +124,7 @@ class Worker:
         time_limit_s: float | None = None,
         track: bool = False,
         cancellable: bool = False,
+        validate_results: bool = False,
     ) -> Callable[[_Handler], _Handler]:
         """Return a decorator that registers the handler of ``queue``. Up to ``threads`` of its jobs run at once.
 
@@ -129,6 +132,8 @@ class Worker:
             time_limit_s: How long each attempt may take. ``Job.check`` then raises, and the attempt fails.
             track: Let the followers of a tracked job see the handler's progress and return value.
             cancellable: Have ``Job.check`` raise when the job is cancelled, or is no longer this worker's.
+            validate_results: Send a tracked job's result as the handler's return annotation describes it, without the
+                fields that it does not declare.
         """
         from relay.client.job_attempt import JobPolicy  # Imported lazily, like the rest of the client.
 
@@ -140,7 +145,7 @@ class Worker:
         def register(handler: _Handler) -> _Handler:
             if queue in self._registrations:
                 raise ConfigError(f"the queue {queue} already has a handler")
-            self._registrations[queue] = _Registration(handler, policy)
+            self._registrations[queue] = _Registration(handler, policy, validate_results)
             return handler
 
         return register
@@ -192,9 +197,10 @@ class Worker:
             await self._finish_jobs()
 
     def _start_consumers(self, client: Client) -> None:
-        for queue, (handler, policy) in self._registrations.items():
+        for queue, (handler, policy, validate_results) in self._registrations.items():
+            results = client._driver.callbacks._create_converter(handler, validate_results) if policy.track else None
             # Credits alone are no limit, because a new session gets new ones while earlier jobs are still running.
-            handle = partial(self._handle, handler, asyncio.Semaphore(policy.threads))
+            handle = partial(self._handle, handler, results, asyncio.Semaphore(policy.threads))
             self._consumers.append(client._consume(queue, handle, policy, policy.threads, self._on_consumer_ended))
 
     def _on_consumer_ended(self, error: RelayError | None) -> None:
@@ -212,7 +218,11 @@ class Worker:
             _log.warning("%d jobs did not finish within shutdown_s, and will be retried", self._running_count)
 
     async def _handle(
-        self, handler: Callable[[Job], object], free_threads: asyncio.Semaphore, delivery: Delivery
+        self,
+        handler: Callable[[Job], object],
+        results: ResultConverter | None,
+        free_threads: asyncio.Semaphore,
+        delivery: Delivery,
     ) -> object:
         attempt = delivery._attempt
         create_job = Job if attempt is None else partial(_SupervisedJob, _delivery=delivery)
@@ -235,7 +245,8 @@ class Worker:
             context = contextvars.copy_context()
             # The future will hold the job's error, so no frame in that error's traceback may keep the future.
             complete = partial(_complete_from_thread, weakref.ref(outcome))
-            run = partial(context.run, call_with_own_decimal_context, _run_job, handler, job, complete)
+            converter = results if delivery.tracked else None
+            run = partial(context.run, call_with_own_decimal_context, _run_job, handler, job, complete, converter)
             # Unlike an executor's threads, a daemon thread cannot keep the process alive after shutdown_s.
             threading.Thread(target=run, name=delivery.queue, daemon=True).start()
             self._running_count += 1
@@ -258,11 +269,16 @@ def _log_state(change: Changed) -> None:
         _log.info("the worker has no connection, and will try again: %s", change.reason)
 
 
-def _run_job(handler: Callable[[Job], object], job: Job, complete: Callable[..., None]) -> None:
+def _run_job(
+    handler: Callable[[Job], object], job: Job, complete: Callable[..., None], results: ResultConverter | None = None
+) -> None:
     try:
         result = handler(job)
         if asyncio.iscoroutine(result):  # An ``async def`` handler has not done its work yet.
             result = asyncio.run(_cancel_if_interrupted(result, job) if isinstance(job, _SupervisedJob) else result)
+        # This must happen in the job's thread, because reading the attributes of an ORM's row can run queries.
+        if results is not None and result is not None:
+            result = results.convert(result)
     except JobInterrupted as interruption:
         complete(asyncio.Future.set_exception, interruption)
     except BaseException as error:  # noqa: BLE001 - the client logs it and returns the job to its queue

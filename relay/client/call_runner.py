@@ -98,6 +98,8 @@ class CallRunner:
                     fields = {kinds.METADATA: result.metadata}
                 codec = result.codec
                 result = result.value
+            elif call.provider._results is not None:
+                result = call.provider._results.convert(result)
             body, codec_number = encode(result, codec)
             self._driver.run(
                 lambda now: self._core.calls.reply(call, body, codec_number, now, more=more, fields=fields)

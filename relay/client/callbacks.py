@@ -15,6 +15,8 @@ from relay.client.protocol.effects import Changed
 from relay.client.runtime import Runtime, Task
 from relay.errors import InternalError, RelayError
 from relay.wire._handler_errors import for_caller, has_invalid_data
+from relay.wire.results.converter import ResultConverter, ResultPolicy
+from relay.wire.results.traversal import Mode
 
 RAISED: Final = (Exception, CancelledError)
 """The exceptions that are caught when calling synchronous application code.
@@ -76,6 +78,15 @@ class Callbacks:
     def _create_launcher(self, kind: CallbackKind, name: str) -> Launcher:
         """Return the launcher for a callback that the application is registering."""
         return DirectLauncher(self._runtime) if self._host is None else self._host.launcher(kind, name)
+
+    def _create_converter(self, handler: Callable[..., Any], validate_results: bool) -> ResultConverter:
+        """Return the converter for a handler's results. Inside a node, the node's settings apply without the option."""
+        node_mode: Mode | None = getattr(self._runtime, "result_mode", None)
+        if node_mode is not None and not validate_results:
+            return ResultConverter.for_handler(handler, ResultPolicy(node_mode, self._warn))
+        mode = Mode.SERIALIZE if validate_results else Mode.WARN
+        remedy = "register the handler with validate_results=True"
+        return ResultConverter.for_handler(handler, ResultPolicy(mode, self._warn, remedy, remedy))
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
         """Call ``callback`` unless it is None.

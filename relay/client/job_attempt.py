@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from relay.client.consumption import Delivery
     from relay.client.driver import Driver
     from relay.client.runtime import Task
+    from relay.wire.results.converter import ResultConverter
 
 PROGRESS_S: Final = 0.2
 """The shortest time between two reports. Only the latest progress is sent."""
@@ -51,12 +52,14 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         threads: If not 0, the handler runs its jobs in this many threads. It is then never cancelled, and calls
             ``JobAttempt.start_clock`` itself when a job has got a thread.
+        results: Applies the handler's return annotation, unless the handler does that in its thread.
     """
 
     time_limit_s: float | None = None
     track: bool = False
     cancellable: bool = False
     threads: int = 0
+    results: ResultConverter | None = None
 
     def __post_init__(self) -> None:
         if self.time_limit_s is not None and not 0 < self.time_limit_s < math.inf:
@@ -147,6 +150,11 @@ class JobAttempt:
         """Return the body of the ack for a handler's return value. Raises ``BadBody`` or ``LimitExceeded``."""
         if result is None or not self._is_tracked:
             return b""
+        if self.policy.results is not None:
+            try:
+                result = self.policy.results.convert(result)
+            except Exception as error:
+                raise BadBody(f"the job's result must be a JSON value: {error}") from error
         return b'{"result":%b}' % self._encode("result", result, RESULT_BYTES_MAX)
 
     def _encode(self, what: str, value: Any, bytes_max: int) -> bytes:

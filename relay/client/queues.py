@@ -143,6 +143,7 @@ class QueueCalls(JobCalls):
         time_limit_s: float | None = None,
         track: bool = False,
         cancellable: bool = False,
+        validate_results: bool = False,
     ) -> Consumption:
         """Consume messages from a queue.
 
@@ -162,6 +163,8 @@ class QueueCalls(JobCalls):
             time_limit_s: How long each run of the handler may take. It is then cancelled, and the attempt fails.
             track: Let the followers of a tracked job see the handler's progress and return value.
             cancellable: Cancel the handler when its job is cancelled, or is no longer this consumer's.
+            validate_results: Send a tracked job's result as the handler's return annotation describes it, without the
+                fields that it does not declare. A plugin's client also follows ``handlers.validate_results``.
 
         Returns:
             The consumer. Await it to wait for the server's confirmation.
@@ -169,7 +172,10 @@ class QueueCalls(JobCalls):
         Raises:
             ConfigError: If this client is already consuming ``queue``.
         """
-        policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable)
+        results = None
+        if track and handler is not None:
+            results = self._driver.callbacks._create_converter(handler, validate_results)
+        policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable, results=results)
         if policy.needs_supervision and handler is None:
             raise ConfigError("time_limit_s, track and cancellable need a handler: consume(queue, handler, ...)")
         if track and ack == "explicit":

@@ -28,6 +28,7 @@ from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver, TokenSource
+    from relay.wire.results.converter import ResultConverter
 
 Callback = Callable[[Event], Any]
 Handler = Callable[[Call], Any]
@@ -420,11 +421,17 @@ class Registration(Confirmable):
     """A procedure that this client provides, as returned by ``Client.register``."""
 
     def __init__(
-        self, driver: Driver, name: str, handler: Handler, on_end: Callable[[RelayError | None], Any] | None
+        self,
+        driver: Driver,
+        name: str,
+        handler: Handler,
+        on_end: Callable[[RelayError | None], Any] | None,
+        _results: ResultConverter | None = None,
     ) -> None:
         super().__init__(driver)
         self.name = name
         self.handler = handler
+        self._results = _results if _results is not None and _results.is_needed else None
         self._launcher = driver.callbacks._create_launcher("provider", name)
         self._on_end = on_end
         self._ended = False

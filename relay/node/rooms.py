@@ -21,6 +21,7 @@ from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
 from relay.node.service import NodeService, NodeServices
+from relay.wire.results.traversal import Mode
 
 
 class RoomService(NodeService):
@@ -29,7 +30,9 @@ class RoomService(NodeService):
     def __init__(self, node: NodeServices) -> None:
         core = node[CoreService]
         gate = node[AdmissionService].admission
-        classes = RoomTypes(import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
+        handlers = node.config.handlers
+        room_classes = (import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
+        classes = RoomTypes(room_classes, Mode.from_settings(handlers.validate_results, handlers.serialize_results))
         self._stop_deadline = node.stop_deadline
         self._is_standalone = not has_other_nodes(node.config)
         self.manager = RoomManager(

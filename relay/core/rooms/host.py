@@ -160,8 +160,12 @@ class RoomHost:
         if not runner.room_type.handles_requests:
             raise errors.NoProvider(f"{request.room} does not handle requests", temporary=False)
         value = msgspec.json.decode(request.value)
-        room = runner.room
-        return runner.call("asked", function=lambda: encode_json(room.asked(occupant.member, request.name, value)))
+
+        def answer() -> bytes:
+            reply = runner.room.asked(occupant.member, request.name, value)
+            return encode_json(runner.room_type.replies.convert(reply))
+
+        return runner.call("asked", function=answer)
 
     def send_heartbeats(self, include_all: bool) -> None:
         """Send heartbeats to the nodes that have the sessions of the rooms' members.

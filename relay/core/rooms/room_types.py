@@ -8,13 +8,18 @@ from collections.abc import Iterable
 from typing import Any, Final, get_type_hints
 
 import msgspec
+from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
 from relay.wire.pydantic_bodies import find_validator, is_model_class
+from relay.wire.results.converter import ResultConverter, ResultPolicy
+from relay.wire.results.traversal import Mode
 from relay.wire.type_hints import parts_of
+
+log = Logger(namespace="relay.rooms")
 
 SYNCHRONOUS_CALLBACKS: Final = (
     "created",
@@ -44,9 +49,11 @@ class RoomType:
         input: The annotated type of player input.
         state: The annotated type of the state.
         state_models: The outermost pydantic models in that type.
+        replies: Applies the return annotation of ``asked``.
+        views: Applies that of ``view``, or the annotation of the state if the members see all of it.
     """
 
-    def __init__(self, room_class: Any) -> None:
+    def __init__(self, room_class: Any, result_mode: Mode = Mode.WARN) -> None:
         if not (isinstance(room_class, type) and issubclass(room_class, Room)):
             raise errors.ConfigError(f"rooms.classes: {room_class!r} is not a subclass of relay.rooms.Room")
         self.room_class: type[Room] = room_class
@@ -77,6 +84,14 @@ class RoomType:
             ) from None
         self.state_models: frozenset[type] = frozenset(filter(is_model_class, parts_of(self.state)))
 
+        results = ResultPolicy(result_mode, lambda text: log.warn("{text}", text=text))
+        self.replies = ResultConverter.for_handler(room_class.asked, results)
+        if self.has_views:
+            self.views = ResultConverter.for_handler(room_class.view, results)
+        else:
+            shown_state = get_type_hints(holder, include_extras=True)["state"]
+            self.views = ResultConverter(shown_state, f"{room_class.__qualname__}.state", results)
+
     def convert_state(self, json_state: Any) -> Any:
         """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""
         return convert_value(json_state, self.state, str_keys=True)
@@ -85,9 +100,10 @@ class RoomType:
 class RoomTypes:
     """A node's room classes by pattern. Raises ``ConfigError`` if one is invalid or two share a pattern."""
 
-    def __init__(self, classes: Iterable[object]) -> None:
+    def __init__(self, classes: Iterable[object], result_mode: Mode = Mode.WARN) -> None:
         self.by_pattern: dict[str, RoomType] = {}
-        for room_type in map(RoomType, classes):
+        for room_class in classes:
+            room_type = RoomType(room_class, result_mode)
             if self.by_pattern.setdefault(room_type.pattern, room_type) is not room_type:
                 raise errors.ConfigError(f"rooms.classes: two classes have the pattern {room_type.pattern}")
 

@@ -13,6 +13,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
+from pydantic import BaseModel
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -113,6 +114,22 @@ class WorkerTests(SynchronousTestCase):
             if status.progress == {"percent": 40}:
                 self.may_finish.set()
         self.assertEqual((status.state, status.result), ("done", {"url": "/export.csv"}))
+
+    def test_row_is_converted_to_the_annotated_model_in_the_jobs_thread(self):
+        class Export(BaseModel):
+            thread: str
+
+        class Row:
+            owner = "private"
+            thread = property(lambda self: threading.current_thread().name)
+
+        def export(job) -> Export:
+            return Row()
+
+        self.start_worker(export, policy={"track": True, "validate_results": True})
+        self.assertEqual(
+            self.end_of(self.backend.enqueue(self.queue, track=True).handle).result, {"thread": self.queue}
+        )
 
     def test_repeated_job_has_the_same_handle(self):
         first, second = (self.backend.enqueue(self.queue, track=True, idempotency_key="7") for _ in range(2))

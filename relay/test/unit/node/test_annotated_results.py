@@ -1,0 +1,132 @@
+"""Tests that jobs, rooms and clients' procedures follow their return annotations, on a whole node."""
+
+import msgspec
+from pydantic import BaseModel
+
+from relay.rooms import Room
+from relay.test.support.fixtures.links import capture_log_lines
+from relay.test.support.typed_replies import FILTERING, TypedNodeCase
+
+ANN = {"name": "ann"}
+ROW = {"name": "ann", "password": "secret"}
+
+
+class User(BaseModel):
+    name: str
+
+
+class StoredUser(User):
+    password: str
+
+
+class Table(msgspec.Struct):
+    dealer: User
+
+
+async def show(request) -> User:
+    return StoredUser(**ROW)
+
+
+class Shared(Room):
+    pattern = "shared.*"
+    state: Table
+
+    def created(self):
+        self.state = Table(StoredUser(**ROW))
+
+    def asked(self, member, name, value) -> User:
+        return self.state.dealer
+
+
+class Private(Shared):
+    pattern = "private.*"
+
+    def view(self, member) -> User:
+        return self.state.dealer
+
+
+class Slow(Private):
+    pattern = "slow.*"
+    rate = 1
+
+
+class ResultCase(TypedNodeCase):
+    def setUp(self):
+        self.start_with(
+            self.handlers, rooms={"classes": [f"{__name__}:{name}" for name in ("Shared", "Private", "Slow")]}
+        )
+        self.lines = capture_log_lines(self)
+
+    def join(self, pattern):
+        room = self.wait(self.connect_outside(user="ann").rooms.join_or_create(pattern))
+        self.wait_until(lambda: room.state)
+        return room
+
+    def assert_warned_once(self, remedy):
+        [warning] = [line for line in self.lines if "has sent the key 'password'" in line]
+        self.assertIn(remedy, warning)
+
+
+class DefaultTests(ResultCase):
+    handlers = {}
+
+    def test_plugins_job_is_sent_whole_with_a_warning(self):
+        self.assertEqual(self.run_job(show).result, ROW)
+        self.assert_warned_once("set handlers.validate_results")
+
+    def test_rooms_state_is_sent_whole_with_one_warning(self):
+        self.assertEqual(self.join("shared.*").state, {"dealer": ROW})
+        self.pass_time(1)
+        self.assert_warned_once("Shared.state")
+
+    def test_worker_can_ask_for_its_annotation(self):
+        self.assertEqual(self.run_job(show, self.connect_outside(), validate_results=True).result, ANN)
+
+    def test_provider_can_ask_for_its_annotation(self):
+        self.wait(self.connect_outside().register("show", show, validate_results=True))
+        self.assertEqual(self.wait(self.client.call("show")).value, ANN)
+
+    def test_called_user_can_ask_for_its_annotation(self):
+        self.connect_outside(user="bob").on_call("show", show, validate_results=True)
+        self.assertEqual(self.wait(self.client.call("show", user="bob")).value, ANN)
+
+
+class FilteringTests(ResultCase):
+    handlers = FILTERING
+
+    def test_plugins_job(self):
+        self.assertEqual(self.run_job(show).result, ANN)
+
+    def test_job_whose_result_does_not_fit_still_succeeds(self):
+        def count(job) -> User:
+            return ROW | {"name": 5}
+
+        self.assertEqual(self.run_job(count).result, {"name": 5})
+
+    def test_job_whose_result_cannot_be_encoded_becomes_a_dead_letter(self):
+        def show_object(job) -> User:
+            return StoredUser.model_construct(name=object())
+
+        status = self.run_job(show_object)
+        self.assertEqual((status.state, status.deliveries), ("dead", 1))
+        self.assertEqual(len(self.flushLoggedErrors()), 1)
+
+    def test_procedure_of_a_plugins_client(self):
+        self.wait(self.client.register("show", show))
+        self.assertEqual(self.wait(self.client.call("show")).value, ANN)
+
+    def test_worker_outside_the_node_is_told_of_its_own_option(self):
+        self.assertEqual(self.run_job(show, self.connect_outside()).result, ROW)
+        self.assert_warned_once("validate_results=True")
+
+    def test_rooms_state(self):
+        self.assertEqual(self.join("shared.*").state, {"dealer": ANN})
+
+    def test_rooms_view(self):
+        self.assertEqual(self.join("private.*").state, ANN)
+
+    def test_first_view_of_a_slow_room(self):
+        self.assertEqual(self.join("slow.*").state, ANN)
+
+    def test_rooms_reply(self):
+        self.assertEqual(self.wait(self.join("shared.*").ask("dealer")), ANN)
