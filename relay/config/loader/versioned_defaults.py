@@ -93,6 +93,11 @@ def default_at(path: Path, version: int) -> Tree:
     return schema.as_written(schema.default(setting))
 
 
+def is_default(config: Config, path: Path, value: object) -> bool:
+    """Return whether ``config`` would have ``value`` at ``path`` if that setting were left out."""
+    return bool(schema.as_written(value) == default_at(path, config.defaults_version))
+
+
 def fill_defaults(tree: Tree, version: int) -> dict[Path, Tree]:
     """Add the rows of ``version`` that ``tree`` lacks, and return them by their paths."""
     added = {}

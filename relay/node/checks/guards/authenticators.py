@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from relay.config import Config
-from relay.config.auth import EVERYTHING, CallOut, Jwt, Permit, Procedures
+from relay.config.auth import EVERYTHING, CallOut, Jwt, Procedures
+from relay.config.loader.versioned_defaults import is_default
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.chain import (
     IF_ALONE,
@@ -121,7 +122,7 @@ def _redis_user_warnings(config: Config) -> Iterator[str]:
             "auth.static is not reached, because redis.users.auth_prefix decides about every password; move these "
             "users to Redis"
         )
-    if not users.auth_prefix and users.permissions not in (EVERYTHING, Permit()):
+    if not users.auth_prefix and not is_default(config, ("redis", "users", "permissions"), users.permissions):
         yield (
             "redis.users.permissions: applies only to users whose passwords are in Redis; set redis.users.auth_prefix, "
             "or move the permissions to the auth section"
