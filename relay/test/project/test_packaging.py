@@ -312,7 +312,7 @@ class NewProjectTests(SynchronousTestCase):
 
         self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)
         self.tab.driver.get(self.node.page)
-        self.submit("login", token[:-4])
+        self.submit("login", token[:-4] + "AAAA")
         self.tab.wait(lambda: "signature" in self.tab.one("[role=status]").text)
         self.submit("login", token)
         self.assert_page_chats("<b>hello</b>")

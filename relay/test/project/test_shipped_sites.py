@@ -16,6 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.backend import Backend
 from relay.cli.main import cli
 from relay.client import connect
+from relay.client.protocol.connection import CannotConnect
 from relay.errors import Unauthenticated
 from relay.test.support.paths import DEPLOY, EXAMPLES, PACKAGE, ROOT
 from relay.test.support.requirements import require
@@ -122,9 +123,11 @@ class SiteCase(SynchronousTestCase):
 
         for node in self.site.nodes:
             self.assertEqual(asyncio.run(user_of(node, user="ann", **credential)), "ann")
+        # A webhook gets the logins that nothing else has accepted, and the application behind it is not running.
+        refusal = CannotConnect if first.read_config().auth.http else Unauthenticated
         for kind, value in credential.items():
-            self.assertRaises(Unauthenticated, asyncio.run, user_of(first, user="ann", **{kind: value[:-4] + "AAAA"}))
-            self.assertRaises(Unauthenticated, asyncio.run, user_of(first, user="ann"))
+            self.assertRaises(refusal, asyncio.run, user_of(first, user="ann", **{kind: value[:-4] + "AAAA"}))
+            self.assertRaises(refusal, asyncio.run, user_of(first, user="ann"))
 
     def add_key_and_reload(self, node):
         before = node.read_config()

@@ -33,6 +33,7 @@ EXTENDED_MODULES = frozenset(
         "test_crossbar_node",
         "test_crossbar_topologies",
         "test_data_formats",
+        "test_defaults_in_workers",
         "test_direct_client",
         "test_doc_samples",
         "test_dynamic_members",
