@@ -36,6 +36,7 @@ MIB = 2**20
 ADDRESS_SPACE_BYTES = 1024 * MIB
 RATIO_MAX = 3
 CALLS = 5
+TIMEOUT_S = 60
 
 
 class Line(BaseModel):
@@ -195,8 +196,11 @@ def measure_in_child(name: str, codec: str, body: bytes, valid_body: bytes) -> l
     """Return a body's milliseconds, their ratio to those of the valid body, and its MiB. A failure gives infinity."""
     command = [sys.executable, __file__, name, "--codec", codec, "--child"]
     bodies = msgspec.msgpack.encode((body, valid_body))
-    child = subprocess.run(command, input=bodies, stdout=subprocess.PIPE, check=False)
-    return [float("inf")] * 3 if child.returncode else msgspec.json.decode(child.stdout, type=list[float])
+    try:
+        output = subprocess.check_output(command, input=bodies, timeout=TIMEOUT_S)
+    except subprocess.SubprocessError:
+        return [float("inf")] * 3  # A process that runs out of memory may abort or hang.
+    return msgspec.json.decode(output, type=list[float])
 
 
 def compare(name: str, codec: str) -> None:

@@ -13,11 +13,12 @@ from zope.interface import implementer
 
 from relay.app import Context
 from relay.backend import Backend, outbox
-from relay.errors import BadBody
+from relay.errors import BadBody, LimitExceeded
 from relay.interfaces import IRelayPlugin
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.generated_types import HIDDEN_TEXT, SECRET_TEXT, SPECIAL_MODELS, typed_values
 from relay.wire import stored_values
+from relay.wire.job_tracking import PROGRESS_DEPTH_MAX
 
 T = TypeVar("T")
 
@@ -103,6 +104,18 @@ class PlaceTests(StoredValueCase):
         self.wait(self.node.publish("live", LOGIN))
         self.wait(self.client.call("logins.announce", "live"))
         self.assert_warned()
+
+    def test_handler_learns_that_its_progress_is_too_deep(self):
+        refusals = []
+        progress = [msgspec.Raw(b"[" * PROGRESS_DEPTH_MAX + b"]" * PROGRESS_DEPTH_MAX)]
+
+        def report(job):
+            refusals.append(self.assertRaises(LimitExceeded, job.progress, progress))
+
+        self.wait(self.client.consume("jobs", report, track=True))
+        self.wait(self.client.enqueue("jobs", track=True))
+        self.pass_time(0.1)
+        self.assertIn("levels deep", str(refusals[0]))
 
     def test_back_end(self):
         self.patch(Backend, "request", lambda *arguments, **fields: {"offset": 1})

@@ -115,7 +115,9 @@ class MigrationTests(ModelCase):
         self.assert_skipped(SecretStr, SECRET_TEXT, "secret")
 
     def test_iterator_is_not_used_up(self):
-        self.assert_skipped(Any, [iter(range(3))], "iterator")
+        numbers = iter(range(3))
+        self.assert_skipped(Any, [numbers], "iterator")
+        self.assertEqual(list(numbers), [0, 1, 2])
 
     def test_reference_to_the_parent_is_skipped(self):
         class Seat(Table):
