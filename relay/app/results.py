@@ -20,7 +20,7 @@ def choose_sender(result_type: Any, where: str, mode: Mode) -> ReplySender:
     """Return the function that sends the results of the handler that ``where`` names."""
     policy = ResultPolicy(mode, lambda text: log.warn("{text}", text=text))
     converter = ResultConverter(result_type, where, policy, refuses_misfits=True)
-    if not converter.is_needed:
+    if not converter.is_needed or result_type is Reply:
         return send_reply
     convert = converter.convert
 

@@ -30,7 +30,7 @@ from relay.app.schema_graph import (
 )
 from relay.app.schema_writer import name_of, suit_generators, write_schema
 from relay.wire.pydantic_bodies import is_model_class
-from relay.wire.results.shapes import AliasShape, RecordShape, shape_of
+from relay.wire.results.shapes import named_shapes_in, shape_of
 from relay.wire.results.traversal import Mode
 
 
@@ -52,7 +52,7 @@ class SchemaCollection:
         """
         schema = self._write(annotation, mode)
         definitions = definitions_in(schema)
-        classes = {} if is_never_argument else _classes_by_name(annotation)
+        classes = {name_of(shape.annotation): shape.annotation for shape in named_shapes_in(shape_of(annotation))}
         for definition in definitions:
             if definition.meaning not in self._preferred_names:
                 owner = classes.get(definition.name, annotation)
@@ -130,20 +130,6 @@ class SchemaCollection:
                 suit_generators(part)
             self._definitions.setdefault(name, definition)
         return names
-
-
-def _classes_by_name(annotation: Any) -> dict[str, Any]:
-    """Return the records and aliases in ``annotation``, by the names of their definitions."""
-    found: dict[str, Any] = {}
-    pending = [shape_of(annotation)]
-    while pending:
-        shape = pending.pop()
-        if not isinstance(shape, RecordShape | AliasShape):
-            pending += shape.children
-        elif name_of(shape.annotation) not in found:
-            found[name_of(shape.annotation)] = shape.annotation
-            pending += shape.field_shapes.values() if isinstance(shape, RecordShape) else [shape.inner]
-    return found
 
 
 def _make_titles_unique(components: dict[str, Schema]) -> None:

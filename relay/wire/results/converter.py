@@ -108,11 +108,14 @@ class ResultConverter:
         if self._only_warns:
             return validator.serialize(narrowed, keeps_bytes)
         try:
-            return validator.serialize(narrowed, keeps_bytes, strict=True)
+            output = validator.serialize(narrowed, keeps_bytes, strict=True)
         except ValueError:
             # An instance is not validated again, so a row may have been assigned to one of its fields.
             output = validator.serialize(narrowed, keeps_bytes)
-            return Traversal(Mode.FILTER).filter_serialized(self._shape, output)
+        else:
+            if not self._shape.has_unfilled_model:
+                return output
+        return Traversal(Mode.FILTER).filter_serialized(self._shape, output)
 
     def _inspect(self, result: Any) -> None:
         """Warn if ``result``, which is sent as it is, differs from the annotation."""

@@ -66,6 +66,12 @@ class Shape:
             return None
         return validator
 
+    @cached_property
+    def has_unfilled_model(self) -> bool:
+        """Whether a generic model lacks its arguments. pydantic then describes their bounds, but writes any fields."""
+        classes = (shape.cls for shape in named_shapes_in(self))
+        return any(is_model_class(cls) and cls.__pydantic_generic_metadata__["parameters"] for cls in classes)
+
     def is_exact(self, value: Any) -> bool:
         """Return whether ``value`` can certainly be encoded as it is."""
         return True
@@ -251,7 +257,9 @@ class RecordShape(Shape):
     def _exact_class(self) -> Any:
         """The class whose instances write just the declared fields, or None if not even its own do."""
         if self.is_model:
-            return self.cls
+            # Nothing validates what a computed field returns.
+            computed = (self.field_shapes[name] for name, field in self.fields.items() if field.is_computed)
+            return None if any(shape.has_records for shape in computed) else self.cls
         needs_pydantic = any(field.needs_pydantic for field in self.fields.values())
         # msgspec writes all the attributes of an attrs instance, including those that were added later.
         has_open_attributes = hasattr(self.cls, "__attrs_attrs__") and self.cls.__dictoffset__ != 0
@@ -259,9 +267,9 @@ class RecordShape(Shape):
 
     @cached_property
     def _checked_fields(self) -> list[tuple[str, Shape]]:
-        stored = [(name, shape) for name, shape in self.field_shapes.items() if not self.fields[name].is_computed]
+        shapes = self.field_shapes.items()
         # A model applies its own serializers.
-        return [(name, shape) for name, shape in stored if (shape.has_records if self.is_model else shape.needs_check)]
+        return [(name, shape) for name, shape in shapes if (shape.has_records if self.is_model else shape.needs_check)]
 
     def is_exact(self, value: Any) -> bool:
         if type(value) is not self._exact_class:
@@ -311,6 +319,20 @@ def shape_of(annotation: Any, generate_alias: AliasFunction | None = None) -> Sh
         # A qualifier such as ``Final[int]`` has one argument, and a name that was not resolved has none.
         return shape_of(arguments[0], generate_alias) if len(arguments) == 1 else ANYTHING
     return _shape_of_class(annotation, origin, generate_alias)
+
+
+def named_shapes_in(outermost: Shape) -> list[RecordShape | AliasShape]:
+    """Return the records and aliases in a shape, at any depth."""
+    found: list[RecordShape | AliasShape] = []
+    pending = [outermost]
+    while pending:
+        shape = pending.pop()
+        if not isinstance(shape, RecordShape | AliasShape):
+            pending += shape.children
+        elif all(shape.annotation != each.annotation for each in found):
+            found.append(shape)
+            pending += shape.field_shapes.values() if isinstance(shape, RecordShape) else [shape.inner]
+    return found
 
 
 def _shape_of_class(annotation: Any, cls: type, generate_alias: AliasFunction | None) -> Shape:

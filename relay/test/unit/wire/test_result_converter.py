@@ -154,6 +154,7 @@ class Right(Left):
     pass
 
 
+AnyUser = TypeVar("AnyUser", bound=User)
 Tree = TypeAliasType("Tree", "list[Tree] | User")
 STORED = StoredUser(**ROW)
 
@@ -264,6 +265,22 @@ class FilteringMixin:
         for refuses_misfits in (False, True):
             self.assertEqual(self.send(Team, team, refuses_misfits=refuses_misfits), {"members": [], "lead": ANN})
         self.flushWarnings()
+
+    def test_row_that_a_computed_field_returns(self):
+        class Shift(BaseModel):
+            @computed_field
+            def lead(self) -> User:
+                return ROW
+
+        self.assertEqual(self.send(Shift, Shift()), {"lead": ANN})
+        self.flushWarnings()
+
+    def test_generic_model_without_arguments_is_limited_to_their_bounds(self):
+        class Page(BaseModel, Generic[AnyUser]):
+            item: AnyUser
+
+        for refuses_misfits in (False, True):
+            self.assertEqual(self.send(Page, Page(item=STORED), refuses_misfits=refuses_misfits), {"item": ANN})
 
     def test_dataclass_keeps_the_aliases_that_it_inherits_from_a_model(self):
         dumped = {"homeAddress": {"zipCode": "0150"}}
