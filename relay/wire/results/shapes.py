@@ -278,7 +278,7 @@ class RecordShape(Shape):
             if not value.keys() <= self.fields.keys():
                 return False
             return all(shape.is_exact(value[name]) for name, shape in self._checked_fields if name in value)
-        for name, shape in self._checked_fields:  # noqa: SIM110 - a generator would triple the time
+        for name, shape in self._checked_fields:  # noqa: SIM110 - a generator would be slower
             if not shape.is_exact(getattr(value, name, None)):
                 return False
         return True
@@ -286,7 +286,11 @@ class RecordShape(Shape):
     def are_exact(self, values: Iterable[Any]) -> bool:
         if self._checked_fields or self.cls is dict:
             return all(map(self.is_exact, values))
-        return set(map(type, values)) <= {self._exact_class}
+        cls = self._exact_class
+        for value in values:  # noqa: SIM110 - a generator would be slower
+            if type(value) is not cls:
+                return False
+        return True
 
 
 ANYTHING: Final = Shape(Any)
