@@ -24,6 +24,7 @@ from relay.test.support.requirements import require
 from relay.test.support.scenarios.client_queue_scenarios import until_empty
 from relay.test.support.servers.cluster_processes import QUEUES, ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, twistd_command
+from relay.test.support.servers.redis_process import RedisProcess
 
 """The commit of each release, oldest first. The Go client came with the third."""
 TIMEOUT_S = 900
@@ -202,18 +203,20 @@ class TrackedJobTests(SynchronousTestCase):
 
 
 class BudgetTests(SynchronousTestCase):
-    """A cluster whose first node runs 0.7, which knows nothing about budgets."""
+    """Two nodes on Redis. One runs 0.7, which knows nothing about budgets."""
 
     def test_user_of_a_new_node_has_one_budget_for_the_inboxes_of_all_leaders(self):
         require("history")
-        cluster = ClusterProcesses(user_budget={})
-        self.addCleanup(cluster.close)
-        old, new, _ = cluster.nodes.values()
-        old.config = {section: value for section, value in old.config.items() if section != "user_budget"}
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        settings = {"redis": {"address": redis.address}, "store": {"kind": "redis"}}
+        old = NodeProcess(settings)
+        new = NodeProcess(settings | {"user_budget": {}})
         old.inside = lambda _: twistd_command(old.file, previous_python("bcab778b"))
-        for node in cluster.nodes.values():
+        for node in (old, new):
+            self.addCleanup(node.close)
             node.start()
-        asyncio.run(cluster.leader())
 
         async def push_to_many_inboxes():
             async with await connect(new.tcp) as client:
@@ -221,12 +224,8 @@ class BudgetTests(SynchronousTestCase):
                 with self.assertRaisesRegex(LimitExceeded, "user_budget.names_per_hour_max"):
                     await client.push("note", user="another", level=1)
 
-        def old_node_has_stored_some():
-            asyncio.run(push_to_many_inboxes())
-            return old.metrics()["relay_queue_put_total"] > 0
-
-        # It takes a moment until every node leads some of the groups.
-        old.wait_until(old_node_has_stored_some, interval_s=1)
+        asyncio.run(push_to_many_inboxes())
+        self.assertGreater(old.metrics()["relay_queue_put_total"], 0)
 
 
 class RollingUpgradeTests(SynchronousTestCase):
