@@ -113,7 +113,7 @@ class ResultConverter:
             # An instance is not validated again, so a row may have been assigned to one of its fields.
             output = validator.serialize(narrowed, keeps_bytes)
         else:
-            if not self._shape.has_unfilled_model:
+            if not self._shape.has_duck_typing:
                 return output
         return Traversal(Mode.FILTER).filter_serialized(self._shape, output)
 

@@ -67,10 +67,17 @@ class Shape:
         return validator
 
     @cached_property
-    def has_unfilled_model(self) -> bool:
-        """Whether a generic model lacks its arguments. pydantic then describes their bounds, but writes any fields."""
-        classes = (shape.cls for shape in named_shapes_in(self))
-        return any(is_model_class(cls) and cls.__pydantic_generic_metadata__["parameters"] for cls in classes)
+    def has_duck_typing(self) -> bool:
+        """Whether pydantic may write a part by its own class, although it describes the declared one.
+
+        It does so for a generic model that lacks its arguments, and at least in version 2.11 for a named tuple.
+        """
+        records = [shape for shape in named_shapes_in(self) if shape.cls is not None]
+        if any(issubclass(shape.cls, tuple) for shape in records):
+            return True
+        return any(
+            is_model_class(shape.cls) and shape.cls.__pydantic_generic_metadata__["parameters"] for shape in records
+        )
 
     def is_exact(self, value: Any) -> bool:
         """Return whether ``value`` can certainly be encoded as it is."""

@@ -174,7 +174,7 @@ class Traversal:
             value = validator.adapter.validate_python(value, from_attributes=True, by_name=True)
         # Outside models, relay reads bytes as msgspec writes them.
         output = validator.serialize(value, self._keeps_bytes or not validator.has_models, strict=True)
-        return self.filter_serialized(shape, output) if shape.has_unfilled_model else output
+        return self.filter_serialized(shape, output) if shape.has_duck_typing else output
 
     def _compare_leaf(self, shape: LeafShape, value: Any) -> None:
         if shape.cls in type(value).__mro__ and (not shape.choices or value in shape.choices):
@@ -288,7 +288,7 @@ class Traversal:
             output, has_declared_types = self._serialize_as_own_class(model)
         if not isinstance(output, dict):
             return output
-        has_declared_types &= not own_shape.has_unfilled_model
+        has_declared_types &= not own_shape.has_duck_typing
 
         entries = [_Entry(key, item, own_shape.fields_by_key.get(key)) for key, item in output.items()]
         written = {}

@@ -103,6 +103,18 @@ class StoredAttrs(NamedAttrs):
     password: str
 
 
+@attrs.define(slots=False)
+class LooseAttrs:
+    name: str
+
+    def __attrs_post_init__(self):
+        self.password = "secret"
+
+
+class StoredOpen(Open):
+    password: str
+
+
 class Box(msgspec.Struct, Generic[T]):
     item: T
 
@@ -176,6 +188,8 @@ LEAKS = [
     (list[Named], [Named("ann"), ROW], [ANN, ANN]),
     (NamedDict, ROW, ANN),
     (NamedAttrs, StoredAttrs(**ROW), ANN),
+    (LooseAttrs, LooseAttrs(**ANN), ANN),
+    (Open, StoredOpen(**ROW), ANN),
     (Box[User], Box(STORED), {"item": ANN}),
     (UserBox, UserBox(STORED), {"item": ANN}),
     (Pair, Pair(STORED, 1), [ANN, 1]),
