@@ -86,7 +86,8 @@ class VersionOneTests(TypedNodeCase):
             return
 
         schema = result_schema_of(document, "give")
-        self.assertNotEqual(schema, {})
+        if not re.search(r"^Annotation = .*\bbytes\b", example.source, re.MULTILINE):  # A raw reply has no schema.
+            self.assertNotEqual(schema, {})
         validator = jsonschema.Draft202012Validator(closed(schema | {"components": document["components"]}))
         for reply in replies.values():
             validator.validate(msgspec.to_builtins(value_of(reply), str_keys=True))
