@@ -268,7 +268,7 @@ class Application:
         try:
             self._push(method, session, message, context)
         except HANDLER_EXCEPTIONS as error:
-            raise self._error_for_caller(method, error, context) from error
+            raise self._error_for_caller(method, error, context)  # noqa: B904 - an error must not be its own cause
 
     def build_fast_handler(self, method: Method, bytes_max: int) -> Callable[[bytes, int], object]:
         """Build a fast-path function that calls ``method`` with just a body and a codec.
