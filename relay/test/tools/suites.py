@@ -64,6 +64,7 @@ EXTENDED_MODULES = frozenset(
         "test_room_models",
         "test_stored_values",
         "test_renamed_names",
+        "test_repetitions",
         "test_restart_application",
         "test_runner",
         "test_secret_change",
