@@ -14,7 +14,9 @@ from relay.config import Config
 from relay.config.auth import EVERYTHING, Permit
 from relay.config.loader.schema import dotted
 from relay.config.user_budget import UserBudget
+from relay.core.authorization import explicit_patterns
 from relay.core.budgets.storage import HOUR_S
+from relay.core.permissions import Permissions
 from relay.node.checks.guards.sections import walk_sections
 from relay.wire.names import is_pattern
 
@@ -54,7 +56,7 @@ def _unlimited_lifetime_warnings(config: Config) -> Iterator[str]:
 def _enqueue_patterns(config: Config, permit: Permit) -> tuple[str, ...]:
     if permit.enqueue is not UNSET:
         return permit.enqueue
-    return permit.push if config.auth.push_implies_enqueue else ()
+    return explicit_patterns(Permissions(permit), "push") if config.auth.push_implies_enqueue else ()
 
 
 def _share_warnings(config: Config, budget: UserBudget) -> Iterator[str]:

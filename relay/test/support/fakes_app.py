@@ -88,6 +88,7 @@ class FakeSession:
     sender: Sender = attrs.field(factory=lambda: Sender("default", "ann", "s-1"))
     peer: FakePeer | None = attrs.Factory(FakePeer)
     identity: Identity = attrs.field(factory=lambda: Identity("ann", "default", Permissions(Permit()), "anonymous"))
+    budget_owner: None = None
 
 
 @implementer(IResponder)

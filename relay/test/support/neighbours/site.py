@@ -20,7 +20,7 @@ from relay.test.support.servers.node_process import merged, twistd_command
 SECRET = "the secret that signs the tokens of both realms"
 MEMORY_BYTES_MAX = 1 << 30
 """The cap on each process's data. It includes the stacks of its threads, which are mostly unused."""
-ACTIONS = ("publish", "subscribe", "push", "register", "consume", "presence", "direct")
+ACTIONS = ("publish", "subscribe", "push", "enqueue", "register", "consume", "presence", "direct")
 PERMISSIONS = {action: ["**"] for action in ACTIONS} | {"call": ["**", "$raft.**", "$config.**"]}
 
 SETTINGS = {
