@@ -1,4 +1,4 @@
-/** The Procedures page: the list, and a procedure's providers and pending calls. */
+/** The Procedures page: the list, and a procedure's signature, providers and pending calls. */
 
 /**
  * @import {ProcedureShown} from "./operations.js"
@@ -11,6 +11,7 @@ import { h, named } from "./dom.js";
 import { count, since } from "./format.js";
 import { nodeColumn, nodeName, total } from "./nodes.js";
 import { state } from "./sessions.js";
+import { Signature } from "./signature.js";
 
 /** @type {Record<string, string>} */
 const POLICIES = {
@@ -54,6 +55,7 @@ class ProcedureDetail extends Detail {
     super(id, list);
     this.providers = h("div");
     this.calls = h("div");
+    this.signature = new Signature("section");
     const encoded = encodeURIComponent(id);
     this.actions.append(h("a", { class: "button", href: `#/try?what=call&name=${encoded}` }, "Call"), h("a", { class: "button", href: `#/trace?procedure=${encoded}` }, "Trace"));
   }
@@ -63,12 +65,25 @@ class ProcedureDetail extends Detail {
     const listed = seen.policy ? [] : (await ask("procedure.list", { pattern: this.id, plugins: true })).procedures;
     const plugin = listed.find((each) => each.procedure === this.id)?.plugin;
     if (this.closed) return;
-    if (plugin) return this.show([["Provider", plugin === "*" ? pluginName(plugin) : h("a", { href: `#/application?name=${encodeURIComponent(plugin)}` }, pluginName(plugin))]]);
+    if (plugin) return this.#showPlugin(plugin);
     this.show([["Policy", seen.policy ? POLICIES[seen.policy] ?? seen.policy : "no provider"], ["Providers", count(seen.providers.length)], ["Pending calls", count(seen.calls.length)]]);
     this.part(this.providers, (seen.providers.length ? [h("h3", {}, "Providers"), h("ul", { class: "others" }, ...seen.providers.map((each) =>
       h("li", { "data-id": each.session }, h("a", { href: `#/sessions/${encodeURIComponent(each.session)}` }, state(each), named(each.user || each.session), each.device && h("small", {}, " ", h("bdi", {}, each.device)), each.node && h("small", {}, ` node ${nodeName(each.node)}`)),
         h("small", {}, each.pending ? `${count(each.pending)} pending · ` : "", since(each.since_at_ms)))))] : []));
     this.part(this.calls, (seen.calls.length ? [h("h3", {}, "Waiting callers"), h("ul", { class: "others" }, ...seen.calls.map((each) =>
       h("li", {}, each.caller ? h("a", { href: `#/sessions/${encodeURIComponent(each.caller)}` }, named(each.user || each.caller)) : "the node, the API, or another node")))] : []));
+  }
+
+  /** @param {string} plugin */
+  async #showPlugin(plugin) {
+    if (plugin === "*") return this.show([["Provider", pluginName(plugin)]]); // A tenant may not read the description.
+    this.show([["Provider", h("a", { href: `#/application?name=${encodeURIComponent(plugin)}` }, pluginName(plugin))]]);
+    if (this.signature.element.parentNode) return; // The description does not change while the node runs.
+
+    /** @type {any} */
+    const { openapi } = await ask("application.openapi", {});
+    const path = Object.values(openapi.paths).find(({ post }) => post.operationId === this.id);
+    this.signature.show(path?.post, openapi.components.schemas);
+    this.body.append(this.signature.element);
   }
 }

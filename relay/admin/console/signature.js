@@ -37,11 +37,16 @@ const CONSTRAINTS = {
 };
 
 export class Signature {
-  element = h("section", { id: "try-signature", class: "card signature", hidden: true });
   /** @type {Procedure | undefined} */
   #procedure;
   /** @type {Schemas} */
   #schemas = {};
+
+  /** @param {"card" | "section"} layout A card has a title. A section goes below one, and has the summary instead. */
+  constructor(layout) {
+    this.isCard = layout === "card";
+    this.element = h("section", { class: this.isCard ? "card signature" : "signature", hidden: true });
+  }
 
   /** Show a procedure, or hide the panel. @param {Procedure | undefined} procedure @param {Schemas} schemas */
   show(procedure, schemas) {
@@ -60,7 +65,7 @@ export class Signature {
     const result = stream ?? procedure.responses[200].content["application/json"].schema.properties.body ?? BYTES;
     put(
       this.element,
-      h("h2", {}, procedure.operationId),
+      this.isCard ? h("h2", {}, procedure.operationId) : procedure.summary && h("p", {}, procedure.summary),
       procedure.description && h("p", { class: "about" }, procedure.description),
       h(
         "div",

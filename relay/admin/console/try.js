@@ -68,7 +68,7 @@ export class Try {
     this.summary = h("p", { id: "try-summary", class: "about" });
     /** The types to which the procedures refer. @type {Record<string, Schema>} */
     this.schemas = {};
-    this.signature = new Signature();
+    this.signature = new Signature("card");
     const target = /** @type {(keyof typeof TARGETS)[]} */ (Object.keys(TARGETS)).find((each) => state.get(each)) ?? "user";
     this.target = h("select", { "aria-label": "Target", change: changed }, ...Object.entries(TARGETS).map(([value, label]) => h("option", { value, selected: value === target }, label)));
     this.to = h("input", { value: state.get(target) ?? "", dir: "auto", autocomplete: "off", spellcheck: "false", "aria-label": "Name of the user, session or queue", input: changed });

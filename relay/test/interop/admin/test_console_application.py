@@ -167,20 +167,22 @@ class Library:
 
 class CallTests(ConsoleCase):
     def test_fields_constraints_and_result_are_shown(self):
-        self.start("try?what=call&name=catalog.find", handlers={"plugins": [f"{__name__}:Library"]})
-        self.wait_for("#try-signature", "Hidden ones are skipped.")
-        lines = self.tab.one("#try-signature").text.splitlines()
+        self.start("procedures/catalog.find", handlers={"plugins": [f"{__name__}:Library"]})
+        self.wait_for(".signature", "Hidden ones are skipped.")
+        lines = self.tab.one(".signature").text.splitlines()
         self.assertIn("depth integer | null required, > 0", lines)
         self.assertIn("words array of string optional", lines)
         self.assertIn("name string required, length ≤ 80", lines)
         self.assertIn(MARKUP, lines)
 
-        self.tab.one("#try-signature details:not([open]) summary").click()
-        self.wait_for("#try-signature details details details", "length ≤ 80")
+        self.tab.one(".signature details:not([open]) summary").click()
+        self.wait_for(".signature details details details", "length ≤ 80")
         self.assert_accessible()
 
+        self.tab.one(".detail a[href*=try]").click()
+        self.wait_for(".card.signature", "length ≤ 80")
         self.tab.one("#try-name").send_keys("er")
-        self.assertFalse(self.tab.one("#try-signature").is_displayed())
+        self.assertFalse(self.tab.one(".signature").is_displayed())
 
     def test_procedures_are_listed_with_examples_that_work(self):
         self.start("try?what=call&name=prices.total", handlers={"plugins": [f"{__name__}:Till"]})
