@@ -179,10 +179,10 @@ class Validator:
         warnings: Any = "error" if strict else "warn"
         try:
             if keeps_bytes:
-                native = self.adapter.dump_python(value, by_alias=True, warnings=warnings)
+                native = self.adapter.serializer.to_python(value, by_alias=True, warnings=warnings)
                 if _contains_bytes(native):
                     return _to_json_types_and_bytes(native)
-            return self.adapter.dump_python(value, mode="json", by_alias=True, warnings=warnings)
+            return self.adapter.serializer.to_python(value, mode="json", by_alias=True, warnings=warnings)
         except ValueError as error:
             raise ValueError(str(error)) from None
 
@@ -194,7 +194,7 @@ class Validator:
     def narrow(self, value: Any) -> Any:
         """Convert an object to the annotated type by its attributes. Raises ``TypeError`` if it does not fit."""
         try:
-            return self.adapter.validate_python(value, from_attributes=True)
+            return self.adapter.validator.validate_python(value, from_attributes=True)
         except self._validation_error as error:
             first = error.errors()[0]
             place = ".".join(map(str, first["loc"])) or "the value"
