@@ -24,7 +24,8 @@ from relay.test.support.fakes_app import FakeNode, FakeSession
 from relay.wire import kinds
 from relay.wire.message import Message
 
-ROUNDS = 30
+ROUNDS = 300
+CALLS = 200
 SETTINGS = {"version 0": [], "version 1": ["validate_results", "serialize_results"]}
 BODY = b'{"name": "ann", "age": 30}'
 
@@ -99,7 +100,8 @@ def measure_on_request() -> None:
         label, case = json.loads(line)
         arguments = (FakeSession(), Message(kinds.PULL, case, BODY, kinds.JSON), Discarder())
         names = {"pull": providers[label][case].pull, "arguments": arguments}
-        print(1000 * timeit.timeit("pull(*arguments)", timer=time.process_time, number=1000, globals=names), flush=True)
+        seconds = timeit.timeit("pull(*arguments)", timer=time.process_time, number=CALLS, globals=names)
+        print(seconds / CALLS * 1e6, flush=True)
 
 
 def compare(interpreters: list[str]) -> None:
