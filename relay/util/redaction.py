@@ -12,6 +12,7 @@ MASK: Final = "********"
 _UNQUOTED_CHARACTERS_MIN: Final = 8
 _SECRET_WORDS: Final = "token|password|passwd|secret|ticket|signature|credentials?|authorization|cookie|api[_-]?key"
 _SECRET_NAME: Final = re.compile(rf"{_SECRET_WORDS}|key\.pem|jaas", re.IGNORECASE)
+_SECRET_NUMBER_NAME: Final = re.compile(rf"(?:{_SECRET_WORDS})$", re.IGNORECASE)
 
 # Each pattern takes linear time, because clients control some of the text.
 # It is only tried on text that contains the string before it, which is part of every match.
@@ -37,6 +38,7 @@ _SECRET_IN_REPR: Final = re.compile(
     r"""(?:b?'(?:[^'\\]|\\.)*'?|b?"(?:[^"\\]|\\.)*"?|[\[({].*)""",
     re.ASCII | re.IGNORECASE | re.DOTALL,
 )
+_SECRET_NUMBER_IN_REPR: Final = re.compile(rf"""((?:{_SECRET_WORDS})(?:=|['"][:,] ?))-?\d[\w.+-]*""", re.IGNORECASE)
 
 
 def redact(text: str) -> str:
@@ -54,7 +56,9 @@ def redact_repr(text: str) -> str:
 
     If a whole collection has a secret's name, the rest of the text is masked too, since its end is hard to tell.
     """
-    return redact(_SECRET_IN_REPR.sub(rf"\1'{MASK}'", text))
+    text = redact(_SECRET_IN_REPR.sub(rf"\1'{MASK}'", text))
+    # This comes last, since it would split a URL's token that begins with a digit.
+    return _SECRET_NUMBER_IN_REPR.sub(rf"\1'{MASK}'", text)
 
 
 def mask_values(text: str, *secrets: str) -> str:
@@ -95,6 +99,11 @@ def is_jwt(text: str) -> bool:
 def redact_bytes(data: bytes) -> bytes:
     """Like ``redact``, for a body in any encoding."""
     return redact(data.decode("latin-1")).encode("latin-1")
+
+
+def is_secret_number_name(name: str) -> bool:
+    """Return whether a number with this name is a secret, as ``sms_token`` is, and no count, such as ``tokens``."""
+    return _SECRET_NUMBER_NAME.search(name) is not None
 
 
 def is_secret_name(name: str) -> bool:

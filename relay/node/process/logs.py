@@ -32,7 +32,7 @@ from relay.core.observers import CURRENT_TRACE
 from relay.errors import ConfigError
 from relay.util import platforms
 from relay.util.log_text import format_log_message, format_log_traceback
-from relay.util.redaction import MASK, is_secret_name, redact, redact_repr
+from relay.util.redaction import MASK, is_secret_name, is_secret_number_name, redact, redact_repr
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
 CACHED_NAMES_MAX: Final = 10_000
@@ -392,7 +392,9 @@ def _level(event: LogEvent) -> str:
 def _extra_field(name: str, value: object) -> object:
     """Like ``_json_scalar``, for one of the application's ``extra`` fields, which may hold any secret."""
     if isinstance(value, int | float) and not isinstance(value, bool):
-        # The encoder refuses subclasses, such as NumPy's. A number under a name such as ``tokens`` is a count.
+        if is_secret_number_name(name):
+            return MASK
+        # The encoder refuses subclasses, such as NumPy's.
         return _json_scalar(int(value) if isinstance(value, int) else float(value))
     if value is None or isinstance(value, bool):
         return value

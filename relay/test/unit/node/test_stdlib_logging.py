@@ -15,6 +15,7 @@ from relay.app import Secret
 from relay.config import Log
 from relay.node.process.logs import LogLevelFilter, json_line
 from relay.node.process.stdlib_logging import LoggingBridge
+from relay.util.redaction import MASK
 
 
 class BridgeCase(SynchronousTestCase):
@@ -220,6 +221,13 @@ class ExtraFieldTests(BridgeCase):
     def test_field_cannot_replace_a_part_of_the_entry(self):
         extra = {"level": "debug", "log_namespace": "relay", "log_format": "{x}"}
         self.assertEqual((self.fields_of(**extra), self.lines()), (extra, ["warn shop.orders: paid"]))
+
+    def test_number_with_the_name_of_a_secret_is_masked(self):
+        self.assertEqual(self.fields_of(password=4711, sms_token=4711), {"password": MASK, "sms_token": MASK})
+
+    def test_secret_number_inside_a_dictionary_is_masked(self):
+        fields = self.fields_of(form={"password": 4711, "password_attempts": 2})
+        self.assertEqual(fields, {"form": str({"password": MASK, "password_attempts": 2})})
 
     def test_subclass_of_a_number(self):
         self.assertEqual(self.fields_of(share=type("Share", (float,), {})(0.5)), {"share": 0.5})
