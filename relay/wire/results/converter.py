@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -11,10 +12,11 @@ from relay.wire.pydantic_bodies import Validator
 from relay.wire.results.annotations import function_of, result_type_of
 from relay.wire.results.shapes import shape_of
 from relay.wire.results.traversal import Differences, Mode, Traversal
-from relay.wire.type_hints import UNRESOLVED
 
 SAMPLING_PERIOD: Final = 100
 """Where relay only warns, it looks at this many results of a handler, and then at one in this many."""
+SAMPLE_STEPS_MAX: Final = 200
+"""It compares only the beginning of such a result, because all of it would take far longer than encoding it."""
 
 
 class ResultPolicy(NamedTuple):
@@ -64,7 +66,7 @@ class ResultConverter:
         where = getattr(function_of(handler), "__qualname__", "a handler")
         try:
             return cls(result_type_of(handler), where, policy)
-        except UNRESOLVED as error:
+        except Exception as error:  # noqa: BLE001 - a postponed annotation is an expression, and can raise anything
             if policy.mode is not Mode.WARN:
                 policy.warn(
                     f"the results of {where} are sent whole, because its return annotation cannot be resolved "
@@ -87,7 +89,7 @@ class ResultConverter:
             # Looking at a large result takes longer than encoding it.
             self._count += 1
             if self._count < SAMPLING_PERIOD or not self._count % SAMPLING_PERIOD:
-                self._inspect(result)
+                self._inspect(result, SAMPLE_STEPS_MAX)
             return result
 
         try:
@@ -117,11 +119,11 @@ class ResultConverter:
                 return output
         return Traversal(Mode.FILTER).filter_serialized(self._shape, output)
 
-    def _inspect(self, result: Any) -> None:
+    def _inspect(self, result: Any, steps_max: float = math.inf) -> None:
         """Warn if ``result``, which is sent as it is, differs from the annotation."""
         if self._has_warned_of_key or not self.is_needed:
             return
-        traversal = Traversal(Mode.WARN)
+        traversal = Traversal(Mode.WARN, steps_max=steps_max)
         try:
             if self._shape.is_exact(result):
                 return

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import math
 from collections.abc import Generator, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -102,14 +103,18 @@ class Traversal:
     Args:
         keeps_bytes: Whether the codec can represent bytes.
         is_serialized: Whether the value is pydantic's output, to which the serializers have been applied.
+        steps_max: The number of steps after which the rest of the value is ignored. It is only for ``Mode.WARN``.
     """
 
-    def __init__(self, mode: Mode, keeps_bytes: bool = False, is_serialized: bool = False) -> None:
+    def __init__(
+        self, mode: Mode, keeps_bytes: bool = False, is_serialized: bool = False, steps_max: float = math.inf
+    ) -> None:
         self.differences = Differences()
         self._mode = mode
         self._serializes = mode is Mode.SERIALIZE
         self._keeps_bytes = keeps_bytes
         self._is_serialized = is_serialized
+        self._steps_left = steps_max
         self._open_trials = 0
         self._trials: dict[tuple[Shape, int], tuple[Any, Differences, Any]] = {}
 
@@ -117,7 +122,12 @@ class Traversal:
         """Return what is to be encoded for ``value``. With ``Mode.WARN``, only ``differences`` has a meaning."""
         stack = [self._visit(shape, value, is_outermost=True)]
         result = None
+        outermost_differences = self.differences
         while stack:
+            self._steps_left -= 1
+            if self._steps_left < 0:
+                self.differences = outermost_differences  # An unfinished trial of a union's member proves nothing.
+                break
             try:
                 shape, result = stack[-1].send(result)
             except StopIteration as finished:

@@ -16,7 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from typing_extensions import TypeAliasType, TypedDict
 
 from relay.wire.bodies import encode_json
-from relay.wire.results.converter import SAMPLING_PERIOD, ResultConverter, ResultPolicy
+from relay.wire.results.converter import SAMPLE_STEPS_MAX, SAMPLING_PERIOD, ResultConverter, ResultPolicy
 from relay.wire.results.traversal import Mode
 
 T = TypeVar("T")
@@ -250,6 +250,25 @@ class WarningTests(ConverterCase):
         for value in [Named("ann")] * 2 * SAMPLING_PERIOD + [ROW] * 3 * SAMPLING_PERIOD:
             converter.convert(value)
         self.assertEqual(len(self.warnings), 1)
+
+    def test_only_the_beginning_of_a_large_result_is_compared(self):
+        rows = [ANN] * SAMPLE_STEPS_MAX + [ROW]
+        self.assertEqual(self.send(list[Named], rows), rows)
+        self.assertEqual(self.warnings, [])
+
+    def test_member_of_a_union_that_was_tried_in_part_gets_none(self):
+        self.send(list[Named] | list[Account], [ROW] * SAMPLE_STEPS_MAX)
+        self.assertEqual(self.warnings, [])
+
+    def test_all_dictionaries_of_a_call_for_models_are_compared(self):
+        self.send(list[User], [ANN] * SAMPLE_STEPS_MAX + [ROW], refuses_misfits=True)
+        self.assertEqual(len(self.warnings), 1)
+
+    def test_annotation_that_raises_is_ignored(self):
+        def show() -> "Annotated[int, msgspec.Meta(gt=0, ge=0)]":
+            return 1
+
+        self.assertEqual(ResultConverter.for_handler(show, self.policy).convert(show()), 1)
 
     def test_failed_comparison_does_not_fail_the_result(self):
         class Unreadable(dict):
