@@ -33,6 +33,8 @@ msgspec_forms               the bytes and decimals that pydantic would read diff
 pydantic_refusals           pydantic's errors, without the values that they quote
 pydantic_large_bodies       keeps the refusal of a large body cheap
 pydantic_versions           warns about the versions of pydantic that relay is not tested with
+declared_losses             predicts what a stored value loses, without reading it back
+decoding_hooks              whether decoding a class would run the application's code
 stored_values               warns about a value that does not come back as it was stored
 value_differences           compares a value with its decoded copy
 type_hints                  finds the classes and constraints in a type annotation

@@ -111,20 +111,20 @@ def declared_names(schema: Any) -> set[str]:
 
 
 def _field_names(schema: Any) -> Iterator[str]:
-    for node in _walk(schema):
+    for node in walk_containers(schema):
         if not isinstance(node, dict):
             continue
         if node.get("type") in ("model-fields", "typed-dict"):
             yield from node.get("fields", ())
         elif node.get("type") == "dataclass-field":
             yield node.get("name", "")
-        aliases = _walk(node.get("validation_alias"))
+        aliases = walk_containers(node.get("validation_alias"))
         yield from (alias for alias in aliases if isinstance(alias, str))
 
 
 def _declared_choices(schema: Any) -> Iterator[str]:
     """Yield the values of the literals and enumerations. They are in the application's code, so they are no secrets."""
-    for node in _walk(schema):
+    for node in walk_containers(schema):
         if isinstance(node, dict) and node.get("type") in ("literal", "enum"):
             for choice in node.get("expected") or node.get("members") or ():
                 yield str(getattr(choice, "value", choice))
@@ -172,7 +172,7 @@ def _written_forms(value: Any) -> set[str]:
     """Return the ways in which a validator's message may quote the texts, bytes and numbers in ``value``."""
     forms: set[str] = set()
     seen: set[int] = set()  # A validator may have linked a part to its parent.
-    # Taking a whole level at a time is several times faster than ``_walk``, which matters for a large body.
+    # Taking a level at a time is several times faster than ``walk_containers``, which matters for a large body.
     level = [value]
     while level:
         containers: list[Any] = []
@@ -194,7 +194,7 @@ def _written_forms(value: Any) -> set[str]:
     return forms - {""}
 
 
-def _walk(value: Any) -> Iterator[Any]:
+def walk_containers(value: Any) -> Iterator[Any]:
     """Yield ``value``, and everything in its dictionaries, lists and tuples except for keys."""
     seen = set()  # The default of a field may contain itself.
     pending = [value]

@@ -2,7 +2,8 @@
 
 A value is stored in the form in which it is shown, which masks secrets and leaves out excluded fields. A reader cannot
 make up for that: any client may have written what it reads, so it must validate as strictly as for a call. The writer
-therefore reads its own value back, and compares.
+therefore reads its own value back, and compares. Where the program could notice that, because decoding would run its
+code or the value is large, the losses are predicted from the class's declarations instead.
 
 The reader's annotation is not known here, so each object is read as its own class. The check never changes or fails a
 write, and logs neither values nor the keys of dictionaries.
@@ -22,21 +23,29 @@ import msgspec
 
 from relay.errors import BadBody
 from relay.wire import kinds
-from relay.wire.bodies import DEPTH_MAX, decode_body, encode_body
+from relay.wire.bodies import decode_body, encode_body
+from relay.wire.declared_losses import PARTS_MAX, REFUSED, first_items, predict_losses
+from relay.wire.decoding_hooks import has_decoding_hooks
 from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
-from relay.wire.type_hints import parts_of
 from relay.wire.value_differences import MASKED, SECRET_REMEDY, Difference, compare_values, fields_of_class, is_secret
 
 log = logging.getLogger("relay.values")
 
 WARNINGS_MAX: Final = 20
 """The number of warnings for one class."""
+INSTANCES_MAX: Final = 4
+"""The number of instances of one class that are checked in one value."""
+READ_BACK_BYTES_MAX: Final = 16 * 1024
 
 _SCALARS: Final = frozenset((NoneType, bool, int, float, str))
-_SEQUENCES: Final = (list, tuple, set, frozenset)
+_COLLECTIONS: Final = (dict, list, tuple, set, frozenset)
 _UNREADABLE_REMEDY: Final = (
     "the class must accept what it writes, so check its aliases, serializers, and excluded and computed fields"
 )
+
+
+class _TooLarge(Exception):
+    """Reading an object back would delay its writer."""
 
 
 @attrs.define
@@ -44,12 +53,14 @@ class _ClassRecord:
     """What this process knows about one class.
 
     Attributes:
-        is_read_back: Whether its instances are checked as a whole. If not, the objects in their fields are checked.
+        is_checked: Whether its instances are checked as a whole. If not, the objects in their fields are checked.
+        is_read_back: Whether that check decodes them. If not, it predicts their losses. None until first use.
         was_sampled: Whether ``check_first_of_class`` has seen an instance.
         reported: The problems that have been logged.
     """
 
-    is_read_back: bool
+    is_checked: bool
+    is_read_back: bool | None = None
     was_sampled: bool = False
     reported: set[str] = attrs.Factory(set)
 
@@ -59,16 +70,14 @@ def check_stored_value(value: Any, codec: int = kinds.JSON) -> None:
     if codec not in (kinds.JSON, kinds.MSGPACK) or not log.isEnabledFor(logging.WARNING):
         return
 
-    objects = _find_objects(value)
-    neighbour = _find_pydantic_class(objects) if len(objects) > 1 else None
-    for item in objects:
-        if type(item) is bytes and neighbour is None:
-            continue
-        reported = _record_for(item.__class__).reported
-        for problem in _find_problems(item, codec, neighbour):
-            if problem not in reported and len(reported) < WARNINGS_MAX:
-                reported.add(problem)
-                log.warning("a stored %s does not come back equal: %s", type(item).__name__, problem)
+    try:
+        objects = _find_objects(value)
+        neighbour = _find_pydantic_class(objects) if len(objects) > 1 else None
+        for item in objects:
+            if type(item) is not bytes or neighbour is not None:
+                _check_object(item, codec, neighbour)
+    except Exception as error:  # noqa: BLE001 - a mere diagnosis must not fail a write, which may have happened already
+        _warn_once(value, "cannot be checked", f"inspecting it raises {type(error).__name__}")
 
 
 def check_first_of_class(value: Any, codec: int) -> None:
@@ -82,40 +91,52 @@ def check_first_of_class(value: Any, codec: int) -> None:
 @lru_cache(CACHED_TYPES_MAX)
 def _record_for(cls: Any) -> _ClassRecord:
     if cls is bytes or belongs_to_pydantic(cls):
-        return _ClassRecord(is_read_back=True)
+        return _ClassRecord(is_checked=True)
     # An instance of a generic class does not know the types of its fields.
-    if not fields_of_class(cls) or getattr(cls, "__parameters__", None):
-        return _ClassRecord(is_read_back=False)
-    return _ClassRecord(is_read_back=not any(map(_may_have_side_effects, parts_of(cls))))
+    return _ClassRecord(is_checked=bool(fields_of_class(cls)) and not getattr(cls, "__parameters__", None))
 
 
-def _may_have_side_effects(part: Any) -> bool:
-    """Return whether creating an instance runs code that, unlike a validator, need not be safe to repeat."""
-    return hasattr(part, "__post_init__") or hasattr(part, "__attrs_post_init__")
+def _check_object(item: Any, codec: int, neighbour: Any) -> None:
+    record = _record_for(item.__class__)
+    if record.is_read_back is None:
+        record.is_read_back = not has_decoding_hooks(item.__class__)
+    if record.is_read_back:
+        try:
+            for problem in _find_problems(item, codec, neighbour):
+                _warn_once(item, "does not come back equal", problem)
+            return
+        except _TooLarge:
+            record.is_read_back = False  # Even to learn the size of each instance would double the cost of writing it.
+    for difference in predict_losses(item):
+        _warn_once(item, "may not come back equal", _describe(difference))
+
+
+def _warn_once(item: Any, verdict: str, problem: str) -> None:
+    reported = _record_for(item.__class__).reported
+    if problem not in reported and len(reported) < WARNINGS_MAX:
+        reported.add(problem)
+        log.warning("a stored %s %s: %s", type(item).__name__, verdict, problem)
 
 
 def _find_objects(value: Any) -> list[Any]:
-    """Return the outermost objects in ``value`` that can be read back. The value must have been encoded already."""
+    """Return the first of the outermost objects in ``value`` that can be checked."""
     objects = []
-    level = [value]
-    for _ in range(DEPTH_MAX):
-        children: list[Any] = []
-        for item in level:
-            if type(item) in _SCALARS:
-                continue
-            if isinstance(item, dict):
-                children += item.values()
-            elif isinstance(item, _SEQUENCES):
-                children += item
-            elif _record_for(item.__class__).is_read_back:
-                objects.append(item)
-            else:
-                # msgspec skips the private fields of attrs classes, so those may contain cycles.
-                names = [field.name for field in fields_of_class(item.__class__) if not field.name.startswith("_")]
-                children += [getattr(item, name, None) for name in names]
-        if not children:
-            break
-        level = children
+    counts: dict[type, int] = {}
+    parts = [value]
+    for part in parts:  # The list grows meanwhile.
+        cls = part.__class__
+        if cls in _SCALARS:
+            continue
+        if isinstance(part, _COLLECTIONS):
+            parts += first_items(part, PARTS_MAX - len(parts))
+        elif _record_for(cls).is_checked:
+            counts[cls] = counts.get(cls, 0) + 1
+            if counts[cls] <= INSTANCES_MAX:
+                objects.append(part)
+        else:
+            # msgspec skips the private fields of attrs classes.
+            names = [field.name for field in fields_of_class(cls) if not field.name.startswith("_")]
+            parts += [getattr(part, name, None) for name in first_items(names, PARTS_MAX - len(parts))]
     return objects
 
 
@@ -128,7 +149,7 @@ def _find_pydantic_class(objects: list[Any]) -> Any:
 
 
 def _find_problems(item: Any, codec: int, neighbour: Any) -> Iterator[str]:
-    """Read ``item`` back, and yield each loss with its remedy."""
+    """Read ``item`` back, and yield each loss with its remedy. Raises ``_TooLarge``."""
     annotation: Any = type(item)
     if neighbour is not None and not is_model_class(annotation):
         # Beside a model, bytes and dataclasses are read by other rules than those by which msgspec writes them.
@@ -139,6 +160,8 @@ def _find_problems(item: Any, codec: int, neighbour: Any) -> Iterator[str]:
         body = encode_body(item, codec)
     except BadBody:
         return  # The writer has an encoder of its own, such as that for Django's lazy strings.
+    if len(body) > READ_BACK_BYTES_MAX:
+        raise _TooLarge
     try:
         restored = decode_body(body, codec, annotation)
         if not _are_equal(item, restored):
@@ -146,7 +169,7 @@ def _find_problems(item: Any, codec: int, neighbour: Any) -> Iterator[str]:
     except BadBody as error:
         reason = re.sub(r"\[\d+\]", "[...]", str(error))  # Otherwise each index would get its own warning.
         yield f"it cannot be read ({reason}); {_UNREADABLE_REMEDY}"
-    except Exception as error:  # noqa: BLE001 - the application's validator must not fail a write
+    except Exception as error:  # noqa: BLE001 - a class that can be encoded need not support decoding
         yield f"reading it raises {type(error).__name__}; {_UNREADABLE_REMEDY}"
 
 
@@ -167,6 +190,8 @@ def _describe(difference: Difference) -> str:
             return f"{field} is written as {field.written_key!r}, but not read from there; use one alias for both"
 
     subject = difference.fields[-1] if difference.fields else "it"
+    if difference.change == REFUSED:
+        return f"{subject} {REFUSED}; store a model without that field"
     if difference.change == MASKED:
         return f"{subject} {MASKED}; {SECRET_REMEDY}, or reveal it yourself with a field_serializer"
     remedy = "declare its exact type in a model or struct, and make any serializer and validator reverse each other"

@@ -3,8 +3,9 @@
 import dataclasses
 import logging
 from logging.handlers import BufferingHandler
-from typing import Generic, TypeVar
+from typing import Annotated, Generic, TypeVar
 
+import attrs
 import msgspec
 import pydantic
 from hypothesis import HealthCheck, given, settings
@@ -189,20 +190,127 @@ class WarningTests(StoredValueCase):
         self.put(Ticket(LOGIN))
         self.assertEqual(len(created), 1)
 
-    def test_failing_validator_does_not_fail_the_write(self):
-        class Fragile(BaseModel):
-            @pydantic.model_validator(mode="after")
-            def look_up(self):
-                raise KeyError(SECRET_TEXT)
+    def test_failing_check_does_not_fail_the_write(self):
+        @dataclasses.dataclass
+        class Fragile:
+            size: "int('many')"
 
-        self.put(Fragile.model_construct())
-        self.assert_warned("reading it raises KeyError;")
+        self.put(Fragile(1))
+        self.assert_warned("cannot be checked: inspecting it raises ValueError")
+
+    def test_large_object_is_not_read_back(self):
+        self.patch(stored_values, "READ_BACK_BYTES_MAX", 10)
+        self.put(LOGIN)
+        self.assert_warned(f"may not come back equal: {MASKED_LOGIN}")
+
+    def test_only_the_first_instances_are_checked(self):
+        self.put([Paging()] * stored_values.INSTANCES_MAX + [Paging(size=50)])
+        self.assert_warned()
+
+    def test_only_the_first_parts_are_searched(self):
+        self.put([0] * stored_values.PARTS_MAX + [LOGIN])
+        self.assert_warned()
 
     def test_silenced_logger_turns_the_check_off(self):
         stored_values.log.setLevel(logging.ERROR)
         self.addCleanup(stored_values.log.setLevel, logging.NOTSET)
         self.patch(stored_values, "_find_objects", self.fail)
         self.put(LOGIN)
+
+
+class ApplicationCodeTests(StoredValueCase):
+    """The writer is warned of a secret, although none of the code that creates an instance runs again."""
+
+    calls = 0
+
+    def count(self, value=0, *ignored):
+        self.calls += 1
+        return value
+
+    def assert_not_created_again(self, cls):
+        value = cls(token=LOGIN.token)
+        model = pydantic.create_model("Outer", metadata=(list[cls], ...), __config__={"arbitrary_types_allowed": True})
+        holders = [value, msgspec.defstruct("Outer", [("inner", cls)])(value)]
+        if isinstance(value, BaseModel):
+            holders.append(model(metadata=[value]))
+        self.calls = 0
+        for holder in holders:
+            self.put(holder)
+        self.assertEqual(self.calls, 0)
+        self.assertEqual(str(self.warnings()).count("Account.token becomes asterisks"), len(holders))
+
+    def test_validator(self):
+        class Account(BaseModel):
+            token: Annotated[SecretStr, pydantic.AfterValidator(lambda token: self.count(token))]
+
+        self.assert_not_created_again(Account)
+
+    def test_model_post_init(self):
+        count = self.count
+
+        class Account(Login):
+            _cache: int = 0
+
+            def model_post_init(self, context):
+                count()
+
+        self.assert_not_created_again(Account)
+
+    def test_own_init(self):
+        count = self.count
+
+        class Account(Login):
+            def __init__(self, **fields):
+                super().__init__(**count(fields))
+
+        self.assert_not_created_again(Account)
+
+    def test_finalizer(self):
+        count = self.count
+
+        class Account(Login):
+            def __del__(self):
+                count()
+
+        self.assert_not_created_again(Account)
+
+    def test_factory_of_private_attribute(self):
+        class Account(Login):
+            _number: int = pydantic.PrivateAttr(default_factory=lambda: self.count())
+
+        self.assert_not_created_again(Account)
+
+    def test_factory_of_excluded_field(self):
+        class Account(Login):
+            number: int = Field(default_factory=lambda: self.count(), exclude=True)
+
+        self.assert_not_created_again(Account)
+
+    def test_pydantic_dataclass(self):
+        count = self.count
+
+        @pydantic.dataclasses.dataclass
+        class Account:
+            token: SecretStr
+
+            def __post_init__(self):
+                count()
+
+        self.assert_not_created_again(Account)
+
+    def test_attrs_validator(self):
+        @attrs.define
+        class Account:
+            token: SecretStr = attrs.field(validator=self.count)
+
+        self.assert_not_created_again(Account)
+
+    def test_fields_with_their_defaults_get_no_warning(self):
+        class Checked(Paging):
+            check = pydantic.field_validator("size")(lambda size: size)
+
+        self.put(Checked())
+        self.assert_warned()
 
 
 class GeneratedTypeTests(StoredValueCase):
@@ -238,3 +346,14 @@ class GeneratedTypeTests(StoredValueCase):
                 is_equal = False
             self.assertEqual(is_equal, not self.warnings(), (store.__name__, self.warnings()))
             self.assertNotRegex(str(self.warnings()), f"{SECRET_TEXT}|{HIDDEN_TEXT}")
+
+    @settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+    @given(typed_values(roots=("model", "struct"), without=("serializer", "field serializer", "mixed union")))
+    def test_declarations_predict_each_change(self, example):
+        self.patch(stored_values, "has_decoding_hooks", lambda cls: True)
+        self.forget_warnings()
+        value = example.load().value
+        read = self.through_key(value)
+        if not self.warnings():
+            self.assertEqual(read(type(value)), value)
+        self.assertNotRegex(str(self.warnings()), f"{SECRET_TEXT}|{HIDDEN_TEXT}")
