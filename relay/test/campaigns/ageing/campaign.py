@@ -99,7 +99,8 @@ async def soak(topologies, seconds, round_s, report, cached_names=CACHED_NAMES):
                     for site in sites:
                         report(_describe_progress(site, measurements))
                 report("counting the objects")
-                await asyncio.gather(*(measurement.take_census() for measurement in measurements))
+                for measurement in measurements:  # All at once, they would starve the nodes of a small machine.
+                    await measurement.take_census()
             has_ended.set()
     return measurements, {site.topology: site.tally for site in sites}
 
