@@ -109,6 +109,7 @@ class Requests:
         self, outbound: SendQueue, deadlines: Deadlines, options: ClientOptions, effects: list[Effect]
     ) -> None:
         self.closed: RelayError | None = None
+        self._has_finished_closing = False
         self._outbound = outbound
         self._deadlines = deadlines
         self._options = options
@@ -142,6 +143,8 @@ class Requests:
         Raises:
             RelayError: ``ConnectionClosed``, ``Full``, ``BadName`` or ``BadBody``, with the outcome ``not_done``.
         """
+        if self._has_finished_closing and waiter is not None and fate == "fail":
+            forced = False  # Neither a response nor a timeout would ever end the wait.
         if not forced:
             if self.closed is not None:
                 raise copy_error(self.closed)
@@ -295,6 +298,7 @@ class Requests:
         """Settle all pending requests because the client has closed."""
         text = "the client is closed" + (f": {error}" if error is not None else "")
         self.closed = ConnectionClosed(text, temporary=False, outcome="not_done")
+        self._has_finished_closing = True
         for request in list(self._pending.values()):
             self._remove(request)
             if request.fate == "done":

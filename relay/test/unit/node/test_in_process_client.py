@@ -446,3 +446,21 @@ class ClusterTests(InProcessCase):
         self.wait(plugin.client.register("double", lambda call: call.value * 2))
         self.stop()
         self.assertEqual(plugin.last_result, [])
+
+
+class DeliveryOfClosedClientTests(InProcessCase):
+    def setUp(self):
+        self.start()
+        client = self.wait(self.node.connect())
+        self.wait(client.enqueue("jobs", 1))
+        self.delivery = self.wait(anext(client.consume("jobs")))
+        self.wait(client.close())
+
+    def test_ack_fails(self):
+        self.failureResultOf(self.delivery.ack(), errors.ConnectionClosed)
+
+    def test_nack_fails(self):
+        self.failureResultOf(self.delivery.nack(), errors.ConnectionClosed)
+
+    def test_renewal_fails(self):
+        self.failureResultOf(self.delivery.renew(), errors.ConnectionClosed)
