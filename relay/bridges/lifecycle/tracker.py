@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
@@ -43,8 +43,6 @@ AUDIT_DELAY_S: Final = 1.5
 """The time until the next audit if a subject may be gone."""
 SUBJECTS_PER_REQUEST: Final = 500
 CLOSED_IDS_MAX: Final = 100_000
-CLOSED_IDS_S: Final = 3 * 86400.0
-"""How long a closed event is remembered. It must outlast an outage of another node, which may still have it open."""
 TABLE_WAIT_S: Final = 5.0
 """The longest time for which events wait for the table of a new node."""
 WAITING_EVENTS_MAX: Final = 500_000
@@ -71,8 +69,6 @@ class LifecycleTracker:
         self._replicator = TableReplicator(hub, self._table, reporting_nodes)
         self._closed_ids: OrderedDict[str, NodeId | None] = OrderedDict()
         """For each recently closed event, the node that first reported that, or None if this node closed it."""
-        self._closed_expiries: deque[tuple[float, str]] = deque()
-        """For each audit, when the events that were closed before it expire, and the newest of their IDs."""
         self._disputed: dict[str, OpenEvent] = {}
         """The closed events that another node had open afterwards, and that this node may have to reopen."""
         self._absent_at_last_audit: set[str] = set()
@@ -186,20 +182,6 @@ class LifecycleTracker:
         if len(self._closed_ids) > CLOSED_IDS_MAX:
             self._closed_ids.popitem(last=False)
 
-    def _expire_closed_ids(self) -> None:
-        """Forget the old IDs in batches, because a timestamp for each would take much more memory."""
-        now = self._hub.clock.seconds()
-        expiries = self._closed_expiries
-        while expiries and expiries[0][0] <= now:
-            _, last_id = expiries.popleft()
-            while last_id in self._closed_ids:
-                self._closed_ids.popitem(last=False)
-
-        newest_id = next(reversed(self._closed_ids), None)
-        _, scheduled_id = expiries[-1] if expiries else (now, None)
-        if newest_id is not None and newest_id != scheduled_id:
-            expiries.append((now + CLOSED_IDS_S, newest_id))
-
     # --- events of other nodes and earlier runs -----------------------------------------------------------------------
 
     def _event_loaded(self, event: OpenEvent) -> None:
@@ -270,7 +252,6 @@ class LifecycleTracker:
     async def _audit(self) -> None:
         self._is_auditing = True
         self._next_audit_s = self._hub.clock.seconds() + AUDIT_S
-        self._expire_closed_ids()
         try:
             await self._reopen_disputed_events()
             await self._hand_over_events()

@@ -7,7 +7,7 @@ from collections import defaultdict
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bridges.lifecycle import table
-from relay.bridges.lifecycle.tracker import AUDIT_S, CLOSED_IDS_S, LifecycleTracker
+from relay.bridges.lifecycle.tracker import LifecycleTracker
 from relay.bridges.webhooks import WebhookDispatcher
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.core.lifecycle_subjects import SubjectFinder
@@ -149,18 +149,6 @@ class CounterpartTests(SynchronousTestCase):
         rows = []
         self.stores[1].load(table.REALM, table.QUEUE, 0, 10, False, rows.extend)
         self.assertEqual(rows, [])
-
-    def test_ids_of_closed_events_expire_in_order(self):
-        self.start_cluster(1)
-        tracker = self.cluster.cores[1].hub.on_lifecycle_event.__self__
-        for user in ("ann", "bob"):
-            self.enter(1, user).disconnect()
-            self.cluster.settle(AUDIT_S + AUDITS_S)
-            self.cluster.clock.advance(CLOSED_IDS_S / 2)
-            self.cluster.settle(1)
-
-        arrivals = [event["id"] for event in self.received() if event["event"] in ARRIVAL]
-        self.assertCountEqual(tracker._closed_ids, arrivals[-len(ARRIVAL) :])
 
     def test_events_alternate_if_the_user_returns_at_once(self):
         self.start_cluster(1)
