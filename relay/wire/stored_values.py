@@ -56,12 +56,14 @@ class _ClassRecord:
         is_checked: Whether its instances are checked as a whole. If not, the objects in their fields are checked.
         is_read_back: Whether that check decodes them. If not, it predicts their losses. None until first use.
         was_sampled: Whether ``check_first_of_class`` has seen an instance.
+        was_argument: Whether ``check_argument`` has seen an instance.
         reported: The problems that have been logged.
     """
 
     is_checked: bool
     is_read_back: bool | None = None
     was_sampled: bool = False
+    was_argument: bool = False
     reported: set[str] = attrs.Factory(set)
 
 
@@ -86,6 +88,20 @@ def check_first_of_class(value: Any, codec: int) -> None:
     if not record.was_sampled:
         record.was_sampled = True
         check_stored_value(value, codec)
+
+
+def check_argument(value: Any) -> None:
+    """Warn if a call's argument has a secret, whose asterisks the handler may store. Each class is checked once."""
+    record = _record_for(value.__class__)
+    if record.was_argument:
+        return
+    record.was_argument = True
+    try:
+        problems = {_describe(difference) for difference in predict_losses(value) if difference.change == MASKED}
+    except Exception as error:  # noqa: BLE001 - a mere diagnosis must not fail a call
+        problems = {f"inspecting it raises {type(error).__name__}"}
+    for problem in sorted(problems):
+        log.warning("a call's %s may not arrive equal: %s", type(value).__name__, problem)
 
 
 @lru_cache(CACHED_TYPES_MAX)

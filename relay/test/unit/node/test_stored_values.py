@@ -92,6 +92,12 @@ class PlaceTests(StoredValueCase):
         self.wait(self.client.publish("kept", LOGIN, ack=False))
         self.assert_warned(MASKED_LOGIN)
 
+    def test_secret_in_a_calls_argument(self):
+        self.wait(self.client.register("log_in", lambda call: None))
+        for _ in range(2):
+            self.wait(self.client.call("log_in", LOGIN))
+        self.assert_warned(MASKED_LOGIN)
+
     def test_plugins_publication(self):
         self.wait(self.node.publish("kept", LOGIN))
         self.assert_warned(MASKED_LOGIN)
