@@ -6,5 +6,5 @@ user_budget:                            # so that one user cannot block the othe
   bytes_per_hour_max: 4MiB              # stored in histories, inboxes, queues and retained messages
   names_per_hour_max: 100               # different channels, inboxes and queues that they are stored in
   inbox_ttl_s: 7d                       # how long a user's push waits in an inbox before it is deleted
-  calls_max: 100                        # unanswered calls to your services
+  calls_max: 100                        # unanswered calls to connected services; plugins have a limit of their own
   sessions_max: 50                      # to exempt a service from all this, give it the permission unmetered: ["**"]

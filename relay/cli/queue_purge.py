@@ -40,7 +40,9 @@ async def purge_matching(client: Client, options: Options) -> int:
         message_count += sum(counts)
 
     totals = f"queues: {queue_count}, messages: {message_count}"
-    if is_dry_run:
+    if not queue_count:
+        echo("relay: no queue with messages matches; * is a whole segment, so use --search for a part of one", err=True)
+    elif is_dry_run:
         echo(f"relay: nothing was changed; add --execute to purge these ({totals})", err=True)
     else:
         echo(f"relay: purged ({totals})", err=True)

@@ -98,6 +98,8 @@ def create(
     """
     given = {action: actions[_parameter_name(action)] for action in ACTIONS}
     granted = {action: list(patterns) for action, patterns in given.items() if patterns}
+    if granted.keys() == {"unmetered"}:
+        raise ConfigError("--unmetered allows nothing by itself; also grant what the client needs, as in --push '**'")
     for action, patterns in granted.items():
         for pattern in patterns:
             _check(f"{_flag(action)} {pattern}", pattern)

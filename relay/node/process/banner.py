@@ -49,7 +49,9 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
         pages = pages_of(listener) if serves_pages else ()
 
         if DEMO in pages:
-            lines.append(f"  demo app     {http_url}/")
+            has_own_page = listener.http.files and os.path.isfile(os.path.join(listener.http.files, "index.html"))
+            label = "your page" if has_own_page else "demo app"
+            lines.append(f"  {label:<12} {http_url}/")
         if CONSOLE_PAGES in pages:
             lines.append(f"  console      {http_url}/console{ticket}")
             if not ticket:

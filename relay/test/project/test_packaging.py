@@ -317,6 +317,7 @@ class NewProjectTests(SynchronousTestCase):
         self.submit("login", token)
         self.assert_page_chats("<b>hello</b>")
         self.assertEqual(self.node.stop(), 0)
+        self.assertIn(f"your page    {self.node.page}", self.node.log)
 
         start = "twistd --nodaemon relay --config=relay.yaml"
         self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)

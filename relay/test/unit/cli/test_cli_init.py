@@ -88,6 +88,12 @@ class NewProjectTests(InitCase):
         self.assertIn("test_chat.py already exists", str(self.new().exception))
         self.assertEqual(list(self.files().values()), ["mine"])
 
+    def test_token_that_is_only_unmetered_is_refused(self):
+        self.new()
+        command = ["token", "create", "mailer", f"--config={self.file}", "--unmetered=**"]
+        self.assertIn("allows nothing", str(CliRunner().invoke(cli, command).exception))
+        self.assertEqual(CliRunner().invoke(cli, [*command, "--push=**"]).exit_code, 0)
+
     def test_existing_gitignore_is_kept(self):
         (self.directory / ".gitignore").write_text("mine")
         self.assertIn("add relay-data/", self.new().stderr)
