@@ -486,14 +486,18 @@ class Application:
 
     def _caller_of(self, method: Method, session: Session) -> Hashable:
         """Return the key under which a session's running calls to ``method`` are counted."""
-        # Unlike its user, a session cannot drop the owner of its budget, and guests have one too.
+        # Guests can claim any name, but cannot choose their budget.
         if session.budget_owner is not None and method.limit is self._handlers:
             return session.budget_owner
         identity = session.identity
+        user = identity.user
+        # An empty ``bind`` must not renew a user's share. A gateway's unbound sessions belong to different visitors.
+        if identity.dropped_user and not session.may_bind_by_name:
+            user = identity.dropped_user
         # Each call from another worker has a stand-in of its own, so those are counted by user. So are the plugins'
         # handlers, because a push's handler outlives its session, and the user could otherwise reconnect to start more.
-        if session.id == FORWARDED_CALLER_ID or (identity.user and method.limit is self._handlers):
-            return identity.realm, identity.user
+        if session.id == FORWARDED_CALLER_ID or (user and method.limit is self._handlers):
+            return identity.realm, user
         return session.id
 
     # --- errors -------------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, Protocol, TypeGuard
 
 from relay import errors
+from relay.core.authorization import allows_anything
 from relay.core.fastpath.extension import release
 from relay.core.sessions.outbox import CONTROL, LIMIT_EXEMPT, BufferedPeer
 from relay.core.sessions.spill import SpillFile, pop_oldest, spill_range
@@ -280,6 +281,11 @@ class Session:
     def user(self) -> str:
         """The session's user, or "" if it is unbound."""
         return self.identity.user
+
+    @property
+    def may_bind_by_name(self) -> bool:
+        """Whether the client may become some user without that user's token, as a gateway does."""
+        return allows_anything(self.identity.permissions, "bind")
 
     def bind(self, identity: Identity) -> None:
         """Change the session's identity. The caller must update any indexes by user."""

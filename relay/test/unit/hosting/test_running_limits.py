@@ -2,6 +2,7 @@
 
 import contextlib
 
+import attrs
 from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 
@@ -9,6 +10,8 @@ from relay import errors, hooks
 from relay.app import route
 from relay.app.application import RESERVED_CALLS
 from relay.client.coordination.leases import LeaseLost
+from relay.config.auth import Permit
+from relay.core.permissions import Permissions
 from relay.hosting.limits import REPORT_S
 from relay.node.core import CoreService
 from relay.test.support.fixtures.in_process import InProcessCase
@@ -180,6 +183,26 @@ class ClientLimitTests(LimitCase):
         self.fill(first)
         self.assertRaises(errors.Unavailable, self.wait, first.call("quick"))
         self.assertEqual(self.wait(second.call("quick")).value, "done")
+
+    def connect_and_bind(self, user, may_bind=()):
+        """Log in as Ann, and then bind the session to ``user``."""
+        client = self.connect_outside()
+        session = self.session_of(client)
+        permissions = Permissions(Permit(call=("**",), bind=may_bind), "ann")
+        identity = attrs.evolve(session.identity, user="ann", permissions=permissions)
+        self.service.parts[CoreService].sessions.replace_identity(session, identity)
+        self.wait(client.bind(user=user))
+        return client
+
+    def test_dropping_the_user_makes_no_room(self):
+        self.fill(self.connect(user="ann"))
+        for may_bind in ((), ("{user}",)):
+            self.assertRaises(errors.Unavailable, self.wait, self.connect_and_bind("", may_bind).call("quick"))
+
+    def test_gateway_has_a_share_for_each_user_and_unbound_session(self):
+        self.fill(self.connect(user="ann"))
+        for user in ("bob", ""):
+            self.assertEqual(self.wait(self.connect_and_bind(user, may_bind=("*",)).call("quick")).value, "done")
 
     def test_user_is_served_again_when_a_handler_ends(self):
         client = self.connect(user="ann")
