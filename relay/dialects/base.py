@@ -254,6 +254,8 @@ class DialectProtocol:
 
     If so, the protocol calls ``DialectOutput.changed`` after each change.
     """
+    _check_will: Callable[[Message], None] | None = None
+    """Set by the core if the client has a budget. It raises ``Denied`` for a new will that may not be retained."""
     answers_cancel = False
     """Whether the client responds even to a cancelled call. The response may merely confirm the cancellation."""
     uses_expire_at = False

@@ -3,6 +3,7 @@
     budgets     decides which sessions have a budget, and charges their requests
     storage     what one user has stored in the last hour
     calls       one user's unanswered calls
+    backlogs    what one user adds to the send queue of a slow client
     refusals    reports the users who are refused most
 
 No store knows who has written what. Instead, a rate multiplied by a lifetime gives a quota: a user may add only so much

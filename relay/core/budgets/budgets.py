@@ -6,10 +6,12 @@
 from __future__ import annotations
 
 from collections import OrderedDict, defaultdict
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay import errors
 from relay.core.authorization import TargetKind, allows_everything, is_allowed, is_fixed_channel
+from relay.core.budgets.backlogs import BacklogAllowances, paused_outbox
 from relay.core.budgets.calls import OpenCalls
 from relay.core.budgets.refusals import RefusalCounts
 from relay.core.budgets.storage import RECOVERY_S, StorageUsage
@@ -20,6 +22,8 @@ from relay.wire.binary import encode_frame
 from relay.wire.internode import MeteredSender
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from relay.config import ChannelRule
     from relay.core.hub import Hub
     from relay.core.identity import Identity
@@ -54,6 +58,7 @@ class UserBudgets:
         self.refusals = RefusalCounts()
         self._sessions: dict[BudgetOwner, set[Session]] = {}
         self._calls: defaultdict[BudgetOwner, OpenCalls] = defaultdict(OpenCalls)
+        self._backlogs = BacklogAllowances()
         # This outlives the sessions, or reconnecting would renew a budget. The least recently charged comes first.
         self._storage: OrderedDict[BudgetOwner, StorageUsage] = OrderedDict()
 
@@ -89,6 +94,10 @@ class UserBudgets:
             return
         previous = session.budget_owner
         owner = self.owner_of(session.identity, "" if session.peer is None else session.peer.address)
+        dialect = None if session.peer is None else session.peer.machine
+        if dialect is not None and dialect.wills_change and (owner or previous):
+            dialect._check_will = partial(self.check_will, owner, session.identity)
+
         # A guest's session stays with its first address. Otherwise, moving it would make room for another one there.
         if owner is not None and not owner.user and previous is not None and previous.network:
             return
@@ -114,6 +123,7 @@ class UserBudgets:
     def expire(self, now_s: float) -> None:
         """Forget the users whose budgets have recovered, and old refusals."""
         self.refusals.expire(now_s)
+        self._backlogs.expire(now_s)
         while self._storage:
             oldest = next(iter(self._storage.values()))
             if now_s - oldest.charged_at_s < RECOVERY_S:
@@ -128,7 +138,9 @@ class UserBudgets:
         """Charge a metered session's publication, if it will be stored. Raises ``Denied`` or ``LimitExceeded``."""
         if _is_stored(rule, request) and _is_metered(session.identity, "channel", request.name):
             self.check_retaining(session.budget_owner, session.identity, rule, request)
-            self._charge_storage(session, ("channel", request.name), len(encode_frame(event)), is_will)
+            # A history also stores the idempotency key, which is not a part of the event.
+            size = len(encode_frame(event)) + len(request.get(kinds.IDEMPOTENCY_KEY, "").encode())
+            self._charge_storage(session, ("channel", request.name), size, is_will)
 
     def check_retaining(
         self, owner: BudgetOwner | None, identity: Identity, rule: ChannelRule, request: Message
@@ -145,6 +157,11 @@ class UserBudgets:
                 f"retained messages never expire, so user_budget allows one on {channel} only if the permission "
                 "`publish` names that channel without a wildcard, or `unmetered` covers it"
             )
+
+    def check_will(self, owner: BudgetOwner | None, identity: Identity, will: Message) -> None:
+        """Raise ``Denied`` if ``check_retaining`` would refuse ``will`` when it is due, and nobody could be told."""
+        if owner is not None:
+            self.check_retaining(owner, identity, self._hub.channel_rule(will.name), will)
 
     def charge_push(self, session: Session, message: Message) -> None:
         """Charge a metered session's push that goes into a queue or an inbox. Raises ``LimitExceeded``."""
@@ -184,6 +201,29 @@ class UserBudgets:
         except errors.LimitExceeded:
             self._record_refusal(owner)
             raise
+
+    def name_for(self, session: Session, procedure: str = "") -> str:
+        """Return the name under which ``charge_backlogs`` counts a session's push or call, or "" if it is exempt."""
+        if session.budget_owner is None or (procedure and not _is_metered(session.identity, "procedure", procedure)):
+            return ""
+        return str(session.budget_owner)
+
+    def charge_backlogs(self, budget_name: str, receivers: Iterable[Session], message: Message) -> None:
+        """Charge an unstored push or a call for each receiver that has fallen behind. Raises ``LimitExceeded``."""
+        if not budget_name:
+            return
+        for receiver in receivers:
+            outbox = paused_outbox(receiver)
+            if outbox is None:
+                continue
+            # The overhead also pays for the frame that may cancel a call, which is never refused.
+            size = len(encode_frame(message)) + OVERHEAD_BYTES
+            now_s = self._hub.clock.seconds()
+            try:
+                self._backlogs.charge(budget_name, receiver.id, outbox, size, now_s)
+            except errors.LimitExceeded:
+                self.refusals.record(budget_name, now_s)
+                raise
 
     def _charge_storage(self, session: Session, target: tuple[str, str], frame_bytes: int, is_will: bool) -> None:
         settings = self._hub.config.user_budget

@@ -136,6 +136,8 @@ class LocalNode:
         if local_realm is None:
             return 0, 0
         sessions = able_to_receive(resolve_remote_target(self._hub, local_realm, target, "push", message.name), message)
+        if target.budget_name:
+            self._hub.budgets.charge_backlogs(target.budget_name, sessions, message)
         return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -303,6 +305,8 @@ class LocalNode:
             None if local_realm is None else self._router.procedures.find_provider(local_realm, target.name, message)[1]
         )
         if registration is not None:
+            if target.budget_name:
+                self._hub.budgets.charge_backlogs(target.budget_name, (registration.session,), message)
             return 1, self._hub.deliver(message, (registration.session,))
 
         node_mask = self.migrations.remote_nodes.choose_provider(realm, target.name, None, message, 0)

@@ -41,6 +41,8 @@ def push_or_store(hub: Hub, queues: Queues, session: Session, message: Message) 
     skip = session if message.flags & kinds.NO_ECHO else None
 
     addressed = able_to_receive(resolve_receivers(session, fields, "push", message.name), outgoing)
+    if session.budget_owner is not None:
+        hub.budgets.charge_backlogs(hub.budgets.name_for(session), addressed, outgoing)
     reached = hub.deliver(outgoing, addressed, skip)
     is_handled = bool(reached) or skip in addressed
     reply = make_reply_callback(session, message, len(addressed), reached)

@@ -159,6 +159,7 @@ class RoutedCall(PendingCall):
     """
 
     __slots__ = (
+        "budget_name",
         "deadline",
         "declined_by",
         "frame_number",
@@ -169,6 +170,9 @@ class RoutedCall(PendingCall):
         "registration",
         "tried_mask",
     )
+
+    budget_name: str
+    """The budget to which further chunks are charged, or "". It is set only for a streamed call."""
 
     def __init__(
         self, hub: Hub, caller: Session | None, seq: int, provider: Session, registration: Registration | None
@@ -249,7 +253,15 @@ class RoutedCall(PendingCall):
         )
         if not flags & kinds.MORE:
             self.open_stream_name = ""
-        self.provider.send(hub.adapt_filters(chunk, self.provider))
+        chunk = hub.adapt_filters(chunk, self.provider)
+        if self.budget_name:
+            try:
+                hub.budgets.charge_backlogs(self.budget_name, (self.provider,), chunk)
+            except errors.LimitExceeded as error:
+                # The stream must not continue with a gap, and the provider may have acted on its earlier chunks.
+                self.abort(errors.LimitExceeded(str(error), temporary=True, outcome="unknown"))
+                return
+        self.provider.send(chunk)
 
     def finish(self) -> None:
         """Mark the call as done and remove it from the caller's and the provider's tables."""

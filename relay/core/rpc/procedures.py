@@ -310,11 +310,17 @@ class ProcedureRouter:
             request = self._hub.adapt_filters(request, provider)
         if flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_supported(provider, request)
+        budget_name = ""
+        if session.budget_owner is not None:
+            procedure = "" if registration is None else message.get(kinds.PROCEDURE, message.name)
+            budget_name = self._hub.budgets.name_for(session, procedure)
+            self._hub.budgets.charge_backlogs(budget_name, (provider,), request)
 
         call_class = RoutedCall if self._hub.on_accepted is None else ObservedCall
         pending = call_class(self._hub, session, message.seq, provider, registration)
         if flags & kinds.MORE:
             pending.open_stream_name = message.name
+            pending.budget_name = budget_name
         elif (
             registration is not None
             and provider.peer is not None

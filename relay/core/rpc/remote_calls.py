@@ -245,6 +245,9 @@ class RemoteCallRouter:
         if not node_mask:
             return False
         plan = self.plan(name, deadline_s, include_local)
+        if session.budget_owner is not None:
+            budget_name = self._hub.budgets.name_for(session, name)
+            plan = msgspec.structs.replace(plan, target=plan.target.charged_to(budget_name))
         host = self._hub.hooks.host
         if host.message is not None:
             plan = msgspec.structs.replace(plan, message_context=host.message_of(session))
@@ -387,11 +390,14 @@ class RemoteCallRouter:
         request = hub.adapt_filters(original, provider)
         if message.flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_supported(provider, request)
+        if target.budget_name:
+            hub.budgets.charge_backlogs(target.budget_name, (provider,), request)
 
         call_class = InboundRemoteCall if hub.on_accepted is None else ObservedInboundCall
         pending = call_class(hub, provider, registration, reply)
         if message.flags & kinds.MORE:
             pending.open_stream_name = message.name
+            pending.budget_name = target.budget_name
         elif registration is not None and not names_provider and may_decline(provider):
             pending.keep_request(original, 0.0)
 

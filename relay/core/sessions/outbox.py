@@ -303,6 +303,11 @@ class Outbox:
             self.queued_bytes = 0
             self._write(frames[0] if len(frames) == 1 else b"".join(frames))
 
+    @property
+    def live_bytes(self) -> int:
+        """The part of ``queued_bytes`` that counts towards the slow-consumer limit."""
+        return self.queued_bytes - self._exempt_bytes
+
     def check_stalled_s(self, now: float) -> float:
         """Return for how long the calls of this method have seen output waiting and none of it leaving.
 

@@ -124,9 +124,7 @@ class Wills:
             return
         for _, message in peer.machine.will_messages():
             require(identity.permissions, "publish", "channel", message.name)
-            if budget_owner is not None:
-                rule = self._hub.channel_rule(message.name)
-                self._hub.budgets.check_retaining(budget_owner, identity, rule, message)
+            self._hub.budgets.check_will(budget_owner, identity, message)
 
     def on_connection_lost(self, session: Session, peer: IPeer) -> None:
         """Publish or schedule the session's wills, because its connection was lost or replaced."""

@@ -19,7 +19,7 @@ from relay.dialects.wamp.broker import NO_OPTIONS, NOTHING, OFFSETS, Requested, 
 from relay.dialects.wamp.match_table import MatchEntry
 from relay.dialects.wamp.messages import ID_MAX, Call, PublishOptions
 from relay.dialects.wamp.uris import EXACT
-from relay.errors import BadBody, BadName
+from relay.errors import BadBody, BadName, Denied
 from relay.wire import kinds
 from relay.wire.handshake import HistoryEnd, HistoryOptions, read, write
 from relay.wire.message import Message
@@ -137,7 +137,7 @@ class SessionProcedures:
             return None
         try:
             return handler(message)
-        except (BadBody, BadName) as error:
+        except (BadBody, BadName, Denied) as error:
             is_testament_error = self._is_crossbar_exact and isinstance(error, _UnknownScope)
             uri = errors.TESTAMENT_ERROR if is_testament_error else errors.URIS[error.code]
             self.wamp.refuse(Call, message.request, uri, str(error))
@@ -169,6 +169,8 @@ class SessionProcedures:
         options = arguments.publish_options or NO_OPTIONS
         name = self.wamp.spelling.name_of(arguments.topic)
         publication = self.wamp.broker.build_publish(name, options, body, codec)
+        if self.wamp._check_will is not None:
+            self.wamp._check_will(publication)
 
         self.testaments.append((arguments.scope, publication))
         self._sizes.append(size)

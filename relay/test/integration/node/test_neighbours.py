@@ -55,4 +55,7 @@ class OneRealmTests(SynchronousTestCase):
     def test_each_holding_blocks_the_others_without_the_budget(self):
         site = self.start("one", has_budget=False)
         for holding in USER_HOLDINGS:
-            self.assertIn(holding.blocks_with, str(site.refusals_after(holding)))
+            if holding.blocks_with:
+                self.assertIn(holding.blocks_with, str(site.refusals_after(holding)))
+            else:
+                site.check(holding)

@@ -46,6 +46,10 @@ def large_calls_to_a_service(client):
     client.start_all([frame("pull", "service.slow", "x" * 900_000, deadline_ms=LONG_MS)] * 90)
 
 
+def pushes_to_a_service(client):
+    client.start_all([frame("push", "service.slow", "x" * 100_000)] * 800)
+
+
 def calls_to_a_plugin(client):
     """Drop the user's name in each session, so that the sessions appear to be unrelated."""
     for _ in range(10):
@@ -83,7 +87,8 @@ class UserHolding(NamedTuple):
     Attributes:
         take: Called with the user's ``Connection``.
         limits: The settings of the budget that stop the user.
-        blocks_with: A part of the error that others get if there is no budget.
+        blocks_with: A part of the error that others get if there is no budget, or "" if the defaults
+            protect them even then.
     """
 
     take: Callable
@@ -100,7 +105,8 @@ USER_HOLDINGS = (
     UserHolding(subscriptions, "UserBudget.sessions_max", "limits.channels_max"),
     UserHolding(calls_to_a_service, "UserBudget.calls_max", "limits.pending_pulls_max"),
     UserHolding(large_calls_to_a_service, "UserBudget.call_bytes_max", "no_provider"),
-    UserHolding(calls_to_a_plugin, "", "handlers.running_max"),
+    UserHolding(pushes_to_a_service, "", "no_provider"),
+    UserHolding(calls_to_a_plugin, "", ""),
     UserHolding(one_inbox, "", "the queue is at its limit"),
     UserHolding(inboxes, "UserBudget.names_per_hour_max", "queue_limits.queues_max"),
     UserHolding(last_values, "", "last_values.values_max"),

@@ -100,6 +100,11 @@ class ByteTests(BudgetCase):
             eve.disconnect()
         self.assertEqual(len(self.ann.receive(kinds.EVENT)), 2)
 
+    def test_idempotency_key_is_charged(self):
+        self.start(bytes_per_hour_max=300)
+        self.assertIn("user_budget.bytes_per_hour_max", self.publish(self.eve, idempotency_key="k" * 255))
+        self.assertEqual(self.publish(self.eve), "")
+
 
 class NameTests(BudgetCase):
     """Eve has used the only name that she may."""

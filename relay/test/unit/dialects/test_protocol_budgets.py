@@ -7,11 +7,11 @@ from relay.config.auth import EVERYTHING
 from relay.core.identity import Identity
 from relay.core.permissions import backend_permissions
 from relay.dialects.mqtt import codes as mqtt_codes
-from relay.dialects.wamp.codes import CALL, PUBLISH, PUBLISHED
+from relay.dialects.wamp.codes import CALL, PUBLISH, PUBLISHED, RESULT
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.fastpath import SAFE, FastPathCase
+from relay.test.support.fixtures.fastpath import PUSH, SAFE, FastPathCase
 from relay.test.support.fixtures.mqtt import PUBACK, V5, MqttNode
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.wamp import WampNode
@@ -89,10 +89,20 @@ class WampTests(SynchronousTestCase):
     def test_retained_event_for_some_subscribers_is_refused(self):
         self.assertIn("user_budget", str(self.publish("status", retain=True, eligible_authid=["bob"])))
 
+    def add_retained_testament(self, topic):
+        arguments = ([topic, [1], {}], {"publish_options": {"retain": True}})
+        return self.client.ask(CALL, {}, "wamp.session.add_testament", *arguments)
+
+    def test_retained_testament_on_a_chosen_topic_is_refused(self):
+        self.assertRegex(str(self.add_retained_testament("status")), "wamp.error.not_authorized.*user_budget")
+
+    def test_testament_is_accepted_once_the_budget_is_removed(self):
+        self.node.core.hub.reconfigure(structs.replace(CONFIG, user_budget=None))
+        self.assertEqual(self.add_retained_testament("status")[0], RESULT)
+
     def test_testament_is_retained_only_under_a_fixed_name(self):
         for topic in ("status", "motto"):
-            arguments = ([topic, [1], {}], {"publish_options": {"retain": True}})
-            self.client.ask(CALL, {}, "wamp.session.add_testament", *arguments)
+            self.add_retained_testament(topic)
         self.client.transport.lose()
         self.assertEqual(self.node.core.router.last_values.count, 1)
 
@@ -117,7 +127,7 @@ class FastPathTests(FastPathCase):
         return [message.body.decode() for message in self.ann.take() if message.kind == kinds.ERROR]
 
     def test_free_messages_stay_on_the_fast_path(self):
-        self.assertEqual(self.python_path_kinds(), {"pull"})
+        self.assertEqual(self.python_path_kinds(), {"pull", "push"})
 
     def test_histories_are_charged(self):
         self.ann.send(*self.stored)
@@ -135,7 +145,8 @@ class FastPathTests(FastPathCase):
         for side in self.twins.sides:
             side.core.identify = lambda hello, peer: identity
         backend = self.twins.client()
-        self.assertEqual(backend.send(self.pull(), self.pull()), 0)
+        self.assertEqual(backend.send(self.pull(), self.pull(), PUSH), 0)
+        self.assertEqual(self.ann.send(PUSH), 1)
         backend.send(*SAFE)  # Only Python starts to use a history.
         self.assertEqual(backend.send(*SAFE), 0)
         self.assertEqual(self.ann.send(*SAFE), len(SAFE))
