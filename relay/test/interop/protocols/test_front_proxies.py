@@ -3,53 +3,55 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import os
 import re
 import socket
+import threading
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
+from functools import partial
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.backend import Backend
 from relay.client.aio import connect
 from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnels
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess
+from relay.testing._process import responds_ok
 from relay.util.ports import free_port
 from relay.wire import kinds
 from relay.wire.websocket import TEXT, client_frame
 
 SECRET = "s" * 32
+API_KEY = "k" * 32
 CLIENT = "127.0.0.9"
 """The clients' source address, which differs from that of the proxies."""
 
 
-class ProxyTests(SynchronousTestCase):
-    def setUp(self) -> None:
-        self.proxy_protocol_port = free_port()
-        auth = {
-            "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": SECRET}],
-            "order": ["jwt", "anonymous"],
-            "anonymous": {"names": True},
-        }
-        self.node = NodeProcess({"auth": auth, "tunnels": {}})
-        self.addCleanup(self.node.close)
-        self.node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
-        programs = f"tcp:{self.proxy_protocol_port}:interface=127.0.0.1"
-        self.node.config["listeners"].append({"name": "programs", "address": programs, "proxy_protocol": True})
-        self.node.start()
+def start_balancer(case, node_ports):
+    """Run nginx with the file for two nodes until the test ends, and return its port."""
+    port = free_port()
+    replacements = {"listen 80;": f"listen 127.0.0.1:{port};"}
+    for number, node_port in enumerate(node_ports, 1):
+        replacements[f":808{number}"] = f":{node_port}"
+    proxy = FrontProxy("nginx", "nginx-two-nodes.conf", replacements, "-c {file}")
+    case.addCleanup(proxy.close)
+    proxy.start(port)
+    return port
 
-    def start_proxy(self, program: str, example: str, ports: dict[str, str], command: str, port: int) -> None:
-        proxy = FrontProxy(program, example, ports, command)
-        self.addCleanup(proxy.close)
-        proxy.start(port)
 
+class ProxyTestCase(SynchronousTestCase):
     def send(self, port: int, data: bytes) -> socket.socket:
         """Connect from ``CLIENT``, send ``data``, and return the socket."""
-        client = socket.create_connection(("127.0.0.1", port), 10, (CLIENT, 0))
+        client = socket.create_connection(("127.0.0.1", port), 60, (CLIENT, 0))
         self.addCleanup(client.close)
         client.sendall(data)
         return client
@@ -69,6 +71,27 @@ class ProxyTests(SynchronousTestCase):
             self.assertTrue(more, received)
             received += more
         return received
+
+
+class ProxyTests(ProxyTestCase):
+    def setUp(self) -> None:
+        self.proxy_protocol_port = free_port()
+        auth = {
+            "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": SECRET}],
+            "order": ["jwt", "anonymous"],
+            "anonymous": {"names": True},
+        }
+        self.node = NodeProcess({"auth": auth, "tunnels": {}})
+        self.addCleanup(self.node.close)
+        self.node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
+        programs = f"tcp:{self.proxy_protocol_port}:interface=127.0.0.1"
+        self.node.config["listeners"].append({"name": "programs", "address": programs, "proxy_protocol": True})
+        self.node.start()
+
+    def start_proxy(self, program: str, example: str, ports: dict[str, str], command: str, port: int) -> None:
+        proxy = FrontProxy(program, example, ports, command)
+        self.addCleanup(proxy.close)
+        proxy.start(port)
 
     def status(self, port: int, path: str) -> bytes:
         head = f"GET {path} HTTP/1.1\r\nHost: chat.example.org:{port}\r\nConnection: close\r\n\r\n"
@@ -116,6 +139,9 @@ class ProxyTests(SynchronousTestCase):
         head = b"POST /api/v1/batch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1500000\r\n\r\n"
         self.assertIn(b" 401 ", self.send(port, head + b" " * 1000).recv(4096)[:20])
 
+    def test_nginx_configuration_for_two_nodes_works_with_one_down(self):
+        self.check(start_balancer(self, [self.node.web, free_port()]))
+
     def test_haproxy_configuration_works(self):
         port = free_port()
         programs = free_port()
@@ -139,37 +165,130 @@ class ProxyTests(SynchronousTestCase):
         self.check(port)
 
 
-class RollingRestartTests(SynchronousTestCase):
+class RollingRestartTests(ProxyTestCase):
+    """Two nodes share a Redis behind nginx. Neither the clients nor the back end retry."""
+
     def setUp(self):
-        auth = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]}
-        self.nodes = [NodeProcess({"auth": auth, "timing": {"unready_s": 0.5, "drain_s": 1}}) for _ in range(2)]
-        self.port = free_port()
-        replacements = {"listen 80;": f"listen 127.0.0.1:{self.port};"}
-        for number, node in enumerate(self.nodes, 1):
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+
+        key_hash = hashlib.sha256(API_KEY.encode()).hexdigest()
+        config = {
+            "store": {"kind": "redis"},
+            "redis": {"address": redis.address},
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+            "api": {"keys": [{"name": "backend", "role": "publish", "hash": f"sha256${key_hash}"}]},
+            "channels": [{"pattern": "lobby", "history": {}}],
+            # These clients never resume, so a long wait for their sessions to migrate would only slow the test.
+            "timing": {"unready_s": 2, "handover_s": 0.5},
+        }
+        self.nodes = [NodeProcess(config) for _ in range(2)]
+        for node in self.nodes:
             self.addCleanup(node.close)
+            node.config["listeners"][0]["proxies"] = {"trusted": ["127.0.0.1"]}
             node.start()
-            replacements[f":808{number}"] = f":{node.web}"
-        proxy = FrontProxy("nginx", "nginx-two-nodes.conf", replacements, "-c {file}")
-        self.addCleanup(proxy.close)
-        proxy.start(self.port)
+        self.port = start_balancer(self, [node.web for node in self.nodes])
 
     def restart_in_turn(self):
         for node in self.nodes:
             node.stop()
             node.start()
+            node.wait_until(partial(responds_ok, node.web))
 
-    def open_websocket(self):
-        """Open a WebSocket and keep it open, as a page does. Return the status of the response."""
-        client = socket.create_connection(("127.0.0.1", self.port), 60)
-        self.addCleanup(client.close)
-        client.sendall(request_head(subprotocol=kinds.SUBPROTOCOL_JSON))
-        return client.recv(4096).split()[1]
+    def log_in_during(self, restart):
+        """Log in repeatedly, and return the answers. The WebSockets stay open, as those of pages do."""
+        answers = []
+        while wait([restart], timeout=0.2).not_done:
+            token = jwt.encode({"sub": f"user{len(answers)}"}, SECRET, "HS256")
+            answers.append(self.welcome(self.port, f'{{"token":"{token}"}}'))
+        return answers
 
-    def test_nginx_admits_clients_throughout(self):
-        statuses = []
+    def publish_during(self, restart):
+        """Publish repeatedly, and return the positions in the channel's history."""
+        offsets = []
+        with closing(Backend(f"http://127.0.0.1:{self.port}", api_key=API_KEY, timeout_s=60)) as backend:
+            while wait([restart], timeout=0.01).not_done:
+                offsets.append(backend.publish("lobby", "hello").offset)
+        return offsets
+
+    def test_every_login_succeeds_and_every_publication_is_stored_once(self):
         with ThreadPoolExecutor() as pool:
             restart = pool.submit(self.restart_in_turn)
-            while wait([restart], timeout=0.1).not_done:
-                statuses.append(self.open_websocket())
-            restart.result()
-        self.assertEqual(set(statuses), {b"101"})
+            publishing = pool.submit(self.publish_during, restart)
+            answers = self.log_in_during(restart)
+        restart.result()
+        offsets = publishing.result()
+
+        self.assertTrue(answers and offsets)
+        self.assertEqual([answer for answer in answers if b'"kind":"welcome"' not in answer], [])
+        self.assertEqual(offsets, list(range(1, len(offsets) + 1)))
+
+
+class FakeNodeHandler(BaseHTTPRequestHandler):
+    def do_HEAD(self):
+        self.respond(self.server.ready_status if self.path == "/readyz" else 200)
+
+    def do_PUT(self):
+        body = self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.requests.append((self.path, body))
+        if self.path != "/crash":
+            self.respond(200)
+
+    def respond(self, status):
+        self.send_response(status)
+        self.end_headers()
+
+    def log_message(self, *arguments):
+        pass
+
+
+class NodeChoiceTests(SynchronousTestCase):
+    """Tests which node nginx chooses. Most send two requests, because the nodes take turns."""
+
+    def start_node(self, ready_status=200):
+        node = ThreadingHTTPServer(("127.0.0.1", 0), FakeNodeHandler)
+        node.ready_status = ready_status
+        node.requests = []
+        threading.Thread(target=node.serve_forever, args=(0.05,)).start()
+        self.addCleanup(node.server_close)
+        self.addCleanup(node.shutdown)
+        return node
+
+    def put(self, port, path="/", body=b""):
+        """Return the status of a request. Give up before nginx's default timeout of 60 seconds."""
+        with closing(HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+            connection.request("PUT", path, body)
+            return connection.getresponse().status
+
+    def test_unready_node_gets_no_requests(self):
+        unready = self.start_node(ready_status=503)
+        port = start_balancer(self, [unready.server_port, self.start_node().server_port])
+        self.assertEqual([self.put(port), self.put(port)], [200, 200])
+        self.assertEqual(unready.requests, [])
+
+    def test_frozen_node_is_passed_over(self):
+        # The kernel completes the connections, and nobody reads them.
+        with socket.create_server(("127.0.0.1", 0)) as frozen:
+            port = start_balancer(self, [frozen.getsockname()[1], self.start_node().server_port])
+            self.assertEqual([self.put(port), self.put(port)], [200, 200])
+
+    def test_unready_node_is_used_if_none_is_ready(self):
+        port = start_balancer(self, [self.start_node(ready_status=503).server_port, free_port()])
+        self.assertEqual([self.put(port), self.put(port)], [200, 200])
+
+    def test_status_is_502_if_both_nodes_are_down(self):
+        self.assertEqual(self.put(start_balancer(self, [free_port(), free_port()])), 502)
+
+    def test_unanswered_request_is_not_repeated(self):
+        first, second = self.start_node(), self.start_node()
+        port = start_balancer(self, [first.server_port, second.server_port])
+        self.assertEqual(self.put(port, "/crash"), 502)
+        self.assertEqual(first.requests + second.requests, [("/crash", b"")])
+
+    def test_escaped_path_and_large_body_arrive_unchanged(self):
+        node = self.start_node()
+        port = start_balancer(self, [free_port(), node.server_port])
+        request = "/a%2Fb//c?d=%20", os.urandom(1_500_000)
+        self.assertEqual(self.put(port, *request), 200)
+        self.assertTrue(node.requests == [request])
