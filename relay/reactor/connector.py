@@ -20,9 +20,10 @@ from typing import Any
 from twisted.internet import tcp, unix
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.address import UNIXAddress
+from twisted.internet.base import BaseConnector
 from twisted.internet.defer import maybeDeferred
 from twisted.internet.error import BadFileError, ConnectBindError, UserError, getConnectError
-from twisted.internet.protocol import Protocol
+from twisted.internet.protocol import ClientFactory, Protocol
 from twisted.python import lockfile
 from twisted.python.failure import Failure
 
@@ -206,7 +207,27 @@ class UnixAttempt(Attempt):
         return UnixClient(self.reactor.turn, PendingTransport(sock), self.connector)
 
 
-class TcpConnector(tcp.Connector):
+class _ReleasingConnector(BaseConnector):
+    """A connector that releases an endpoint's factory when the connection has failed or ended.
+
+    That factory refers to its connector and to the protocol, so the cycle would keep all of the connection's state. An
+    endpoint never uses a connector twice. Any other factory stays, because it may call ``connect`` again.
+    """
+
+    def connectionFailed(self, reason: Failure) -> None:
+        super().connectionFailed(reason)
+        self._release_endpoint_factory()
+
+    def connectionLost(self, reason: Failure) -> None:
+        super().connectionLost(reason)
+        self._release_endpoint_factory()
+
+    def _release_endpoint_factory(self) -> None:
+        if self.state == "disconnected" and type(self.factory).__module__ == "twisted.internet.endpoints":
+            self.factory = ClientFactory()
+
+
+class TcpConnector(_ReleasingConnector, tcp.Connector):
     """Twisted's TCP connector, adapted to use ``TcpAttempt``."""
 
     def _makeTransport(self) -> TcpAttempt:  # type: ignore[override]  # Twisted's type is its own transport
@@ -215,7 +236,7 @@ class TcpConnector(tcp.Connector):
         return attempt
 
 
-class UnixConnector(unix.Connector):
+class UnixConnector(_ReleasingConnector, unix.Connector):
     """Twisted's UNIX connector, adapted to use ``UnixAttempt``."""
 
     def _makeTransport(self) -> UnixAttempt:  # type: ignore[override]  # Twisted's type is its own transport

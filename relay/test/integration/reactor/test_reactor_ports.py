@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import socket
+import weakref
 from typing import Any, cast
 
 from twisted.internet.defer import Deferred, succeed
+from twisted.internet.endpoints import TCP4ClientEndpoint
 from twisted.internet.error import (
     CannotListenError,
     ConnectBindError,
+    ConnectingCancelledError,
     ConnectionDone,
     ConnectionRefusedError,
     TimeoutError,
@@ -19,6 +23,7 @@ from twisted.internet.interfaces import (
     IListeningPort,
     IResolverSimple,
 )
+from twisted.internet.protocol import Factory, Protocol
 from twisted.logger import ILogObserver, globalLogPublisher
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
@@ -315,4 +320,56 @@ class ConnectorTests(ReactorTestCase):
             self.assertEqual(client.wire.getPeer(), servers.addresses[0].__class__("TCP", "::1", port))
 
         require("ipv6")
+        self.drive(body)
+
+
+class ConnectorReleaseTests(ReactorTestCase):
+    def setUp(self):
+        super().setUp()
+        if gc.isenabled():
+            gc.disable()
+            self.addCleanup(gc.enable)
+
+    def dial(self, port):
+        """Connect through an endpoint, with a factory that only the connector keeps."""
+        factory = Factory.forProtocol(Protocol)
+        factory.noisy = False  # A log observer could keep it.
+        self.factory_ref = weakref.ref(factory)
+        return TCP4ClientEndpoint(self.reactor, "127.0.0.1", port).connect(factory)
+
+    def test_factory_of_an_endpoint_is_freed_with_its_connection(self):
+        async def body():
+            servers = Recorders()
+            port = self.reactor.listenTCP(0, servers, interface="127.0.0.1")
+            await self.dial(port.getHost().port).addCallback(lambda client: client.transport.loseConnection())
+            server = await servers.next()
+            await server.ended()
+            await self.turns()
+            self.assertIsNone(self.factory_ref())
+
+        self.drive(body)
+
+    def test_factory_of_an_endpoint_is_freed_after_a_cancellation(self):
+        async def body():
+            port = self.reactor.listenTCP(0, Recorders(), interface="127.0.0.1")
+            connecting = self.dial(port.getHost().port)
+            connecting.cancel()
+            self.failureResultOf(connecting, ConnectingCancelledError)
+            await self.turns()
+            self.assertIsNone(self.factory_ref())
+
+        self.drive(body)
+
+    def test_another_factory_can_connect_again(self):
+        async def body():
+            clients = Recorders()
+            port = self.reactor.listenTCP(0, Recorders(), interface="127.0.0.1")
+            connector = self.reactor.connectTCP("127.0.0.1", port.getHost().port, clients)
+            first = await clients.next()
+            connector.disconnect()
+            await first.ended()
+            await self.turns()
+            connector.connect()
+            self.assertIsNot(await clients.next(), first)
+
         self.drive(body)
