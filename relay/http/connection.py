@@ -264,6 +264,7 @@ class HttpConnection(TimerEntry):
         self.exchange = None
         self._is_closing = True
         self.cancel()
+        self.writer.detach()
         self.factory.connections.discard(self)
 
         transport.unregisterProducer()

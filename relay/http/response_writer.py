@@ -122,7 +122,7 @@ class ResponseWriter:
         self.blocked = False
 
     def detach(self) -> None:
-        """Stop calling ``on_change``, because the connection is closed."""
+        """Stop calling ``on_change``, because the connection is closed or has been handed over."""
         self._on_change = _noop
 
     async def send(

@@ -59,6 +59,10 @@ class HttpStreamWriter(StreamOutput):
         self.protocol: HttpStreamConnection | None = None
         self.call_soon = call_soon
 
+    def transport_lost(self) -> None:
+        super().transport_lost()
+        self.protocol = None
+
     def framed(self, frame: bytes) -> bytes:
         adapter = self.adapter
         return adapter.frame_prefix + frame + adapter.frame_suffix if frame else b""

@@ -35,6 +35,7 @@ from relay.errors import (
     RemoteProtocolError,
     Unauthenticated,
 )
+from relay.util.cycles import weak_callback
 from relay.wire import kinds, names
 from relay.wire.handshake import Login, Welcome, read, write
 from relay.wire.message import Message
@@ -78,7 +79,7 @@ class CentrifugeProtocol(DialectProtocol):
         super().__init__(setting)
         self.state = WAITING
         self._options = setting.listener.centrifuge
-        self._requests = CommandHandler(setting, self.serializer, self._write_reply)
+        self._requests = CommandHandler(setting, self.serializer, weak_callback(self._write_reply))
         self.ready = self._requests.ready
         self._to_unsubscribe: list[str] = []
         """Channels whose subscription the core accepted although the client got an error. They must be unsubscribed."""
