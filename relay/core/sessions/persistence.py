@@ -44,7 +44,7 @@ from relay.core.sessions.restored_messages import RestoredMessages
 from relay.core.sessions.session import trim_resume_buffer
 from relay.core.sessions.spill import SpillFile
 from relay.core.sessions.undelivered import FILLER
-from relay.dialects.base import PersistentSessionState
+from relay.dialects.base import DialectProtocol, PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
 from relay.interfaces.records import _GENERATION_PART, SessionChange, StoredSession
@@ -162,13 +162,12 @@ class StreamingSessionStore(Protocol):
 class WriteBarrier:
     """Holds back a connection's output until the state that it depends on has been stored."""
 
-    __slots__ = ("_frames", "_is_releasing", "_persistence", "awaited_batch", "bytes", "output")
+    __slots__ = ("_frames", "_is_releasing", "_persistence", "awaited_batch", "bytes")
 
-    def __init__(self, stored: SessionPersistence, output: Any) -> None:
+    def __init__(self, stored: SessionPersistence) -> None:
         self._persistence = stored
         self._frames: deque[tuple[int, tuple[Any, ...]]] = deque()
         self._is_releasing = False
-        self.output = output
         self.awaited_batch = 0
         self.bytes = 0
         """The size of the buffered frames."""
@@ -181,17 +180,17 @@ class WriteBarrier:
         self.bytes += len(frame[0]) + len(frame[1])
         return True
 
-    def release(self) -> None:
-        """Write, in order, the buffered frames whose batch has been stored."""
+    def release(self, output: Any) -> None:
+        """Write to ``output``, in order, the buffered frames whose batch has been stored."""
         self._is_releasing = True
         # Waiting for the store has turned these frames into a burst. If the client was keeping up, the burst must not
         # count towards the slow-consumer limit.
-        pacing_flag = 0 if self.output.outbox.paused else LIMIT_EXEMPT
+        pacing_flag = 0 if output.outbox.paused else LIMIT_EXEMPT
         try:
             while self._frames and self._frames[0][0] <= self._persistence.last_stored_batch:
                 header, body, key, flags = self._frames.popleft()[1]
                 self.bytes -= len(header) + len(body)
-                self.output.write(header, body, key, flags | pacing_flag)
+                output.write(header, body, key, flags | pacing_flag)
         finally:
             self._is_releasing = False
 
@@ -295,6 +294,14 @@ class PersistentSession:
     def write_then(self, callback: Callable[[], object]) -> None:
         """Write the session, and call ``callback`` once that has succeeded or failed."""
         self._owner.write_then(self, callback)
+
+    def unlink_from_session(self) -> None:
+        """Break the reference cycle with a session that has ended, or has moved to another node.
+
+        This object keeps the session, so a failed removal from the store can still be retried.
+        """
+        if self.session.persistent is self:
+            self.session.persistent = None
 
     def mark_incomplete(self) -> None:
         """Record that messages were missed. If the session is replicated, its client's next login starts a new one."""
@@ -423,7 +430,7 @@ class SessionPersistence:
         self._store: ISessionStore | None = None
         self._changed: dict[PersistentSession, None] = {}
         self._batch: ChangeBatch | None = None
-        self._barriers: dict[WriteBarrier, None] = {}
+        self._barriers: dict[WriteBarrier, DialectProtocol] = {}
         self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
         """Set if the store is shared by a cluster."""
@@ -575,7 +582,7 @@ class SessionPersistence:
             self._count -= 1
             self._local_writes.set_subscriptions(session, ())
             self.journal.close_cursor(session)
-            session.persistent.mark_changed()
+            session.persistent.write_then(session.persistent.unlink_from_session)
 
     def spill(self, session: Session) -> None:
         """Move a disconnected session's messages from memory to disk. If the disk fails, they stay in memory."""
@@ -626,9 +633,9 @@ class SessionPersistence:
             return
         output = peer.machine.line
         if output.gate is None:
-            output.gate = WriteBarrier(self, output)
+            output.gate = WriteBarrier(self)
         output.gate.awaited_batch = self._batch_number
-        self._barriers[output.gate] = None
+        self._barriers[output.gate] = peer.machine
 
     def _submit_in_slices(self) -> None:
         # A replicated batch is never delayed, because other nodes may claim its sessions meanwhile.
@@ -686,8 +693,8 @@ class SessionPersistence:
             if self.replicated is not None:
                 self.replicated.on_batch_written(changed, error)
 
-            for barrier in barriers:
-                barrier.release()
+            for barrier, adapter in barriers.items():
+                barrier.release(adapter.line)
             for callback in callbacks:
                 callback()
 

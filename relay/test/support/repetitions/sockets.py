@@ -8,7 +8,7 @@ import time
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from zope.interface import implementer
 
@@ -21,6 +21,8 @@ from relay.client.tunnels.options import Exposure, Forward
 from relay.client.tunnels.tunnels import Tunnels
 from relay.errors import RelayError
 from relay.interfaces import IRelayPlugin
+from relay.test.support.fixtures import mqtt
+from relay.test.support.fixtures.mqtt_socket import SUBACK, MqttSocket
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.polling import until
 from relay.test.support.repetitions.census import describe_cycles
@@ -120,6 +122,22 @@ async def visit(site):
             await client.subscribe(site.name(), ignore)
     for path in ("/healthz", "/relay.js", "/api/v1/sessions", f"/{site.name()}"):
         assert await fetch(node.web, path)
+
+
+@operation(OPERATIONS)
+async def read_streaming_responses(site):
+    centrifuge_login = quote('{"id":1,"connect":{}}')
+    for path in (f"/events?channel={site.name()}", f"/connection/sse?cf_connect={centrifuge_login}"):
+        response = await fetch(site.node.web, path)
+        assert response.startswith(b"HTTP/1.1 200"), response
+
+
+@operation(OPERATIONS)
+async def end_a_stored_session(site):
+    name = site.name()
+    for clean in (False, True):
+        with MqttSocket(site.node.stream, name, clean=clean) as device:
+            assert device.request(mqtt.subscribe(1, name, options=1))[0] == SUBACK
 
 
 @operation(OPERATIONS, Client="network")
