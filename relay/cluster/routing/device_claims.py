@@ -43,6 +43,7 @@ class DeviceClaim:
         on_end, self._on_end = self._on_end, None
         if self.timer is not None:
             self.timer.cancel()
+            self.timer = None  # Its function refers to this claim.
         if refused:
             self.lost = True
         if on_end is not None:

@@ -171,19 +171,20 @@ class OrphanAdopter:
         read them, even if that attempt fails.
         """
         self._adopting_sessions.update(numbers)
+        self._propose_adoption(slot, lost_holder, numbers, lambda: self._load_adopted(slot, numbers, callback))
 
-        def propose(command: AdoptSessions) -> None:
-            if self._poll_call is not None:
-                slot.proposer.send(command, answered)
-
+    def _propose_adoption(
+        self, slot: SlotGroup, lost_holder: str, numbers: list[int], on_known: Callable[[], object]
+    ) -> None:
         def answered(entry: AppliedEntry | None, error: RelayError | None) -> None:
             if entry is None:
                 # Retry with an empty command, only to learn the outcome. The holder may be back by then.
-                self._clock.callLater(FAST_POLL_S, propose, AdoptSessions(lost_holder, self._holder, []))
+                self._clock.callLater(FAST_POLL_S, self._propose_adoption, slot, lost_holder, [], on_known)
             else:
-                self._load_adopted(slot, numbers, callback)
+                on_known()
 
-        propose(AdoptSessions(lost_holder, self._holder, numbers))
+        if self._poll_call is not None:
+            slot.proposer.send(AdoptSessions(lost_holder, self._holder, numbers), answered)
 
     def _load_adopted(self, slot: SlotGroup, numbers: list[int], callback: Callable[[], object]) -> None:
         def sessions_read(result: list[StoredSession] | RelayError) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
@@ -20,6 +21,7 @@ from relay.wire import kinds, names
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.sessions.persistence import PersistentSession
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
@@ -122,14 +124,16 @@ class SessionJournal:
             callback()
             return
         deadline_s = hub.clock.seconds() + SUBSCRIBE_WAIT_S
+        # The cursor is updated when the session is written.
+        stored.write_then(partial(self._wait_for_start, stored, name, deadline_s, callback))
 
-        def check() -> None:
-            if stored.cursor is None or not stored.cursor.is_starting(name):
-                callback()
-            elif hub.clock.seconds() < deadline_s:
-                hub.wheel.call_later(0, check)
-            else:
-                session.report_loss(errors.Unavailable("the subscription could not be added to the journal"), name)
-                callback()
-
-        stored.write_then(check)  # The cursor is updated when the session is written.
+    def _wait_for_start(
+        self, stored: PersistentSession, name: str, deadline_s: float, callback: Callable[[], object]
+    ) -> None:
+        if stored.cursor is None or not stored.cursor.is_starting(name):
+            callback()
+        elif self._hub.clock.seconds() < deadline_s:
+            self._hub.wheel.call_later(0, partial(self._wait_for_start, stored, name, deadline_s, callback))
+        else:
+            stored.session.report_loss(errors.Unavailable("the subscription could not be added to the journal"), name)
+            callback()

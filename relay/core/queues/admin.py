@@ -250,11 +250,6 @@ class _DeadLetterBatch:
                 finished(error)
             else:
                 # Scheduled, not called directly: a memory store completes synchronously and would recurse.
-                self._registry.wheel.call_later(0.0, step)
+                self._registry.wheel.call_later(0.0, lambda: self.change_all(finished))
 
-        def step() -> None:
-            self._registry.store.load(
-                queue.realm, queue.name, 0, queue.estimate_count(CHUNK_BYTES, CHUNK), True, loaded
-            )
-
-        step()
+        self._registry.store.load(queue.realm, queue.name, 0, queue.estimate_count(CHUNK_BYTES, CHUNK), True, loaded)

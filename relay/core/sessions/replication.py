@@ -245,12 +245,9 @@ class ReplicatedSessions:
     def _keep_until_replaced(self, device: Device, number: int) -> None:
         """Watch a stored session that this node holds but does not run, and restore it if no other copy is left."""
         self._released.add(number)
+        self._hub.wheel.call_later(RETRY_S, partial(self._check_released, device, number))
 
-        def check() -> None:
-            assert self._hub.remote_nodes is not None
-            name = device_session_name(*device)
-            self._hub.remote_nodes.locate("-", Target(SESSION, name)).addCallback(claim)
-
+    def _check_released(self, device: Device, number: int) -> None:
         def claim(hosts: Hosts) -> None:
             # The new node's first write may have replaced the copy during the lookup.
             if number in self._released:
@@ -259,12 +256,14 @@ class ReplicatedSessions:
 
         def checked(result: OwnedSession | RelayError | None) -> None:
             if isinstance(result, RelayError) or (result is not None and result.number == number):
-                self._hub.wheel.call_later(RETRY_S, check)
+                self._hub.wheel.call_later(RETRY_S, partial(self._check_released, device, number))
             elif number in self._released:
                 self._released.remove(number)
                 self._store.change([SessionChange(number, ended=True)], lambda error: None)  # frees the number
 
-        self._hub.wheel.call_later(RETRY_S, check)
+        assert self._hub.remote_nodes is not None
+        name = device_session_name(*device)
+        self._hub.remote_nodes.locate("-", Target(SESSION, name)).addCallback(claim)
 
     # --- clients that come back -------------------------------------------------------------------------------------
 

@@ -57,17 +57,21 @@ def send_in_batches(
     method: str,
     values: Sequence[LastValue],
     done: Callable[[errors.RelayError | None], object],
+    start: int = 0,
 ) -> None:
-    """Send ``values`` to ``worker``, and then call ``done``. Each batch waits for the answer to the previous one."""
+    """Send ``values[start:]`` to ``worker``, and then call ``done``. Each batch waits for the previous one's answer."""
+    if start == len(values):
+        done(None)
+        return
+    end = _end_of_batch(values, start)
 
-    def send_from(start: int, error: errors.RelayError | None) -> None:
-        if error is not None or start == len(values):
+    def answered(result: object, error: errors.RelayError | None) -> None:
+        if error is None:
+            send_in_batches(rpc, worker, method, values, done, end)
+        else:
             done(error)
-            return
-        end = _end_of_batch(values, start)
-        rpc.request(worker, method, values[start:end], None, lambda _, error: send_from(end, error))
 
-    send_from(0, None)
+    rpc.request(worker, method, values[start:end], None, answered)
 
 
 class PrimaryRepair:

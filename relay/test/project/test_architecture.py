@@ -141,6 +141,10 @@ PACKAGES_WITH_CODE = (
 """Public packages whose ``__init__.py`` exports names. Elsewhere that file holds only a docstring."""
 
 EXCEPTIONS = {
+    "relay.admin.grpc.schema has a recursive closure in collect_structs": "it runs only to build the schema",
+    "relay.cli.config_docs has a recursive closure in sections": "it runs only to generate the reference",
+    "relay.core.channels.replicated_last_values has a recursive closure in reconcile": "it polls until the node stops",
+    "relay.core.sessions.admission has a recursive closure in drain": "it runs only when the node stops",
     "relay.bridges.brokers.redis imports relay.redis.connection": "a bus reuses the connection, but no store",
     "relay.dialects.registry imports relay.compat.registry": "for the specs; declaration_violations keeps it pure",
     "relay.interfaces.plugin imports relay.client": "connect returns a Client; for type checking only",
@@ -333,6 +337,26 @@ def declaration_violations(module):
                 yield f"{module.name} imports {name} at module level"
 
 
+def closure_violations(module):
+    """Nested functions that refer to themselves or to each other leave a reference cycle on every call."""
+    if within(module.name, "relay.bench"):
+        return
+    definition = ast.FunctionDef | ast.AsyncFunctionDef
+    for outer in all_nodes(module):
+        if not isinstance(outer, definition):
+            continue
+        statements = walk(outer, lambda node: isinstance(node, ast.expr | ast.ClassDef))
+        names_used = {
+            inner.name: {node.id for node in ast.walk(inner) if isinstance(node, ast.Name)}
+            for inner in statements
+            if isinstance(inner, definition)
+        }
+        try:
+            graphlib.TopologicalSorter(names_used).prepare()
+        except graphlib.CycleError:
+            yield f"{module.name} has a recursive closure in {outer.name}"
+
+
 def import_cycle(sources):
     """Return a cycle of top-level units whose imports run, or None."""
     graph = {}
@@ -356,6 +380,7 @@ RULES = (
     deployment_violations,
     foreign_system_violations,
     declaration_violations,
+    closure_violations,
 )
 
 
@@ -398,6 +423,11 @@ class RuleTests(SynchronousTestCase):
         ):
             found = self.check(layer_violations, "relay.wire.new", source)
             self.assertEqual(found, ["relay.wire.new imports relay.core.hub"])
+
+    def test_recursive_closure_is_reported(self):
+        source = "def start():\n    def ask(): send(answered)\n    def answered(): later(ask)"
+        found = self.check(closure_violations, "relay.core.new", source)
+        self.assertEqual(found, ["relay.core.new has a recursive closure in start"])
 
     def test_forbidden_imports_are_reported(self):
         for importer, imported in (

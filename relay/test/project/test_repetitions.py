@@ -29,7 +29,7 @@ from relay.test.support.fixtures.tunnel import WAIT_S, TunnelNode
 from relay.test.support.paths import ROOT
 from relay.test.support.repetitions import operations, sockets
 from relay.test.support.repetitions.census import Census
-from relay.test.support.repetitions.exemptions import BOUNDED_CACHES, LIBRARY_CYCLES
+from relay.test.support.repetitions.exemptions import BOUNDED_CACHES, is_exempt
 from relay.test.support.repetitions.scene import SETTINGS, AsyncioGatekeeper, Ending, Gatekeeper, Scene
 from relay.wire import kinds
 
@@ -39,10 +39,6 @@ EXPIRY_S = 70
 """Longer than every lifetime in these tests, plus the minute that the slowest sweep takes."""
 ONCE_IN_A_PROCESS = ("start", "stop")
 UNIX_START_S = 1_800_000_000
-
-
-def is_exempt(cycle):
-    return any(part in cycle for part in LIBRARY_CYCLES)
 
 
 class RepetitionMixin:

@@ -41,3 +41,7 @@ LIBRARY_CYCLES = {
     "ThreadPool.callInThreadWithCallback.<locals>.inContext() -> tuple -> cell": "Twisted empties it after the call.",
 }
 """Parts of the descriptions of cycles that libraries make."""
+
+
+def is_exempt(cycle):
+    return any(part in cycle for part in LIBRARY_CYCLES)
