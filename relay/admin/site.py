@@ -74,20 +74,24 @@ WEBSOCKET: Final = b'const WEBSOCKET = "./ws";'
 """The line of relay.js that holds the WebSocket URL. The URL is relative, because a proxy may add a path prefix."""
 SITE_LOGIN: Final = b"export const SITE_LOGIN = false;"
 """The line of the console's api.js that says whether it uses the login of the application's site."""
-_DOC_COMMENT: Final = re.compile(rb"^ */\*\*.*?\*/", re.MULTILINE | re.DOTALL)
-"""Matches a JSDoc comment that starts a line. These make up a sixth of the console's compressed size."""
+_COMMENT: Final = re.compile(rb"^ */\*\*.*?\*/|^ *// [^\n]*|/\*\* @[^\n]*?\*/ ?", re.MULTILINE | re.DOTALL)
+"""Matches a comment that starts a line, and a type's annotation within one."""
 
 
-def without_doc_comments(script: bytes) -> bytes:
-    """Remove a script's JSDoc comments. Their line breaks stay, so that a browser's errors name the right lines."""
-    return _DOC_COMMENT.sub(lambda comment: b"\n" * comment[0].count(b"\n"), script)
+def shrink_script(script: bytes) -> bytes:
+    """Remove comments and indentation. Line breaks stay, so that a browser's errors name the right lines."""
+    script = _COMMENT.sub(lambda comment: b"\n" * comment[0].count(b"\n"), script)
+    lines = script.split(b"\n")
+    if any(line.count(b"`") % 2 for line in lines):
+        return script  # In a template literal that spans lines, the indentation is part of the text.
+    return b"\n".join(line.lstrip(b" ") for line in lines)
 
 
 def read_static_file(name: str, websocket: str, has_site_login: bool = False) -> bytes:
     """Read a static file from the package, substituting the listener's WebSocket path and the way to sign in."""
     content = (_PACKAGE / name).read_bytes()
     if name.startswith(CONSOLE_PAGES) and name.endswith(".js"):
-        content = without_doc_comments(content)
+        content = shrink_script(content)
     if has_site_login:
         content = content.replace(SITE_LOGIN, SITE_LOGIN.replace(b"false", b"true"))
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))

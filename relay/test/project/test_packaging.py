@@ -22,7 +22,7 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.admin.site import STATIC, without_doc_comments
+from relay.admin.site import STATIC, shrink_script
 from relay.backend import Backend
 from relay.errors import RelayError
 from relay.test.support import type_checkers
@@ -194,7 +194,7 @@ class WheelTests(SynchronousTestCase):
                 self.assertEqual(answer.headers["content-type"], content_type)
                 content = (ROOT / "relay" / file).read_bytes()
                 if path.startswith("console/") and path.endswith(".js"):
-                    content = without_doc_comments(content)
+                    content = shrink_script(content)
                 self.assertEqual(answer.read(), content, path)
 
 

@@ -63,6 +63,9 @@ class SiteTests(SynchronousTestCase):
         size = sum(len(self.get(f"/{path}", Accept_Encoding="gzip").body) for path in paths)
         self.assertLess(size, CONSOLE_BYTES_MAX)
 
+    def test_consoles_sample_in_python_keeps_its_indentation(self):
+        self.assertIn(b"as answer:\n    ", self.get("/console/try.js").body)
+
     def test_browser_module_uses_listeners_websocket_path(self):
         """The path is relative, so that it works under a proxy's prefix."""
         self.assertIn(b'const WEBSOCKET = "./ws";', self.get("/relay.js").body)
