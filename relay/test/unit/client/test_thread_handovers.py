@@ -1,13 +1,19 @@
 """Tests the places where the asyncio client and the ``Worker`` meet other threads."""
 
 import asyncio
+import weakref
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.backend.worker import Job, _run_job
+from relay.backend.worker import Job, _complete_from_thread, _run_job
 from relay.client.aio import _StreamProtocol
+
+
+def run_job(handler, job, outcome):
+    _run_job(handler, job, partial(_complete_from_thread, weakref.ref(outcome)))
 
 
 class ReadBufferTests(SynchronousTestCase):
@@ -43,7 +49,7 @@ class ReturnValueTests(SynchronousTestCase):
             def __del__(self):
                 released.append("cursor")
 
-        _run_job(lambda job: Cursor(), Job(value=1), loop.create_future())
+        run_job(lambda job: Cursor(), Job(value=1), loop.create_future())
         self.assertEqual(released, ["cursor"])
 
 
@@ -57,12 +63,12 @@ class AbandonedJobTests(SynchronousTestCase):
     def test_job_ends_quietly_while_the_worker_closes(self):
         reports = []
         self.loop.set_exception_handler(lambda loop, report: reports.append(report))
-        _run_job(repr, Job(value=1), self.outcome)
+        run_job(repr, Job(value=1), self.outcome)
         self.loop.run_until_complete(asyncio.sleep(0))
         self.assertEqual(reports, [])
 
     def test_job_ends_quietly_after_the_worker_has_closed(self):
         self.loop.close()
         jobs = []
-        _run_job(jobs.append, Job(value=1), self.outcome)
+        run_job(jobs.append, Job(value=1), self.outcome)
         self.assertEqual(jobs, [Job(value=1)])

@@ -198,7 +198,8 @@ class StatusTests(TrackedCase):
 
     def test_answered_request_does_not_keep_its_session_in_memory(self):
         self.request(self.track())
-        self.assertEqual(list(self.core.queues._handle_requests._pending_by_session), [])
+        requests = self.core.queues._handle_requests
+        self.assertEqual([*requests._pending_by_client, *requests._pending_by_user], [])
 
 
 class AccessTests(TrackedCase):
