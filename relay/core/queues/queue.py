@@ -262,7 +262,22 @@ class Queue:
         consumer.stopped = True
         if self.consumers is not None:
             self.consumers.pop(consumer, None)
+            self._prune_rotation()
         self.run()
+
+    def _prune_rotation(self) -> None:
+        """Remove the stopped consumers once they are the majority. In an idle queue, their turn never comes."""
+        rotation = self._rotation
+        assert rotation is not None and self.consumers is not None
+        if len(rotation) <= 2 * len(self.consumers):
+            return
+        # This works in place, because a delivery further up the stack may be using the rotation.
+        for _ in range(len(rotation)):
+            consumer = rotation.popleft()
+            if consumer.stopped:
+                consumer.in_rotation = False
+            else:
+                rotation.append(consumer)
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 

@@ -217,6 +217,7 @@ class QueueLeader:
         if not self._queues.hosted.consumes(session):
             if session.end_timer is not None:
                 session.end_timer.cancel()
+                session.end_timer = None  # Its function refers to the session.
             self._proxies.pop(session.id, None)
 
     def lost(self, node: NodeId) -> None:

@@ -11,6 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config.queues import QueueRule
 from relay.core.queues import migration
 from relay.core.queues.cluster.failover import CLAIMS_S
+from relay.core.queues.cluster.leader import PROXY_GRACE_S
 from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S, RESPONSE_TIMEOUT_S
 from relay.core.rpc.pending_calls import error_of
 from relay.errors import Full, Unavailable
@@ -19,6 +20,7 @@ from relay.test.support.clusters.queue_case import QueueClusterCase
 from relay.test.support.clusters.queue_cluster import Cluster, take_over
 from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
 from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.repetitions.census import Census
 from relay.wire import kinds
 
 PAST_CLAIMS_S = CLAIMS_S + 0.3
@@ -66,6 +68,24 @@ class FailoverTests(QueueClusterCase):
         self.cluster.lead(2)
         self.assertEqual(self.answers(self.bob, seq), [kinds.REPLY])
         self.assertEqual((self.deliveries(self.bob), self.stored()), ([], []))
+
+    def test_session_of_a_lost_node_leaves_no_cycle(self):
+        with Census(caches=()) as census:
+            self.consume(self.bob)
+            self.cluster.kill(3)
+            self.cluster.run(PROXY_GRACE_S + 1)
+            self.assertEqual(census.collect_cycles(), set())
+
+    def test_idle_queue_does_not_keep_former_consumers(self):
+        self.consume(self.bob)
+        with Census(caches=()) as census:
+            for _ in range(10):
+                self.consume(self.ann)
+                self.ann.send(kinds.UNCONSUME, "jobs")
+                self.cluster.run()
+            self.assertLessEqual(census.count()["SessionConsumer"], 1)
+        self.put(self.ann, b"1")
+        self.assertEqual(self.deliveries(self.bob), [(1, b"1", 1)])
 
     def test_lease_beyond_read_window_survives(self):
         eve = self.connect(1, "eve")
