@@ -95,7 +95,11 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
         task = asyncio.current_task()
         assert task is not None
         requests = task.cancelling()
-        awaited = self.send(None)
+        try:
+            awaited = self.send(None)
+        except BaseException:
+            del task  # It will keep the error, whose traceback refers to this frame.
+            raise
         # If the step has left an ``asyncio.timeout`` block, that has withdrawn its request.
         if task.cancelling() >= requests:
             task.uncancel()

@@ -57,6 +57,8 @@ class CancelScope:
 
         It may not if the program is exiting, or if something else has cancelled the asyncio task too.
         """
+        is_own_abort = raised is self._aborted
+        self._aborted = None  # Its traceback refers to this scope.
         if self._timer is not None:
             self._timer.cancel()
         if self._task is not None:
@@ -65,7 +67,7 @@ class CancelScope:
             if isinstance(raised, asyncio.CancelledError):
                 return self._cancel_count > 0 and self._task.cancelling() <= self._earlier_cancel_count
         # An enclosing scope's ``Aborted`` must go on to that scope.
-        return raised is None or isinstance(raised, Exception) or raised is self._aborted
+        return raised is None or isinstance(raised, Exception) or is_own_abort
 
     def _cancel_now(self) -> None:
         # On Twisted, the body ends during the cancellation, and ``close`` must find this timer.

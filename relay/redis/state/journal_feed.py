@@ -24,6 +24,7 @@ from relay.redis import scripts
 from relay.redis.history import RedisHistory, decode_broadcast
 from relay.redis.history_feed import HistoryFeed
 from relay.redis.lua_files import read_lua
+from relay.util.cycles import weak_callback
 
 PROBE_NAME_BYTES: Final = 9
 PAGE_BYTES: Final = 262_144
@@ -41,7 +42,9 @@ class RedisJournalFeed:
         self.needs_confirmation = history.confirms_writes
         self._history = history
         self._history_feed = history_feed
-        self._receiver = receiver
+        # The receiver owns this feed.
+        self._on_entry_stored = weak_callback(receiver.entry_stored)
+        self._on_interrupted = weak_callback(receiver.feed_interrupted)
         self._journal = JOURNAL_REALM, journal_channel(realm)
         self._topic_prefix = history.channel_topic(*self._journal)
         self._use_counts: Counter[bytes] = Counter()
@@ -119,7 +122,7 @@ class RedisJournalFeed:
             self._received_probe = int(content)
             return
         for _, _, epoch, entry in decode_broadcast(content):
-            self._receiver.entry_stored(epoch, entry)
+            self._on_entry_stored(epoch, entry)
 
     def subscription_changed(self, topic: bytes, *, is_subscribed: bool) -> None:
         """Report an interruption when a topic is lost."""
@@ -127,7 +130,7 @@ class RedisJournalFeed:
             self._missing_topics.discard(topic)
         elif topic not in self._missing_topics:
             self._missing_topics.add(topic)
-            self._receiver.feed_interrupted()
+            self._on_interrupted()
 
 
 def _topic_suffixes(name: str) -> Iterator[bytes]:

@@ -1,5 +1,6 @@
 """Tests for the scripts and subscriptions that select the entries of a session journal, on a real Redis."""
 
+import weakref
 from itertools import product
 
 from twisted.internet import reactor
@@ -20,6 +21,14 @@ NAMES = ["a", *(".".join(segments) for length in (2, 3) for segments in product(
 PATTERNS = ["a", "a.", "*", "**", "a.*", "a.**", "*.a", "*.*.a", "*.{é}.**", "a.*.{é}", ".*.a", "*.a.*"]
 
 
+class IdleReceiver:
+    def entry_stored(self, epoch, entry):
+        pass
+
+    def feed_interrupted(self):
+        pass
+
+
 class JournalFeedTests(RedisTestCase):
     async def setUp(self):
         self.redis = self.server()
@@ -28,7 +37,7 @@ class JournalFeedTests(RedisTestCase):
         self.is_interrupted = False
         self.feed = await self.open_feed(self.redis)
 
-    async def open_feed(self, server):
+    async def open_feed(self, server, receiver=None):
         """Return a feed whose subscriptions are on ``server``."""
         client = await self.connected(server.address, silent_s=60)
         subscriber = RedisHistorySubscriber(self.store, self.fail, lambda published: (), reactor, now_ms)
@@ -42,7 +51,7 @@ class JournalFeedTests(RedisTestCase):
         connection.start()
         self.addCleanup(connection.stop)
         await self.until(lambda: connection.protocol is not None)
-        return journal_feed.RedisJournalFeed(self.store, history_feed, "r", self)
+        return journal_feed.RedisJournalFeed(self.store, history_feed, "r", receiver or self)
 
     def entry_stored(self, epoch, entry):
         self.received.append(decode_entry(entry).name)
@@ -76,6 +85,16 @@ class JournalFeedTests(RedisTestCase):
         await self.append("x.a", "x.b")
         await self.feed.find_end()
         self.assertEqual(self.received, ["x.b"])
+
+    async def test_feed_does_not_keep_the_receiver_that_owns_it(self):
+        receiver = IdleReceiver()
+        receiver_ref = weakref.ref(receiver)
+        feed = await self.open_feed(self.redis, receiver)
+        feed.close()
+        del receiver
+        await self.append("a")
+        self.assertIsNone(receiver_ref())
+        feed.subscription_changed(b"late", is_subscribed=False)
 
     async def test_search_finds_only_matching_entries(self):
         await self.append(*NAMES)

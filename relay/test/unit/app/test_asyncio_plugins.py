@@ -23,6 +23,7 @@ from relay.hosting.invocation import current_loop
 from relay.test.support.asyncio_clock import LoopClock
 from relay.test.support.fakes_app import FakePeer, identity
 from relay.test.support.fixtures.app import AppTestCase
+from relay.test.support.repetitions.census import Census
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 from relay.wire.message import Message
@@ -87,6 +88,20 @@ class AsyncioTestCase(AppTestCase):
 
 
 class HandlerTests(AsyncioTestCase):
+    def test_cancellation_just_after_a_result_leaves_no_cycle(self):
+        async def run():
+            await self.gate
+            raise asyncio.CancelledError
+
+        self.serve(run)
+        with Census(caches=()) as census:
+            answer = self.call("run")
+            self.clock.settle()
+            self.gate.callback(None)
+            self.cancel(answer)
+            del answer
+            self.assertEqual(census.collect_cycles(), set())
+
     def test_awaits_asyncio_and_twisted_in_one_function(self):
         async def run(ctx: Context):
             await asyncio.sleep(1)

@@ -1,5 +1,7 @@
 """Checks that work which involves several nodes leaves no reference cycles."""
 
+import weakref
+
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.repetitions.census import Census
 from relay.test.support.repetitions.exemptions import is_exempt
@@ -21,6 +23,16 @@ class CycleTests(StoredSessionCase):
         self.listeners.append(client.node)  # Each client has its own listener, which must not become garbage.
         return client
 
+    def leave_a_stored_session(self):
+        self.subscribe_and_disconnect("ann", node=1)
+        self.listeners[-1].door.transports.clear()  # The harness keeps closed connections too.
+        (session,) = self.all.cores[1].hub.sessions.values()
+        return weakref.ref(session)
+
+    def wait_until_freed(self, session_ref):
+        """The collector is off, but a timer refers to the session for the length of the resume window."""
+        self.all.until(lambda: session_ref() is None, self.all.config.timing.resume_window_s + 5)
+
     def assert_no_cycles(self):
         self.all.run(5)
         self.assertEqual([cycle for cycle in self.census.collect_cycles() if not is_exempt(cycle)], [])
@@ -38,13 +50,14 @@ class CycleTests(StoredSessionCase):
         self.assert_no_cycles()
 
     def test_stored_session_that_ends(self):
-        self.subscribe_and_disconnect("ann", node=1)
+        session_ref = self.leave_a_stored_session()
         self.connected(1, "ann", clean=True)
+        self.wait_until_freed(session_ref)
         self.assert_no_cycles()
 
     def test_stored_session_that_moves(self):
-        self.subscribe_and_disconnect("ann", node=1)
+        session_ref = self.leave_a_stored_session()
         self.connected(3, "ann", clean=False)
-        self.all.until(lambda: not self.all.cores[1].hub.migrations.departed)
+        self.wait_until_freed(session_ref)
         self.assertEqual(self.holders("ann"), [3])
         self.assert_no_cycles()
