@@ -311,8 +311,15 @@ class StrictElectionTests(CoordinationCase):
         elections = StrictElections(lambda: succeed(clients.pop()), f"n{node}", Config())
         plugin = plugin_class(f"n{node}", self.events)
         task = start_task(self, plugin, elections, self.clock)
+        self.addCleanup(self.end_campaign, task)
         self.pass_time(0.3)
         return plugin, task
+
+    def end_campaign(self, task):
+        """The collector would otherwise close the suspended coroutines in any order, during a later test."""
+        self.cluster.cut.clear()
+        self.wait(task.stop(deadline_from_now(self.clock)), within_s=30)
+        self.pass_time(1)
 
     def test_standby_knows_where_the_task_runs(self):
         self.join(2)
@@ -399,7 +406,7 @@ class StrictElectionTests(CoordinationCase):
         self.until(lambda: "n3 began" in self.events, within_s=0.3)
 
     def test_lease_of_a_thread_that_overruns_the_stop_expires(self):
-        _, task = self.join(2, WithThread)
+        plugin, task = self.join(2, WithThread)
         client = self.newest_client
         self.join(3)
         self.wait(task.stop(deadline_from_now(self.clock)), within_s=7)
@@ -407,6 +414,7 @@ class StrictElectionTests(CoordinationCase):
         self.pass_time(TTL_S / 2)
         self.assertNotIn("n3 began", self.events)
         self.until(lambda: "n3 began" in self.events)
+        plugin.end_thread()
 
     def test_method_that_catches_exceptions_is_aborted_when_the_stop_is_out_of_time(self):
         _, task = self.join(2, CatchingExceptions)
@@ -446,6 +454,7 @@ class StrictElectionTests(CoordinationCase):
         self.assertEqual(self.events, ["n2 began", "n2 ended"])
         plugin.end_thread()
         self.until(lambda: self.events == ["n2 began", "n2 ended", "n2 began"])
+        plugin.end_thread()
 
     def test_stray_cancellation_does_not_end_the_campaign(self):
         connections = [succeed(self.connect(2)), fail(CancelledError())]
