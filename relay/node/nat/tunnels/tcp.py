@@ -63,7 +63,8 @@ class TcpIngress(Ingress, protocol.ServerFactory):
         try:
             self._listening_port = self._reactor.listenTCP(self.port, self, BACKLOG, self.config().interface)
         except CannotListenError as error:
-            raise error.socketError from None
+            # The original would get its own wrapper as its context, which is a reference cycle.
+            raise OSError(*error.socketError.args) from None
         # Connections inherit keepalive, so a client that vanishes does not hold its stream forever.
         listening_socket = self._listening_port.socket  # type: ignore[attr-defined]  # every TCP port has one
         listening_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -170,6 +170,19 @@ async def expose(site):
         await site.tunnels.expose(Exposure(kind="tcp", target=site.service_port, port=1))
 
 
+@operation(OPERATIONS)
+async def expose_on_a_taken_port(site):
+    with socket.socket() as occupant:
+        for port in range(20000, 21000):  # These are within the node's quota.
+            with suppress(OSError):
+                occupant.bind(("127.0.0.1", port))
+                break
+        occupant.listen()
+        with suppress(RelayError):
+            await site.tunnels.expose(Exposure(kind="tcp", target=site.service_port, port=port))
+            raise AssertionError("the node has listened on a port that is taken")
+
+
 @operation(OPERATIONS, Forwards="offer forward stop_accepting")
 async def forward(site):
     paths = []
