@@ -54,7 +54,7 @@ class GeneratorTests(SynchronousTestCase):
         """Return the operations for which the generated client reads a result, and the generator's output."""
         (self.folder / f"{name}.json").write_text(json.dumps(document))
         (self.folder / "config.json").write_text('{"post_hooks": []}')
-        python = python_tools.python_with(python_tools.OPENAPI_PYTHON_CLIENT)
+        python = python_tools.program(python_tools.OPENAPI_PYTHON_CLIENT).with_name("python")
         options = ("--path", f"{name}.json", "--output-path", name, "--meta", "none", "--config", "config.json")
         output = self.run_program(python, "-m", "openapi_python_client", "generate", *options)
         modules = (self.folder / name / "api").glob("*/*.py")

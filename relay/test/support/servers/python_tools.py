@@ -1,27 +1,29 @@
-"""Installs pinned Python programs whose dependencies conflict with the tests' own, into ``bench/.build/python``."""
+"""Installs Python tools whose dependencies conflict with relay's, each in its own directory."""
+
+from __future__ import annotations
 
 import fcntl
 import subprocess
 import sys
+from pathlib import Path
+from typing import Final
 
 from relay.test.support.paths import BENCH
-from relay.test.support.requirements import require
 
-OPENAPI_PYTHON_CLIENT = "openapi-python-client==0.29.1"
+OPENAPI_PYTHON_CLIENT: Final = "openapi-python-client==0.29.1"
+SCHEMATHESIS: Final = "schemathesis==4.32.5"
 
 
-def python_with(requirement):
-    """Install a package into an environment of its own if needed, and return its interpreter. Safe across processes."""
-    require("checkout")
-    folder = BENCH / ".build" / "python" / requirement.replace("==", "-")
+def program(package: str) -> Path:
+    """Install ``package`` (``name==version``) if needed, and return the path of its command. Safe across processes."""
+    folder = BENCH / ".build" / "python" / package.replace("==", "-")
     folder.mkdir(parents=True, exist_ok=True)
-    python = folder / "bin" / "python"
     marker = folder / "done"
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not marker.exists():
-            subprocess.run([sys.executable, "-m", "venv", "--without-pip", folder], check=True)
-            install = [sys.executable, "-m", "pip", "--python", python, "install", "--quiet", "--no-compile"]
-            subprocess.run([*install, requirement], check=True)
+            subprocess.run([sys.executable, "-m", "venv", str(folder)], check=True)
+            pip = [str(folder / "bin" / "python"), "-m", "pip", "install", "--quiet", "--no-compile", package]
+            subprocess.run(pip, check=True, capture_output=True)
             marker.touch()
-    return python
+    return folder / "bin" / package.partition("==")[0]
