@@ -35,6 +35,8 @@ INCLUDED = (
     "relay/util/address_families.py",
     "relay/util/atomic_write.py",
     "relay/util/backoff.py",
+    "relay/util/cycles.py",
+    "relay/util/decimal_context.py",
     "relay/util/extras.py",
     "relay/util/log_throttle.py",
     "relay/util/monotonic_clock.py",
