@@ -11,7 +11,7 @@ from importlib.machinery import PathFinder, SourceFileLoader
 
 def install():
     """Load the profile now if Hypothesis has been imported, and otherwise as soon as it is."""
-    if "hypothesis" in sys.modules:
+    if sys.modules.get("hypothesis") is not None:
         _load_profile()
     else:
         sys.meta_path.insert(0, _ProfileFinder())
