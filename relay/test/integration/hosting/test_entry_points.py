@@ -249,12 +249,18 @@ class Properties:
         def observe(name):
             release = threading.Event()
             self.addCleanup(release.set)
+            occupied_threads = []
+
+            def occupy_thread():
+                occupied_threads.append(threading.get_ident())
+                release.wait()
 
             def last():
                 for _ in range(self.pool.max + 1):
-                    deferToThreadPool(self.clock, self.pool, release.wait)
+                    deferToThreadPool(self.clock, self.pool, occupy_thread)
 
             self.invoke(name, Behaviour(last))
+            self.wait_until(lambda: len(occupied_threads) == self.pool.max)
             client = self.connect()
             self.wait(client.keys.put("key", "value"))
             self.wait(client.call("$admin.node.show", {}))
@@ -262,7 +268,7 @@ class Properties:
             messages = [problem.message for problem in self.core.problems() if problem.kind == "application"]
             labels = {invocation.entry.label for invocation in self.core.host.running if invocation.threads}
             release.set()
-            self.wait_until(lambda: not self.pool.working)
+            self.wait_until(lambda: len(occupied_threads) > self.pool.max and not self.pool.working)
             return [any(f"busy mostly with {label};" in message for label in labels) for message in messages]
 
         self.check(observe, [True], set(ENTRY_POINTS) - AT_STOP)  # Then the node serves nobody.
