@@ -66,7 +66,7 @@ PLANTS = (
     (
         "silent-members-not-listed",
         "cluster.routing.outbound",
-        "cached = presence.cached_members(realm, channel, sum(query.answers)) if question.watch else {}",
+        "cached = presence.cached_members(realm, channel, sum(answers)) if question.watch else {}",
         "cached = {}",
     ),
 )
